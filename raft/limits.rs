@@ -27,8 +27,9 @@ pub const PREFETCH_CHUNK_ROWS: usize = if cfg!(sim) { 2 } else { 64 };
 pub const DURABILITY_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a new node's first check of its metadata, and the shortest pause after a failed one.
 pub const CHECK_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 60 });
-/// A copy of the metadata that holds up a write or a delete for this long is left out of the roster.
-pub const COPY_STALL_TIMEOUT: Duration = Duration::from_millis(if cfg!(sim) { 500 } else { 2000 });
+/// A copy of the metadata that holds up a write or a delete for this long is left out of the manifest.
+pub const MIRROR_STALL_TIMEOUT: Duration =
+    Duration::from_millis(if cfg!(sim) { 500 } else { 2000 });
 /// The length of the first segments of a Raft log, bytes. The longest entry fits into one.
 pub const MIN_SEGMENT_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 2 << 20 };
 /// Interval at which the leader reconciles the Raft membership.

@@ -29,7 +29,7 @@ use std::time::Duration;
 pub(crate) use block_cache::BlockCache;
 pub use block_cache::CachedBytes;
 pub use health::{
-    Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
+    Device, DiskFault, FaultCounts, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
 };
 pub use open_files::OpenFiles;
 pub(crate) use open_files::SegmentKey;

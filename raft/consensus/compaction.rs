@@ -9,13 +9,13 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::group::Outbox;
 use super::recovery::checker::Checker;
-use super::recovery::copies::Copies;
+use super::recovery::mirrors::Mirrors;
 
 /// Interval between checks for log entries that can be purged.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until Raft stops.
-pub async fn compact_log(checker: Rc<Checker>, copies: Rc<Copies>, outbox: Outbox) {
+pub async fn compact_log(checker: Rc<Checker>, mirrors: Rc<Mirrors>, outbox: Outbox) {
     let raft = &checker.raft;
     let group = &raft.group;
     let mut purged_index = 0;
@@ -49,7 +49,7 @@ pub async fn compact_log(checker: Rc<Checker>, copies: Rc<Copies>, outbox: Outbo
             needed_after.is_some_and(|needed_after| needed_after < purge_index)
         );
         let purge_index = purge_index.min(needed_after.unwrap_or(purge_index));
-        let purge_index = purge_index.min(copies.needed_after().unwrap_or(purge_index));
+        let purge_index = purge_index.min(mirrors.needed_after().unwrap_or(purge_index));
         if purge_index > purged_index {
             purged_index = purge_index;
             if let Err(error) = group.trigger().purge_log(purge_index).await {

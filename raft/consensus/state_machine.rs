@@ -11,7 +11,7 @@ use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use super::applied_state::AppliedState;
-use super::recovery::copies::Copies;
+use super::recovery::mirrors::Mirrors;
 use super::recovery::rebuild::{Rebuilder, next_index};
 use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::consensus::snapshot::Source;
@@ -34,7 +34,7 @@ impl SnapshotData {
 #[derive(Clone)]
 pub struct StateMachine {
     rebuilder: Rc<Rebuilder>,
-    copies: Rc<Copies>,
+    mirrors: Rc<Mirrors>,
     /// The applied state, as last reported to this core.
     applied: Rc<RefCell<AppliedState>>,
     /// The applied state that is durable in the store.
@@ -43,11 +43,15 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Creates the state machine for a store in which `state` is durable.
-    pub fn new(rebuilder: Rc<Rebuilder>, copies: Rc<Copies>, state: AppliedState) -> StateMachine {
+    pub fn new(
+        rebuilder: Rc<Rebuilder>,
+        mirrors: Rc<Mirrors>,
+        state: AppliedState,
+    ) -> StateMachine {
         let persisted = Rc::new(RefCell::new(state.clone()));
         StateMachine {
             rebuilder,
-            copies,
+            mirrors,
             applied: Rc::new(RefCell::new(state)),
             persisted,
         }
@@ -127,7 +131,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             _ => None,
         });
-        self.copies.wait_for(last.index).await;
+        self.mirrors.wait_for(last.index).await;
         match self.rebuilder.applier.apply(batch).await {
             Err(crate::Error::Unavailable(_) | crate::Error::Corrupt { .. }) => {
                 Box::pin(self.apply_again(last)).await?;

@@ -67,7 +67,7 @@ pub struct Setup {
 
 /// What becomes of the history of a node's starts when its log is deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum StartHistory {
+pub enum IncarnationLogFate {
     Kept,
     Deleted,
 }
@@ -211,7 +211,7 @@ impl Machine {
         *self.identity.lock().expect("no panic") = identity;
     }
 
-    /// Gives a stopped node the certificates and the lineage of the member that admits it, and the list of members.
+    /// Gives a stopped node the certificates and the timeline of the member that admits it, and the list of members.
     pub fn enrol(&self, issuer: &Machine, members: &[Member]) {
         let Identity {
             record: issuer,
@@ -219,10 +219,10 @@ impl Machine {
             ca_certificate,
             ..
         } = issuer.identity();
-        let lineage = issuer.lineage;
+        let timeline = issuer.timeline;
         let members = NodeRecord::roster(members);
         let enrolled = ca.expect("a key").enrol(NodeRecord {
-            lineage,
+            timeline,
             members,
             ..self.identity().record
         });
@@ -243,15 +243,16 @@ impl Machine {
     }
 
     /// Deletes the log of a stopped node.
-    pub fn delete_log(&self, history: StartHistory) {
+    pub fn delete_log(&self, history: IncarnationLogFate) {
         let is_kept = |path: &Path| {
-            history == StartHistory::Kept && path.ends_with(raft::offline::HISTORY_FILE)
+            history == IncarnationLogFate::Kept
+                && path.ends_with(raft::offline::INCARNATION_LOG_FILE)
         };
         control::remove_files(self.id, |path| path.starts_with(WAL_DIR) && !is_kept(path));
     }
 
     /// Makes a stopped node give up its log and its store, and get them from the leader.
-    pub fn resync(&self, history: StartHistory) {
+    pub fn resync(&self, history: IncarnationLogFate) {
         self.delete_log(history);
         self.kv.replace(Arc::default());
         self.resyncs.set(true);

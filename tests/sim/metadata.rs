@@ -201,16 +201,16 @@ async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String
                 survey.add(number, path, metadata);
             }
         }
-        let roster = survey.roster.clone().unwrap_or_default();
+        let manifest = survey.manifest.clone().unwrap_or_default();
         let sources = Sources {
             directories: survey
                 .directories()
-                .remove(&roster.lineage)
+                .remove(&manifest.timeline)
                 .unwrap_or_default(),
             ..Sources::default()
         };
         let findings = offline::salvage(sources, &target).await?;
-        Ok((survey.doubt(&findings), roster.epoch))
+        Ok((survey.possible_data_loss(&findings), manifest.epoch))
     };
     let (doubt, epoch_of_drives) = offline_step(machine, salvage).await?;
     if doubt.is_some() {
@@ -219,7 +219,7 @@ async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String
     machine.install(Directory::empty(machine.setup));
     machine.set_kv(kv.fork());
     let mut identity = machine.identity();
-    identity.record.lineage = random.number().max(1);
+    identity.record.timeline = random.number().max(1);
     machine.set_identity(identity);
     let terms = Terms {
         is_lossless: true,

@@ -55,7 +55,7 @@ pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
         cluster: record.cluster,
         node: record.node,
         purpose,
-        lineage: record.lineage,
+        timeline: record.timeline,
         number: at.number.into(),
         ..Hello::default()
     };

@@ -15,7 +15,7 @@ const BURST_SHARDS: u64 = 10;
 /// The lifetime fault counts of a drive. They are stored and sent to peers, so field numbers are
 /// frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct DriveHistory {
+pub struct FaultCounts {
     /// Reads that returned an error.
     #[prost(uint64, tag = "1")]
     pub read_errors: u64,
@@ -55,7 +55,7 @@ pub enum Integrity {
     Corrupting,
 }
 
-impl DriveHistory {
+impl FaultCounts {
     /// Counts a shard that was found corrupt or unreadable.
     pub fn add_corrupt_shard(&mut self) {
         self.corrupt_shards += 1;
@@ -103,14 +103,14 @@ impl DriveHistory {
 mod tests {
     use super::*;
 
-    fn corrupt(history: &mut DriveHistory, shards: u64) -> Integrity {
+    fn corrupt(history: &mut FaultCounts, shards: u64) -> Integrity {
         (0..shards).for_each(|_| history.add_corrupt_shard());
         history.integrity()
     }
 
     #[test]
     fn one_burst_of_any_size_is_forgiven_after_a_clean_scrub() {
-        let mut history = DriveHistory::default();
+        let mut history = FaultCounts::default();
         assert_eq!(corrupt(&mut history, BURST_SHARDS - 1), Integrity::Sound);
         assert_eq!(corrupt(&mut history, 1000), Integrity::Suspect);
         history.end_scrub(false);
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_second_burst_lasts_until_an_operator_takes_the_drive_back() {
-        let mut history = DriveHistory::default();
+        let mut history = FaultCounts::default();
         corrupt(&mut history, BURST_SHARDS);
         history.end_scrub(false);
         assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);

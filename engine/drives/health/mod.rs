@@ -19,7 +19,7 @@ use std::{fmt, io};
 
 use counters::{Counters, Counts};
 use detector::{Detector, Sample, Verdict};
-pub use history::{DriveHistory, Integrity};
+pub use history::{FaultCounts, Integrity};
 use parking_lot::Mutex;
 use turns::{LONGEST_PAUSE, Turns};
 
@@ -155,9 +155,9 @@ pub(super) struct DiskHealth {
     /// See [`Verdict::is_busy`].
     is_busy: AtomicBool,
     is_unstable: AtomicBool,
-    /// Mirrors [`DriveHistory::integrity`], for the placement of each write.
+    /// Mirrors [`FaultCounts::integrity`], for the placement of each write.
     is_corrupting: AtomicBool,
-    history: Mutex<DriveHistory>,
+    history: Mutex<FaultCounts>,
     trial: Mutex<Trial>,
     turns: Mutex<Turns>,
     /// When moves have last read small shards in the order of the disk.
@@ -274,12 +274,12 @@ impl Disk {
     }
 
     /// Returns the drive's lifetime fault counts.
-    pub fn history(&self) -> DriveHistory {
+    pub fn history(&self) -> FaultCounts {
         *self.health.history.lock()
     }
 
     /// Changes the drive's history, and logs any change of its integrity.
-    pub fn update_history(&self, change: impl FnOnce(&mut DriveHistory)) {
+    pub fn update_history(&self, change: impl FnOnce(&mut FaultCounts)) {
         let mut history = self.health.history.lock();
         let before = history.integrity();
         change(&mut history);

@@ -38,9 +38,9 @@ use super::proposal::Proposal;
 use super::proposer::{self, ProposalCounts, Submission};
 use super::recovery::checker::{Checker, CheckerState, initial_trust};
 use super::recovery::checkpoint::Checkpoints;
-use super::recovery::copies::Copies;
 use super::recovery::fence::Fence;
 use super::recovery::freshness::{Evidence, Verdict, judge};
+use super::recovery::mirrors::Mirrors;
 use super::recovery::rebuild::Rebuilder;
 use super::recovery::reconcile::{self, LogContents, StartAction, StoreContents};
 use super::recovery::{Provenance, log_error};
@@ -84,7 +84,7 @@ pub struct GroupConfig {
     pub cluster_name: String,
     /// The log.
     pub wal: WalConfig,
-    /// Identifies this node's checkpoints and copies.
+    /// Identifies this node's checkpoints and mirrors.
     pub provenance: Provenance,
     /// A checkpoint is due after this many entries or one full-sized segment of the log, once they have outgrown the last one.
     pub snapshot_every: u64,
@@ -246,7 +246,7 @@ struct RunningNode {
     applier: ApplierHandle,
     outbox: Outbox,
     checker: Rc<Checker>,
-    copies: Rc<Copies>,
+    mirrors: Rc<Mirrors>,
     proposals: Rc<Cell<ProposalCounts>>,
 }
 
@@ -295,8 +295,8 @@ impl NodeInit {
         let (rebuilder, applied) = self.open_log(may_found).await?;
         let wal = rebuilder.wal.clone();
         let checkpoints = Checkpoints::default();
-        let copies = self.open_copies(&wal, &checkpoints).await?;
-        let machine = StateMachine::new(rebuilder.clone(), copies.clone(), applied);
+        let mirrors = self.open_mirrors(&wal, &checkpoints).await?;
+        let machine = StateMachine::new(rebuilder.clone(), mirrors.clone(), applied);
         let id = self.config.node_id;
         let dir = self.config.wal.directory.clone();
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
@@ -363,7 +363,7 @@ impl NodeInit {
             applier,
             outbox,
             checker,
-            copies,
+            mirrors,
             proposals: Rc::default(),
         }));
         Ok(Starting {
@@ -394,8 +394,8 @@ impl NodeInit {
         Ok(())
     }
 
-    async fn open_copies(&self, wal: &Wal, checkpoints: &Checkpoints) -> Result<Rc<Copies>> {
-        let copies = Copies::new(
+    async fn open_mirrors(&self, wal: &Wal, checkpoints: &Checkpoints) -> Result<Rc<Mirrors>> {
+        let mirrors = Mirrors::new(
             wal.clone(),
             checkpoints.clone(),
             self.config.drives.clone(),
@@ -403,8 +403,10 @@ impl NodeInit {
             self.config.provenance.clone(),
         );
         let epoch = self.progress.durability.lock().settings.epoch;
-        copies.load((!self.config.resyncs).then_some(epoch)).await?;
-        Ok(copies)
+        mirrors
+            .load((!self.config.resyncs).then_some(epoch))
+            .await?;
+        Ok(mirrors)
     }
 
     /// Opens the log, checks that it and the store may be used together, and rebuilds the store if need be.
@@ -559,7 +561,7 @@ impl Starting {
         if !is_purging {
             node.start_checks_and_purges();
         }
-        node.0.copies.start(raft.clone()).await;
+        node.0.mirrors.start(raft.clone()).await;
         let pacer = Pacer::new(init.writers);
         let counts = node.0.proposals.clone();
         spawn(proposer::run(
@@ -583,12 +585,16 @@ impl Node {
     fn start_checks_and_purges(&self) {
         let RunningNode {
             checker,
-            copies,
+            mirrors,
             outbox,
             ..
         } = &*self.0;
         spawn(checker.clone().run());
-        spawn(compact_log(checker.clone(), copies.clone(), outbox.clone()));
+        spawn(compact_log(
+            checker.clone(),
+            mirrors.clone(),
+            outbox.clone(),
+        ));
     }
 
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
@@ -749,7 +755,7 @@ impl Node {
         let store_error = |error: std::io::Error| Error::Store(error.to_string());
         let closed = async {
             self.stop_raft().await?;
-            self.0.copies.catch_up().await;
+            self.0.mirrors.catch_up().await;
             self.0.wal.clone().close().await.map_err(store_error)
         };
         // A log that has lost a file prepares no more segments, so a write may wait forever.

@@ -45,7 +45,7 @@ pub struct Stats {
     pub wal: WalStats,
     /// Whether the log takes no entries until it is purged.
     pub is_log_full: bool,
-    /// The checks and the copies.
+    /// The checks and the mirrors.
     pub durability: DurabilityStats,
     /// Entries proposed to the group.
     pub proposals: u64,
@@ -81,7 +81,7 @@ impl Node {
         let time = self.0.raft.time();
         let voter_sets = metrics.membership_config.membership().get_joint_config();
         let mut durability = self.0.checker.stats();
-        self.0.copies.describe(&mut durability);
+        self.0.mirrors.describe(&mut durability);
         Stats {
             durability,
             unavailable,

@@ -23,7 +23,7 @@ use engine::io::{Semaphore, timeout};
 
 use crate::consensus::applier::OnFatal;
 use crate::consensus::group::message::{PeerState, Voters};
-use crate::consensus::recovery::freshness::history::History;
+use crate::consensus::recovery::freshness::incarnations::IncarnationLog;
 use crate::consensus::recovery::freshness::{Cause, Evidence, Verdict, judge};
 use crate::consensus::types::{LeaderId, LogId, Vote};
 use crate::{Error, Result};
@@ -41,8 +41,8 @@ pub struct Floor {
 /// This node's permission to take part in Raft.
 pub struct Fence {
     dir: PathBuf,
-    history: RefCell<History>,
-    /// Serialises writes of the history.
+    incarnations: RefCell<IncarnationLog>,
+    /// Serialises writes of the incarnation log.
     writing: Semaphore,
     /// `None` while the node is fenced off.
     floor: Cell<Option<Floor>>,
@@ -52,7 +52,7 @@ pub struct Fence {
     resyncs: bool,
     /// Whether the node is resynchronising, and its log has not reached the floor yet.
     is_catching_up: Cell<bool>,
-    /// False if the history was lost with the log. Apply then accepts this node's start without
+    /// False if the incarnation log was lost with the log. Apply then accepts this node's start without
     /// checking that the directory knows the previous one.
     knows_starts: bool,
     on_fatal: OnFatal,
@@ -60,34 +60,34 @@ pub struct Fence {
 
 fn disk_failed(error: &io::Error) -> Error {
     Error::Store(format!(
-        "cannot access the incarnation history in the Raft directory: {error}"
+        "cannot access the incarnation log in the Raft directory: {error}"
     ))
 }
 
 impl Fence {
-    /// Reads the incarnation history in the log's directory.
+    /// Reads the incarnation log in the log's directory.
     ///
     /// # Errors
-    /// The history can't be read, or says that the directory is stale.
+    /// The incarnation log can't be read, or says that the directory is stale.
     pub fn open(dir: PathBuf, resyncs: bool, on_fatal: OnFatal) -> Result<Fence> {
-        let stored_history = History::read(&dir).map_err(|error| disk_failed(&error))?;
+        let stored_history = IncarnationLog::read(&dir).map_err(|error| disk_failed(&error))?;
         let verdict = judge(Evidence::Start {
-            history: stored_history.as_ref(),
+            incarnations: stored_history.as_ref(),
             resyncs,
         });
         if let Verdict::Stale(cause) = verdict {
             return Err(Error::stale(cause));
         }
-        let mut history = stored_history.unwrap_or_default();
-        history.unconfirmed = verdict == Verdict::Unconfirmed;
-        let knows_starts = !resyncs || history.has_served();
+        let mut incarnations = stored_history.unwrap_or_default();
+        incarnations.unconfirmed = verdict == Verdict::Unconfirmed;
+        let knows_starts = !resyncs || incarnations.has_served();
         let is_catching_up = Cell::new(resyncs);
-        let floor = Cell::new((!history.unconfirmed).then(Floor::default));
-        let history = RefCell::new(history);
+        let floor = Cell::new((!incarnations.unconfirmed).then(Floor::default));
+        let incarnations = RefCell::new(incarnations);
         let writing = Semaphore::new(1);
         Ok(Fence {
             dir,
-            history,
+            incarnations,
             writing,
             floor,
             started: Cell::default(),
@@ -98,7 +98,7 @@ impl Fence {
         })
     }
 
-    /// Whether the history shows which incarnations ran on this directory.
+    /// Whether the incarnation log shows which incarnations ran on this directory.
     pub fn knows_starts(&self) -> bool {
         self.knows_starts
     }
@@ -123,7 +123,7 @@ impl Fence {
 
     /// Whether the directory is known to be current.
     pub fn is_confirmed(&self) -> bool {
-        !self.history.borrow().unconfirmed
+        !self.incarnations.borrow().unconfirmed
     }
 
     /// Whether the node takes part in Raft.
@@ -133,7 +133,7 @@ impl Fence {
 
     /// Opens the fence if `states`, which include this node's, are enough to determine a floor.
     pub fn try_open(&self, states: &BTreeMap<u64, PeerState>) {
-        if !self.is_open() && self.history.borrow().stale.is_empty() {
+        if !self.is_open() && self.incarnations.borrow().stale.is_empty() {
             self.floor.set(floor(states));
         }
     }
@@ -163,27 +163,27 @@ impl Fence {
         self.resyncs
     }
 
-    /// Returns the history of starts, unless it was lost with the log and so proves nothing.
-    pub fn reliable_history(&self) -> Option<History> {
-        (self.knows_starts || self.is_confirmed()).then(|| self.history.borrow().clone())
+    /// Returns the incarnation log, unless it was lost with the log and so proves nothing.
+    pub fn reliable_incarnations(&self) -> Option<IncarnationLog> {
+        (self.knows_starts || self.is_confirmed()).then(|| self.incarnations.borrow().clone())
     }
 
     /// Durably records a start that is about to be proposed. Returns the nonces of all recorded starts.
     pub async fn record_start(&self, nonce: u64) -> Result<Vec<u64>> {
-        self.history.borrow_mut().record(nonce, 0);
+        self.incarnations.borrow_mut().record(nonce, 0);
         self.save().await?;
-        Ok(self.history.borrow().nonces())
+        Ok(self.incarnations.borrow().nonces())
     }
 
     /// Durably records that the start was applied, which confirms the directory.
     pub async fn confirm(&self, nonce: u64, incarnation: u32) -> Result<()> {
-        self.history.borrow_mut().record(nonce, incarnation);
-        self.history.borrow_mut().unconfirmed = false;
+        self.incarnations.borrow_mut().record(nonce, incarnation);
+        self.incarnations.borrow_mut().unconfirmed = false;
         self.started.set(Some(nonce));
         self.save().await
     }
 
-    /// Gives the history a new file identity, so that earlier copies of the directory stay recognisable when they are written
+    /// Gives the incarnation log a new file identity, so that earlier copies of the directory stay recognisable when they are written
     /// over it in place, as by `cp -a backup/. data/`.
     pub async fn invalidate_copies(&self) -> Result<()> {
         self.save().await
@@ -192,7 +192,7 @@ impl Fence {
     /// Takes the node out of Raft, and records that its directory is stale. Returns the error for the operator.
     pub async fn mark_stale(&self, cause: Cause) -> Error {
         self.floor.set(None);
-        self.history.borrow_mut().stale = cause.to_string();
+        self.incarnations.borrow_mut().stale = cause.to_string();
         let saved = timeout(RECORD_TIMEOUT, self.save()).await;
         if let Err(error) =
             saved.unwrap_or_else(|_| Err(disk_failed(&io::ErrorKind::TimedOut.into())))
@@ -220,8 +220,8 @@ impl Fence {
 
     async fn save(&self) -> Result<()> {
         let _permit = self.writing.acquire(1).await;
-        let history = self.history.borrow().clone();
-        history
+        let incarnations = self.incarnations.borrow().clone();
+        incarnations
             .write(&self.dir)
             .await
             .map_err(|error| disk_failed(&error))

@@ -2,23 +2,23 @@
 //!
 //! The truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of
 //! those, and any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata
-//! ([checker]). The drives hold [copies] of the checkpoint and the log, and a [roster] says which of them are current.
+//! ([checker]). The drives hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are current.
 //!
 //! Invariants:
 //! - The log is purged only up to the older of two verified checkpoints, unless its disk is full.
 //! - Rows that fail a check displace no checkpoint, and no shard is deleted on their word.
-//! - The only voter applies an entry only when it is in every copy that the roster lists.
+//! - The only voter applies an entry only when it is in every copy that the manifest lists.
 //! - A shard is deleted only when the entry that released it is in those copies.
 
 pub(crate) mod checker;
 pub(crate) mod checkpoint;
-pub(crate) mod copies;
 pub(crate) mod fence;
 pub(crate) mod freshness;
+pub(crate) mod manifest;
+pub(crate) mod mirrors;
 pub mod offline;
 pub(crate) mod rebuild;
 pub(crate) mod reconcile;
-pub(crate) mod roster;
 pub(crate) mod salvage;
 pub(crate) mod survey;
 
@@ -35,15 +35,15 @@ use crate::state::kv::Snapshot;
 use crate::state::record::{Member, SettingsRecord};
 use crate::{Error, Result};
 
-/// What a node writes into its checkpoints and rosters, so that a recovery can tell whose they are.
+/// What a node writes into its checkpoints and manifests, so that a recovery can tell whose they are.
 #[derive(Clone, Debug, Default)]
 pub struct Provenance {
     /// The cluster's id, 16 bytes.
     pub cluster: Vec<u8>,
     /// The cluster's name.
     pub cluster_name: String,
-    /// The number that the last recovery drew, or 0. Each lineage has its own copies.
-    pub lineage: u64,
+    /// The number that the last recovery drew, or 0. Each timeline has its own copies.
+    pub timeline: u64,
     /// The node's description of itself, without secrets; at most 2 KiB.
     pub node: Vec<u8>,
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use engine::io::random_u64;
 use openraft::BasicNode;
 
-pub use super::freshness::history::FILE_NAME as HISTORY_FILE;
-use super::freshness::history::History;
+pub use super::freshness::incarnations::FILE_NAME as INCARNATION_LOG_FILE;
+use super::freshness::incarnations::IncarnationLog;
+pub use super::manifest::MirrorManifest;
 use super::rebuild::{rebuild, replay};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
-pub use super::roster::Roster;
 pub use super::salvage::{Findings, Sources, salvage};
 pub use super::survey::{DriveMetadata, DriveSurvey};
 use super::{checkpoint, log_error};
@@ -25,10 +25,10 @@ use crate::state::kv::Kv;
 use crate::state::record::Member;
 use crate::{Error, Result};
 
-/// Whether `path` is an intact [`HISTORY_FILE`].
-pub fn is_history(path: &std::path::Path) -> bool {
+/// Whether `path` is an intact [`INCARNATION_LOG_FILE`].
+pub fn is_incarnation_log(path: &std::path::Path) -> bool {
     path.parent()
-        .is_some_and(|directory| matches!(History::read(directory), Ok(Some(_))))
+        .is_some_and(|directory| matches!(IncarnationLog::read(directory), Ok(Some(_))))
 }
 
 /// Whether the directory of a log holds a checkpoint. Blocks.
@@ -47,7 +47,7 @@ pub fn has_checkpoint(directory: &std::path::Path) -> bool {
 /// # Errors
 /// [`Error::Lost`] if the log is damaged, or no rebuild is possible. Other errors do not indicate damage.
 pub async fn prepare<K: Kv>(config: &WalConfig, kv: &Arc<K>, id: u64) -> Result<bool> {
-    History::read(&config.directory).map_err(log_error)?;
+    IncarnationLog::read(&config.directory).map_err(log_error)?;
     let wal = Wal::open(config.clone(), |_| ()).await.map_err(log_error)?;
     let prepared = prepare_with(&wal, kv, id).await;
     let closed = wal.close().await.map_err(log_error);
@@ -128,9 +128,9 @@ pub async fn refound<K: Kv>(
         wal.save_vote(vote).await?;
         wal.purge(last).await?;
         wal.close().await?;
-        let mut history = History::default();
-        history.record(incarnation.nonce, incarnation.incarnation);
-        history.write(&config.directory).await
+        let mut incarnations = IncarnationLog::default();
+        incarnations.record(incarnation.nonce, incarnation.incarnation);
+        incarnations.write(&config.directory).await
     };
     write_log.await.map_err(log_error)
 }

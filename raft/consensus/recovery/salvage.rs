@@ -1,7 +1,7 @@
 //! Puts together the latest metadata that the remains of a stopped node allow, for a recovery.
 //!
 //! Any intact store, checkpoint or backup can be the base. The intact parts of all logs continue it, so one log can bridge
-//! a bad sector in another. All sources must be of one lineage, because only there do equal entry ids mean equal entries.
+//! a bad sector in another. All sources must be of one timeline, because only there do equal entry ids mean equal entries.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;

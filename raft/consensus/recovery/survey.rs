@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::roster::{self, Roster};
+use super::manifest::{self, MirrorManifest};
 use crate::consensus::recovery::salvage::Findings;
 
-/// The roster and the copies on one drive.
+/// The manifest and the copies on one drive.
 pub struct DriveMetadata {
-    roster: Option<Roster>,
-    lineages: Vec<u64>,
+    manifest: Option<MirrorManifest>,
+    timelines: Vec<u64>,
 }
 
 impl DriveMetadata {
@@ -19,43 +19,48 @@ impl DriveMetadata {
     /// # Errors
     /// The copies cannot be listed.
     pub async fn read(path: &Path) -> io::Result<DriveMetadata> {
-        let roster = Roster::read(path).await;
-        let lineages = roster::lineages(path).await?;
-        Ok(DriveMetadata { roster, lineages })
+        let manifest = MirrorManifest::read(path).await;
+        let timelines = manifest::timelines(path).await?;
+        Ok(DriveMetadata {
+            manifest,
+            timelines,
+        })
     }
 }
 
-/// The rosters and the copies on a node's drives.
+/// The manifests and the copies on a node's drives.
 #[derive(Default)]
 pub struct DriveSurvey {
-    /// The newest roster.
-    pub roster: Option<Roster>,
-    /// The drives that have any roster, by number.
+    /// The newest manifest.
+    pub manifest: Option<MirrorManifest>,
+    /// The drives that have any manifest, by number.
     pub witnesses: BTreeMap<u32, PathBuf>,
-    /// The copies of each lineage: the number of the drive, and the directory.
+    /// The copies of each timeline: the number of the drive, and the directory.
     copies: BTreeMap<u64, Vec<(u32, PathBuf)>>,
 }
 
 impl DriveSurvey {
     /// Adds the drive with this number and directory. A drive that is never added counts as absent.
     pub fn add(&mut self, number: u32, path: PathBuf, metadata: DriveMetadata) {
-        for lineage in metadata.lineages {
-            let copy = (number, roster::copy_directory(&path, lineage));
-            self.copies.entry(lineage).or_default().push(copy);
+        for timeline in metadata.timelines {
+            let copy = (number, manifest::mirror_directory(&path, timeline));
+            self.copies.entry(timeline).or_default().push(copy);
         }
-        if metadata.roster.is_some() {
+        if metadata.manifest.is_some() {
             self.witnesses.insert(number, path);
         }
-        let both = [self.roster.take(), metadata.roster].into_iter().flatten();
-        self.roster = both.max_by_key(|roster| roster.number);
+        let both = [self.manifest.take(), metadata.manifest]
+            .into_iter()
+            .flatten();
+        self.manifest = both.max_by_key(|manifest| manifest.number);
     }
 
-    /// Returns the directories of the copies, current or not, by lineage.
+    /// Returns the directories of the copies, current or not, by timeline.
     pub fn directories(&self) -> BTreeMap<u64, Vec<PathBuf>> {
         let mut directories = BTreeMap::new();
-        for (lineage, copies) in &self.copies {
+        for (timeline, copies) in &self.copies {
             directories.insert(
-                *lineage,
+                *timeline,
                 copies.iter().map(|(_, path)| path.clone()).collect(),
             );
         }
@@ -63,37 +68,41 @@ impl DriveSurvey {
     }
 
     /// Returns why a store may lack acknowledged writes; `None` if the drives prove that it has them all.
-    pub fn doubt(&self, findings: &Findings) -> Option<String> {
-        let Some(roster) = self.roster.as_ref().filter(|roster| roster.is_only_voter) else {
+    pub fn possible_data_loss(&self, findings: &Findings) -> Option<String> {
+        let Some(manifest) = self
+            .manifest
+            .as_ref()
+            .filter(|manifest| manifest.is_only_voter)
+        else {
             return Some("the drives hold no copy that is known to be current".to_owned());
         };
-        // A newer roster reached more than half of the drives that worked then.
-        let present = roster
+        // A newer manifest reached more than half of the drives that worked then.
+        let present = manifest
             .drives
             .iter()
             .filter(|drive| self.witnesses.contains_key(drive))
             .count();
-        if 2 * present <= roster.drives.len() {
+        if 2 * present <= manifest.drives.len() {
             return Some(format!(
                 "only {present} of its {} drives were found, and the others may have newer metadata",
-                roster.drives.len()
+                manifest.drives.len()
             ));
         }
-        let mut copies = self.copies.get(&roster.lineage).into_iter().flatten();
-        if !copies
-            .any(|(drive, path)| roster.copies.contains(drive) && findings.exhausted.contains(path))
-        {
-            return Some(match roster.copies.first() {
+        let mut copies = self.copies.get(&manifest.timeline).into_iter().flatten();
+        if !copies.any(|(drive, path)| {
+            manifest.copies.contains(drive) && findings.exhausted.contains(path)
+        }) {
+            return Some(match manifest.copies.first() {
                 Some(drive) => format!(
                     "the current copy of the metadata, on drive {drive}, is missing or damaged"
                 ),
                 None => "no drive had a current copy of the metadata".to_owned(),
             });
         }
-        if findings.last_index < roster.applied_index {
+        if findings.last_index < manifest.applied_index {
             return Some(format!(
                 "the copies end at log entry {}, but the node had reached entry {}",
-                findings.last_index, roster.applied_index
+                findings.last_index, manifest.applied_index
             ));
         }
         findings

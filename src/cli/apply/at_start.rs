@@ -51,7 +51,7 @@ impl Applied {
         let path = data_dir.join(APPLIED_FILE);
         let Some(json) = files::read_optional(&path, Secrecy::Secret)? else {
             return Ok(Applied {
-                is_lost: identity::load(data_dir)?.record.lineage != 0,
+                is_lost: identity::load(data_dir)?.record.timeline != 0,
                 ..Applied::default()
             });
         };

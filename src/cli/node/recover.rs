@@ -30,9 +30,9 @@ pub struct Flags {
     /// Go back to the time of the backup, even if the log has later writes
     #[arg(long, requires = "from")]
     discard_log: bool,
-    /// History to keep, if `recover` has found several [default: the latest]
-    #[arg(long, value_name = "ID", conflicts_with_all = ["from", "confirm"])]
-    history: Option<u64>,
+    /// Timeline to keep, if `recover` has found several [default: the latest]
+    #[arg(long, alias = "history", value_name = "ID", conflicts_with_all = ["from", "confirm"])]
+    timeline: Option<u64>,
     /// Surviving drive of a node whose data directory is lost; repeatable
     #[arg(long, value_name = "DIR")]
     drive: Vec<PathBuf>,
@@ -71,7 +71,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let options = RecoveryOptions {
         from: backup.as_ref(),
         discards_log: flags.discard_log,
-        history: flags.history,
+        timeline: flags.timeline,
         drives: &flags.drive,
         node: flags.node.as_deref(),
     };
@@ -133,8 +133,9 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         "This makes {} the only voter of the cluster {}.",
         node.node_name, node.cluster_name
     )];
-    let is_complete =
-        recovery.doubt().is_none() && recovery.others().is_empty() && !position.is_unconfirmed();
+    let is_complete = recovery.possible_data_loss().is_none()
+        && recovery.others().is_empty()
+        && !position.is_unconfirmed();
     match &recovery.source {
         Source::Backup(file, backup, end) if *end == position => {
             let time = jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed())
@@ -214,7 +215,7 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
         lines.push(format!("- Only the intact part of it is used: {damage}."));
     }
     if matches!(recovery.source, Source::Local)
-        && let Some(doubt) = recovery.doubt_of_drives()
+        && let Some(doubt) = recovery.possible_data_loss_on_drives()
     {
         lines.push(format!("- WARNING: writes may be lost, because {doubt}."));
     }
@@ -228,14 +229,14 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
-    for (history, summary) in &recovery.rivals {
+    for (timeline, summary) in &recovery.divergent_timelines {
         lines.push(format!(
-            "- WARNING: the disks hold another history too. It has {}; this one has {}.",
+            "- WARNING: the disks hold another timeline too. It has {}; this one has {}.",
             describe_contents(summary),
             describe_contents(&recovery.summary)
         ));
         lines.push(format!(
-            "  The writes that only it has are lost. To keep it instead, add --history {history}."
+            "  The writes that only it has are lost. To keep it instead, add --timeline {timeline}."
         ));
     }
     if let Some(why) = &findings.inconsistency {
@@ -292,7 +293,7 @@ fn explain_position(position: &Position) -> Vec<String> {
             fork.kept
         ));
         lines.push(
-            "  does not say the same has another history: compare its entry with that one instead."
+            "  does not say the same has another timeline: compare its entry with that one instead."
                 .to_owned(),
         );
         if later_forks.is_empty() {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::drives::DriveHistory;
+use engine::drives::FaultCounts;
 use engine::placement::DriveId;
 use engine::placement::group::Group;
 use engine::placement::layout::DriveClass;
@@ -266,7 +266,7 @@ async fn reinstate(
         }
     }
     if is_corrupting {
-        drive.disk().update_history(DriveHistory::pardon);
+        drive.disk().update_history(FaultCounts::pardon);
     }
     Ok(AddedDrive {
         number,

@@ -11,7 +11,7 @@ use engine::io::timeout;
 use engine::rate::RateLimiter;
 use raft::state::record::CaRecord;
 
-use super::status::history::LoadHistory;
+use super::status::history::LoadSamples;
 use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::{LastContacts, NodeHealth};
@@ -79,7 +79,7 @@ pub struct Monitoring {
     /// When each member was last reachable.
     pub last_contacts: Rc<LastContacts>,
     /// The load of the last hour.
-    pub load: Rc<LoadHistory>,
+    pub load: Rc<LoadSamples>,
 }
 
 /// The parts of repair that operations read.

@@ -61,7 +61,7 @@ pub fn call_at<M: Message + Default>(
         cluster: identity.record.cluster.clone(),
         node: identity.record.node.clone(),
         purpose: PURPOSE_CONTROL,
-        lineage: identity.record.lineage,
+        timeline: identity.record.timeline,
         user: describe_user(),
         ..Hello::default()
     };

@@ -60,7 +60,7 @@ impl Dialler {
             cluster: record.cluster.clone(),
             node: record.node.clone(),
             nonce,
-            lineage: record.lineage,
+            timeline: record.timeline,
             cores: cores as u32,
             number: record.number().into(),
             core: core as u32,
@@ -109,8 +109,8 @@ impl Dialler {
                     "the node at {address} is not {node}"
                 )));
             }
-            if hello.lineage != self.hello.lineage {
-                return Err(io::Error::other(super::OTHER_LINEAGE));
+            if hello.timeline != self.hello.timeline {
+                return Err(io::Error::other(super::OTHER_TIMELINE));
             }
             Ok((stream, hello))
         };

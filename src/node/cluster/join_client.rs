@@ -20,7 +20,7 @@ use super::{ErrorCode, RpcError, RpcKind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result, note};
 use crate::identity::{Applicant, NodeRecord, Token};
-use crate::recovery::phase::StartHistory;
+use crate::recovery::phase::IncarnationLogFate;
 use crate::recovery::position::Position;
 use crate::recovery::replaced;
 
@@ -174,8 +174,8 @@ pub fn readmit(
         .get(&joined.number)
         .cloned()
         .unwrap_or_default();
-    // The old log must be gone before the node has the certificate and the lineage to connect.
-    replaced::request_resync(data.path(), StartHistory::Discard)?;
+    // The old log must be gone before the node has the certificate and the timeline to connect.
+    replaced::request_resync(data.path(), IncarnationLogFate::Discard)?;
     data.adopt_drives(&own_member, drives)?;
     applicant.record.node_name = own_member.name;
     applicant.record.host = own_member.host;
@@ -258,7 +258,7 @@ fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
     }
     let record = &mut applicant.record;
     record.number = joined.number;
-    record.lineage = joined.lineage;
+    record.timeline = joined.timeline;
     record.cluster_name = joined.cluster_name;
     record.members = NodeRecord::roster(&members);
     applicant.finish(

@@ -94,9 +94,9 @@ pub struct Joined {
     /// The data that a forced replacement has lost, for the operator.
     #[prost(string, optional, tag = "8")]
     pub loss: Option<String>,
-    /// See [`NodeRecord::lineage`].
+    /// See [`NodeRecord::timeline`].
     #[prost(fixed64, tag = "9")]
-    pub lineage: u64,
+    pub timeline: u64,
 }
 
 /// A validated join request that has not been committed yet.
@@ -150,7 +150,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
     let token = Token::verify(&call.token, issuer(&server.keys.identity())?)
         .map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
     // A recovery may have lost the records of used tokens and of removed issuers.
-    if token.lineage != server.record.lineage {
+    if token.timeline != server.record.timeline {
         return Err(ErrorCode::Denied
             .with("the token is older than `hamster recover`: make another at a running member"));
     }
@@ -174,7 +174,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
     let identity = server.keys.identity();
     let ca = issuer(&identity)?;
     Ok(Joined {
-        lineage: server.record.lineage,
+        timeline: server.record.timeline,
         certificate: ca
             .certify(node, &key)
             .map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
@@ -261,7 +261,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         force: call.force,
         readmit: call.readmit,
         generation: call.generation,
-        former_position: (node.lineage != token.lineage).then_some(position),
+        former_position: (node.timeline != token.timeline).then_some(position),
         needs_unused_address: call.needs_unused_address,
         address: node.advertised(node.listen_address()),
         name: node.node_name,

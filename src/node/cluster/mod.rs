@@ -93,9 +93,9 @@ pub struct Hello {
     /// In a reply: the connection is refused, because another process of the receiver's node is still connected.
     #[prost(bool, tag = "9")]
     pub duplicate: bool,
-    /// See [`NodeRecord::lineage`].
+    /// See [`NodeRecord::timeline`].
     #[prost(fixed64, tag = "10")]
-    pub lineage: u64,
+    pub timeline: u64,
     /// From a CLI command: its user and its process, for the log. The receiver cannot verify it.
     #[prost(string, tag = "11")]
     pub user: String,
@@ -108,8 +108,8 @@ pub const PURPOSE_RAFT: u32 = 2;
 /// The purpose of connections that carry shard data.
 pub const PURPOSE_DATA: u32 = 3;
 
-/// The error message for a connection between two lineages.
-const OTHER_LINEAGE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node \
+/// The error message for a connection between two timelines.
+const OTHER_TIMELINE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node \
      that was left out, with a token from the recovered cluster";
 
 /// The current members as one node knows them. Field numbers are frozen.

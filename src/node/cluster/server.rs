@@ -146,7 +146,7 @@ impl<H: Handler> Server<H> {
             cluster: self.record.cluster.clone(),
             node: self.record.node.clone(),
             purpose: hello.purpose,
-            lineage: self.record.lineage,
+            timeline: self.record.timeline,
             cores: self.cores.into(),
             number: self.record.number().into(),
             ..reply
@@ -211,8 +211,8 @@ impl<H: Handler> Server<H> {
                 "your certificate does not belong to the node {node}"
             )));
         }
-        if hello.lineage != self.record.lineage {
-            return Err(ErrorCode::Denied.with(super::OTHER_LINEAGE));
+        if hello.timeline != self.record.timeline {
+            return Err(ErrorCode::Denied.with(super::OTHER_TIMELINE));
         }
         match hello.purpose {
             PURPOSE_CONTROL | PURPOSE_RAFT | PURPOSE_DATA => Ok(hello),

@@ -4,7 +4,7 @@
 use std::fs;
 
 use super::*;
-use crate::recovery::phase::{Phase, StartHistory};
+use crate::recovery::phase::{IncarnationLogFate, Phase};
 use crate::recovery::replaced;
 
 #[test]
@@ -269,7 +269,7 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
             .map(|name| names(&dir.path().join(place).join(name)).unwrap().concat())
     };
     write_metadata(&data, "first");
-    replaced::request_resync(dir.path(), StartHistory::Keep).unwrap();
+    replaced::request_resync(dir.path(), IncarnationLogFate::Keep).unwrap();
     data.set_aside(METADATA_DIR).unwrap();
     assert_eq!(
         data.prepare_start(),
@@ -284,7 +284,7 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
         )
     );
     write_metadata(&data, "partial");
-    replaced::request_resync(dir.path(), StartHistory::Keep).unwrap();
+    replaced::request_resync(dir.path(), IncarnationLogFate::Keep).unwrap();
     assert_eq!(data.prepare_start(), Ok(Phase::Resyncing));
     assert_eq!(holds("replaced"), ["first"; 2], "R2: damaged again");
     write_metadata(&data, "partial");

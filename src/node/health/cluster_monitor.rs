@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::{DiskFault, DriveHistory};
+use engine::drives::{DiskFault, FaultCounts};
 use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use raft::Metadata;
@@ -116,7 +116,7 @@ fn class_stats(class: &Class, own_drives: &[&Drive]) -> ClassStats {
 
 fn drive_stats(drive: &Drive) -> DriveStats {
     let counts = drive.counts.unwrap_or_default();
-    let mut history = DriveHistory::default();
+    let mut history = FaultCounts::default();
     history.read_errors = counts.read_errors;
     history.write_errors = counts.write_errors;
     history.corrupt_shards = counts.corrupt_shards;

@@ -118,9 +118,9 @@ pub struct NodeRecord {
     /// The members, by number, as this node last knew them. It trusts them until its own metadata supersedes this list.
     #[prost(btree_map = "uint32, message", tag = "13")]
     pub members: BTreeMap<u32, MemberRecord>,
-    /// 0, or the random number that the cluster's last recovery drew. Nodes of different lineages refuse each other.
+    /// 0, or the random number that the cluster's last recovery drew. Nodes of different timelines refuse each other.
     #[prost(fixed64, tag = "14")]
-    pub lineage: u64,
+    pub timeline: u64,
 }
 
 impl NodeRecord {

@@ -249,7 +249,7 @@ fn the_node_record_format_is_stable() {
         number: 0,
         advertise: String::new(),
         members: BTreeMap::new(),
-        lineage: 0,
+        timeline: 0,
     };
     let golden = concat!(
         "484d53526e6f64650100000045000000",

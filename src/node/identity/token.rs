@@ -46,9 +46,9 @@ pub struct Token {
     /// The public key of the issuing member.
     #[prost(bytes = "vec", tag = "6")]
     pub issuer: Vec<u8>,
-    /// The issuer's [`super::NodeRecord::lineage`].
+    /// The issuer's [`super::NodeRecord::timeline`].
     #[prost(fixed64, tag = "7")]
-    pub lineage: u64,
+    pub timeline: u64,
     /// A generation that the cluster has reached for certain; 0 from version 0.3 and earlier.
     #[prost(uint32, tag = "8")]
     pub generation_min: u32,
@@ -79,7 +79,7 @@ impl Token {
             cluster: issuer.record.cluster.clone(),
             issuer: issuer.public_key()?,
             ca_fingerprint: ca.fingerprint.to_vec(),
-            lineage: issuer.record.lineage,
+            timeline: issuer.record.timeline,
             generation_min: OLDEST_GENERATION,
             id: new_id(),
             expires_unix_ms: unix_ms() + ttl.as_millis() as u64,

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::{Verdict, verify_shard};
-use engine::drives::{DriveHistory, UnconfirmedShard};
+use engine::drives::{FaultCounts, UnconfirmedShard};
 use engine::io::spawn;
 use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
@@ -103,7 +103,7 @@ impl Context {
                     if is_corruption(&error)
                         && let Some(drive) = self.shards.drive(drive)
                     {
-                        drive.disk().update_history(DriveHistory::add_corrupt_shard);
+                        drive.disk().update_history(FaultCounts::add_corrupt_shard);
                     }
                 }
                 Verdict::Intact(_) => {

@@ -50,10 +50,10 @@ fn resume(config: &Config) -> Result<()> {
     let data = DataDir::lock(&config.data_dir)?;
     let paths = [&config.drives[..], &data.drive_paths()].concat();
     let node = drives::owner(&paths)?.unwrap_or_default();
-    let roster = sources::survey(&paths, &node).roster;
+    let manifest = sources::survey(&paths, &node).manifest;
     let options = RecoveryOptions {
         drives: &config.drives,
-        history: roster.map(|roster| roster.lineage),
+        timeline: manifest.map(|manifest| manifest.timeline),
         ..RecoveryOptions::default()
     };
     restore_with(&data, &options, "a restoration was interrupted")
@@ -61,8 +61,8 @@ fn resume(config: &Config) -> Result<()> {
 
 /// Returns the epoch of the metadata on these drives, if the node with this id kept every acknowledged write on them.
 pub fn epoch_of_copies(paths: &[PathBuf], node: &[u8]) -> Option<u32> {
-    let roster = sources::survey(paths, node).roster?;
-    roster.is_only_voter.then_some(roster.epoch)
+    let manifest = sources::survey(paths, node).manifest?;
+    manifest.is_only_voter.then_some(manifest.epoch)
 }
 
 /// Returns one of `paths` that holds a drive which was absent when the node restored itself. It may have other metadata.
@@ -110,8 +110,8 @@ pub fn take_in_late_drive(data: &DataDir, paths: &[PathBuf], problem: &str) -> R
         ..RecoveryOptions::default()
     };
     let recovery = Recovery::plan(data, &options)?;
-    if recovery.rivals.is_empty()
-        && let Some(doubt) = recovery.doubt()
+    if recovery.divergent_timelines.is_empty()
+        && let Some(doubt) = recovery.possible_data_loss()
     {
         tracing::error!(
             "{problem}, and {doubt}. To use that drive, stop the node and name it to `hamster recover`"
@@ -156,8 +156,8 @@ fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
 }
 
 fn run_if_lossless(recovery: Recovery<'_>, problem: &str) -> Result<()> {
-    if let Some(doubt) = recovery.doubt() {
-        let advice = if recovery.rivals.is_empty() {
+    if let Some(doubt) = recovery.possible_data_loss() {
+        let advice = if recovery.divergent_timelines.is_empty() {
             "Mount all of its drives, and give each with --drive. To accept the loss of the latest \
              writes instead, run `hamster recover --force`"
         } else {

@@ -25,7 +25,7 @@ const RESYNCING: &str = "resync";
 /// holds its own file identity, so that a copy of the directory cannot either.
 const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
-/// The contents of [`RESYNC_REQUESTED`] for [`StartHistory::Keep`].
+/// The contents of [`RESYNC_REQUESTED`] for [`IncarnationLogFate::Keep`].
 const KEEPS_HISTORY: &[u8] = b"keep the history\n";
 /// The contents of [`RECOVERING`] for [`Phase::Restoring`].
 const AUTOMATIC: &[u8] = b"automatic\n";
@@ -38,7 +38,7 @@ pub enum Phase {
     /// `init` ran in this very directory, and the next start may create the Raft group.
     Founding,
     /// The next start moves the log and the store to `replaced/`.
-    ResyncRequested(StartHistory),
+    ResyncRequested(IncarnationLogFate),
     /// The log and the store have moved, and the node gets the metadata from the leader again.
     Resyncing,
     /// `recover` has begun and not finished. The node must not start.
@@ -50,7 +50,7 @@ pub enum Phase {
 /// What a resynchronisation does with the history of starts, by which a node detects that its
 /// directory is stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartHistory {
+pub enum IncarnationLogFate {
     /// The new log directory gets a copy.
     Keep,
     /// An operator has vouched for the directory.
@@ -71,8 +71,8 @@ impl Phase {
         if request.exists() {
             // Damage must not pass for an operator's consent.
             let history = match read_marker(&request)? {
-                Some(contents) if contents.is_empty() => StartHistory::Discard,
-                _ => StartHistory::Keep,
+                Some(contents) if contents.is_empty() => IncarnationLogFate::Discard,
+                _ => IncarnationLogFate::Keep,
             };
             return Ok(Phase::ResyncRequested(history));
         }
@@ -91,7 +91,7 @@ impl Phase {
         if let Some(name) = marker {
             let path = data_dir.join(name);
             let contents = match self {
-                Phase::ResyncRequested(StartHistory::Keep) => KEEPS_HISTORY,
+                Phase::ResyncRequested(IncarnationLogFate::Keep) => KEEPS_HISTORY,
                 Phase::Restoring => AUTOMATIC,
                 _ => b"",
             };
@@ -190,8 +190,8 @@ mod tests {
     const PHASES: [Phase; 7] = [
         Phase::Normal,
         Phase::Founding,
-        Phase::ResyncRequested(StartHistory::Keep),
-        Phase::ResyncRequested(StartHistory::Discard),
+        Phase::ResyncRequested(IncarnationLogFate::Keep),
+        Phase::ResyncRequested(IncarnationLogFate::Discard),
         Phase::Resyncing,
         Phase::Recovering,
         Phase::Restoring,
@@ -224,12 +224,12 @@ mod tests {
             (
                 "resync.begin",
                 b"keep the history\n",
-                Phase::ResyncRequested(StartHistory::Keep),
+                Phase::ResyncRequested(IncarnationLogFate::Keep),
             ),
             (
                 "resync.begin",
                 b"keep the hist\0\0",
-                Phase::ResyncRequested(StartHistory::Keep),
+                Phase::ResyncRequested(IncarnationLogFate::Keep),
             ),
             ("recovering", b"", Phase::Recovering),
         ] {

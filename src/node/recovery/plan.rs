@@ -1,8 +1,8 @@
 //! Founds a cluster anew on one stopped member, after its quorum is lost for good: from what is left in its data directory
 //! and on its drives, or from a backup. [`Recovery::plan`] builds the new store, and [`Recovery::run`] puts it in place.
 //!
-//! The recovered cluster keeps its id, on which the master keys depend, and draws a new lineage. The former members do not know
-//! that lineage, so they and the recovered cluster refuse each other.
+//! The recovered cluster keeps its id, on which the master keys depend, and draws a new timeline. The former members do not know
+//! that timeline, so they and the recovered cluster refuse each other.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
-use raft::offline::{self, DriveSurvey, Findings, Roster, Terms};
+use raft::offline::{self, DriveSurvey, Findings, MirrorManifest, Terms};
 use raft::state::cluster::census::Census;
 use raft::state::generation::require_recent;
 use raft::state::kv::{DiskKv, Kv, Reader};
@@ -42,8 +42,8 @@ pub struct RecoveryOptions<'a> {
     pub from: Option<&'a BackupFile>,
     /// Whether to go back to the time of the backup, even if a log continues it.
     pub discards_log: bool,
-    /// The lineage to recover; `None` for the latest.
-    pub history: Option<u64>,
+    /// The timeline to recover; `None` for the latest.
+    pub timeline: Option<u64>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
     /// The member's name. It is needed only if neither an identity nor a drive identifies the node.
@@ -130,8 +130,8 @@ pub struct Recovery<'a> {
     store: PathBuf,
     _scratch: Scratch,
     _drive_locks: Vec<File>,
-    /// Other lineages with entries that this one lacks, and whose loss nobody has confirmed.
-    pub rivals: Vec<(u64, Summary)>,
+    /// Other timelines with entries that this one lacks, and whose loss nobody has confirmed.
+    pub divergent_timelines: Vec<(u64, Summary)>,
     /// What was found while that store was built.
     pub findings: Findings,
     /// The node's record.
@@ -238,7 +238,7 @@ impl<'a> Recovery<'a> {
         recovery.own_position = own_position;
         if recovery.summary.end.is_none() {
             let damage = recovery.findings.damage.first().cloned();
-            let cause = recovery.doubt_of_drives().or(damage);
+            let cause = recovery.possible_data_loss_on_drives().or(damage);
             return Err(recovery.needs_backup(cause.as_deref().unwrap_or("it holds no metadata")));
         }
         if let Source::Backup(_, backup, _) = &recovery.source {
@@ -278,7 +278,7 @@ impl<'a> Recovery<'a> {
             source = Source::Backup(file, backup, summary.position());
         }
         let scratch = Scratch::create(data)?;
-        let best = sources::best(data, node.lineage, &survey, options, &scratch)?;
+        let best = sources::best(data, node.timeline, &survey, options, &scratch)?;
         Ok(Recovery {
             data,
             drives: options.drives,
@@ -287,7 +287,7 @@ impl<'a> Recovery<'a> {
             store: best.path,
             _scratch: scratch,
             _drive_locks: drive_locks,
-            rivals: best.rivals,
+            divergent_timelines: best.divergent_timelines,
             findings: best.findings,
             node,
             source,
@@ -298,7 +298,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Returns why the metadata may lack acknowledged writes; `None` if the drives prove that it has them all.
-    pub fn doubt(&self) -> Option<String> {
+    pub fn possible_data_loss(&self) -> Option<String> {
         if self
             .others()
             .iter()
@@ -306,20 +306,20 @@ impl<'a> Recovery<'a> {
         {
             return Some("other members may have newer metadata".to_owned());
         }
-        if !self.rivals.is_empty() {
+        if !self.divergent_timelines.is_empty() {
             return Some(
-                "the node has two histories, each with log entries that the other lacks".to_owned(),
+                "the node has two timelines, each with log entries that the other lacks".to_owned(),
             );
         }
-        self.survey.doubt(&self.findings)
+        self.survey.possible_data_loss(&self.findings)
     }
 
     /// Returns why the drives of a single node do not vouch for the metadata.
-    pub fn doubt_of_drives(&self) -> Option<String> {
-        if !self.survey.roster.as_ref()?.is_only_voter {
+    pub fn possible_data_loss_on_drives(&self) -> Option<String> {
+        if !self.survey.manifest.as_ref()?.is_only_voter {
             return None;
         }
-        self.survey.doubt(&self.findings)
+        self.survey.possible_data_loss(&self.findings)
     }
 
     fn needs_backup(&self, cause: &str) -> Error {
@@ -431,7 +431,7 @@ impl<'a> Recovery<'a> {
             Confirmation::Unnecessary => Phase::Restoring,
         })?;
         let record = NodeRecord {
-            lineage: random_u64().max(1),
+            timeline: random_u64().max(1),
             members: BTreeMap::new(),
             ..self.node
         };
@@ -450,7 +450,11 @@ impl<'a> Recovery<'a> {
         let kv = DiskKv::open(&store).map_err(failed)?;
         let terms = Terms {
             is_lossless: confirmation == Confirmation::Unnecessary,
-            epoch_of_drives: self.survey.roster.as_ref().map_or(0, |roster| roster.epoch),
+            epoch_of_drives: self
+                .survey
+                .manifest
+                .as_ref()
+                .map_or(0, |manifest| manifest.epoch),
             keeps_orphans_until_ms: match confirmation {
                 Confirmation::Required => 0,
                 Confirmation::Unnecessary => unix_ms() + ORPHAN_GRACE_MS,
@@ -470,10 +474,10 @@ impl<'a> Recovery<'a> {
 
 /// Records a recovery on the drives, so that the former data directory refuses to start with them.
 fn raise_epoch(survey: &DriveSurvey, epoch: u32) -> Result<()> {
-    let Some(old) = &survey.roster else {
+    let Some(old) = &survey.manifest else {
         return Ok(());
     };
-    let roster = Roster {
+    let manifest = MirrorManifest {
         number: old.next_number(),
         epoch,
         ..old.clone()
@@ -482,9 +486,9 @@ fn raise_epoch(survey: &DriveSurvey, epoch: u32) -> Result<()> {
         "cannot write to any of the drives: see `dmesg`",
     ));
     for path in survey.witnesses.values() {
-        let roster = roster.clone();
+        let manifest = manifest.clone();
         let written = drives::with_deadline(path, move |path| {
-            let written = engine::io::block_on(roster.write(path));
+            let written = engine::io::block_on(manifest.write(path));
             written
                 .and_then(|result| result)
                 .map_err(|error| error.to_string())

@@ -13,9 +13,9 @@
 
 use std::path::{Path, PathBuf};
 
-use raft::offline::HISTORY_FILE;
+use raft::offline::INCARNATION_LOG_FILE;
 
-use super::phase::{Phase, StartHistory};
+use super::phase::{IncarnationLogFate, Phase};
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 pub const REPLACED_DIR: &str = "replaced";
 
 /// Makes the next start of the node in this data directory resynchronise.
-pub fn request_resync(data_dir: &Path, history: StartHistory) -> Result<()> {
+pub fn request_resync(data_dir: &Path, history: IncarnationLogFate) -> Result<()> {
     // In any other phase, `replaced/` holds what was set aside for the event that is not over yet.
     if matches!(Phase::read(data_dir)?, Phase::Normal | Phase::Founding) {
         archive(data_dir)?;
@@ -64,7 +64,7 @@ impl DataDir {
                 self.set_aside(METADATA_DIR)?;
                 self.set_aside(LOG_DIR)?;
                 self.create_private_dirs()?;
-                if history == StartHistory::Keep {
+                if history == IncarnationLogFate::Keep {
                     self.copy_history_back()?;
                 }
                 Phase::Resyncing.write(self.path())?;
@@ -77,12 +77,15 @@ impl DataDir {
     /// Copies the history of starts from the log that was set aside, unless it is damaged too.
     fn copy_history_back(&self) -> Result<()> {
         let old_log = self.path().join(REPLACED_DIR).join(LOG_DIR);
-        let history = old_log.join(HISTORY_FILE);
-        if !raft::offline::is_history(&history) {
+        let history = old_log.join(INCARNATION_LOG_FILE);
+        if !raft::offline::is_incarnation_log(&history) {
             return Ok(());
         }
         let bytes = files::read(&history, Secrecy::Public)?;
-        files::replace_secret(&self.path().join(LOG_DIR).join(HISTORY_FILE), &bytes)
+        files::replace_secret(
+            &self.path().join(LOG_DIR).join(INCARNATION_LOG_FILE),
+            &bytes,
+        )
     }
 
     /// Moves the log's or the store's directory to `replaced/`. If an earlier step has done that, deletes the newer one.

@@ -40,9 +40,9 @@ pub fn survey(paths: &[PathBuf], node: &[u8]) -> DriveSurvey {
     survey
 }
 
-/// Returns the node's description of itself in its newest roster.
+/// Returns the node's description of itself in its newest manifest.
 pub fn node_record(survey: &DriveSurvey) -> Option<NodeRecord> {
-    let record = NodeRecord::decode(&survey.roster.as_ref()?.node[..]).ok()?;
+    let record = NodeRecord::decode(&survey.manifest.as_ref()?.node[..]).ok()?;
     record.is_valid().then_some(record)
 }
 
@@ -66,49 +66,49 @@ impl Drop for Scratch {
     }
 }
 
-/// A store that was built from the remains of one lineage.
+/// A store that was built from the remains of one timeline.
 #[derive(Default)]
 pub struct Candidate {
-    pub lineage: u64,
+    pub timeline: u64,
     pub path: PathBuf,
     pub summary: Summary,
     pub findings: Findings,
-    /// See [`super::Recovery::rivals`].
-    pub rivals: Vec<(u64, Summary)>,
+    /// See [`super::Recovery::divergent_timelines`].
+    pub divergent_timelines: Vec<(u64, Summary)>,
 }
 
-/// Builds a store from each lineage, and returns that of the latest one. The data directory is of `own_lineage`.
+/// Builds a store from each timeline, and returns that of the latest one. The data directory is of `own_timeline`.
 pub fn best(
     data: &DataDir,
-    own_lineage: u64,
+    own_timeline: u64,
     survey: &DriveSurvey,
     options: &RecoveryOptions<'_>,
     scratch: &Scratch,
 ) -> Result<Candidate> {
-    let mut groups = BTreeMap::from([(own_lineage, Sources::default())]);
+    let mut groups = BTreeMap::from([(own_timeline, Sources::default())]);
     let mut damage = Vec::new();
     if !options.discards_log {
-        groups.insert(own_lineage, local_sources(data, scratch, &mut damage)?);
-        for (lineage, directories) in survey.directories() {
+        groups.insert(own_timeline, local_sources(data, scratch, &mut damage)?);
+        for (timeline, directories) in survey.directories() {
             groups
-                .entry(lineage)
+                .entry(timeline)
                 .or_default()
                 .directories
                 .extend(directories);
         }
     }
-    if let Some(chosen) = options.history {
-        groups.retain(|lineage, _| *lineage == chosen);
+    if let Some(chosen) = options.timeline {
+        groups.retain(|timeline, _| *timeline == chosen);
         if groups.is_empty() {
             return Err(Error::usage(format!(
-                "these disks hold no history {chosen}: check --history, --data-dir and --drive"
+                "these disks hold no timeline {chosen}: check --timeline, --data-dir and --drive"
             )));
         }
     }
     let mut candidates = Vec::new();
-    for (lineage, mut sources) in groups {
+    for (timeline, mut sources) in groups {
         sources.backup = options.from.map(|file| file.rewound()).transpose()?;
-        let path = scratch.0.join(format!("{lineage:016x}"));
+        let path = scratch.0.join(format!("{timeline:016x}"));
         let kv = Arc::new(DiskKv::open(&path).map_err(failed)?);
         let findings = offline_work(offline::salvage(sources, &kv))?;
         let summary = Summary::of(&kv.snapshot())?;
@@ -116,19 +116,19 @@ pub fn best(
             damage.extend(findings.damage);
         } else {
             candidates.push(Candidate {
-                lineage,
+                timeline,
                 path,
                 summary,
                 findings,
-                rivals: Vec::new(),
+                divergent_timelines: Vec::new(),
             });
         }
     }
-    // A member that was readmitted after a recovery of its own has left a lineage with a higher epoch behind.
+    // A member that was readmitted after a recovery of its own has left a timeline with a higher epoch behind.
     let is_in_use = |candidate: &Candidate| {
-        survey.roster.as_ref().is_some_and(|roster| {
-            [own_lineage, roster.lineage].contains(&candidate.lineage)
-                && candidate.summary.epoch >= roster.epoch
+        survey.manifest.as_ref().is_some_and(|manifest| {
+            [own_timeline, manifest.timeline].contains(&candidate.timeline)
+                && candidate.summary.epoch >= manifest.epoch
         })
     };
     candidates.sort_by_key(|candidate| {
@@ -146,7 +146,8 @@ pub fn best(
             .position()
             .has_overlooked(&other.summary.position())
         {
-            best.rivals.push((other.lineage, other.summary));
+            best.divergent_timelines
+                .push((other.timeline, other.summary));
         }
     }
     best.findings.damage.extend(damage);

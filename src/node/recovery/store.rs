@@ -19,7 +19,7 @@ use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, files, record_generation};
 use crate::error::{Error, Result};
 use crate::fatal;
 use crate::identity::NodeRecord;
-use crate::recovery::phase::{Phase, StartHistory};
+use crate::recovery::phase::{IncarnationLogFate, Phase};
 use crate::recovery::replaced::{REPLACED_DIR, request_resync};
 
 /// Returns the store, and the phase in which the node starts. A restoration changes the stored identity.
@@ -67,7 +67,7 @@ pub fn open(
                  again. The old files are in {REPLACED_DIR}/, which can be deleted once the node is \
                  ready"
             );
-            request_resync(data.path(), StartHistory::Keep)?;
+            request_resync(data.path(), IncarnationLogFate::Keep)?;
             phase = data.prepare_start()?;
             opened = open_and_prepare(data, id, memory);
         } else if epoch_of_copies.is_some() {
@@ -154,7 +154,7 @@ pub fn on_lost(
         if !record.has_peers() {
             fatal::exit(&record.remedy().advise(Error::damaged(damage)));
         }
-        match request_resync(&data_dir, StartHistory::Keep) {
+        match request_resync(&data_dir, IncarnationLogFate::Keep) {
             Ok(()) => fatal::exit(&Error::failed(format!(
                 "{damage}: start this node again to get the metadata from the other members"
             ))),

@@ -194,7 +194,7 @@ fn provenance(record: &NodeRecord) -> raft::Provenance {
     raft::Provenance {
         cluster: record.cluster.clone(),
         cluster_name: record.cluster_name.clone(),
-        lineage: record.lineage,
+        timeline: record.timeline,
         node: prost::Message::encode_to_vec(&without_members),
     }
 }
@@ -487,7 +487,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
 /// Takes over the identity that a restoration has stored, if there was one.
 fn reload_identity(data: &DataDir, local: &mut LocalNode) -> Result<()> {
     let stored = identity::load(data.path())?;
-    if stored.record.lineage != local.record.lineage {
+    if stored.record.timeline != local.record.timeline {
         local.record = stored.record.clone();
         local.cluster_tls.update(|_| Ok(stored.clone()))?;
     }

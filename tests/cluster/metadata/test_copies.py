@@ -54,9 +54,9 @@ def drive_flags(node):
     return [f"--drive={path}" for path in node.drives]
 
 
-def recover_other_history(node):
-    history = re.search(r"--history (\d+)", node.run_command("recover", *drive_flags(node))[1])[1]
-    node.does("recover", "--force", "--history", history, *drive_flags(node))
+def recover_other_timeline(node):
+    timeline = re.search(r"--timeline (\d+)", node.run_command("recover", *drive_flags(node))[1])[1]
+    node.does("recover", "--force", "--timeline", timeline, *drive_flags(node))
     serve(node)
 
 
@@ -131,7 +131,7 @@ def test_half_of_the_drives_prove_nothing(lab):
         assert "only 2 of its 4 drives" in refusal(node)
 
 
-def test_a_history_that_a_restoration_overlooked_is_not_dropped(lab):
+def test_a_timeline_that_a_restoration_overlooked_is_not_dropped(lab):
     """Regression: late mounts alone lost acknowledged writes."""
     node = lab.add(drives=3)
     node.stop()
@@ -142,12 +142,12 @@ def test_a_history_that_a_restoration_overlooked_is_not_dropped(lab):
     with unmounted(node.data_dir):
         serve(node)
         node.stop()
-    assert "two histories" in refusal(node)
-    recover_other_history(node)
+    assert "two timelines" in refusal(node)
+    recover_other_timeline(node)
     assert re.search(r"backup-interval +7 ?h", node.does("tune"))
 
 
-def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_history(lab):
+def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_timeline(lab):
     node = lab.add(drives=3)
     assert holders(node) == node.drives[:1]
     node.stop()
@@ -159,8 +159,8 @@ def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_history(l
         serve(node)
         node.stop()
     shutil.rmtree(node.data_dir)
-    assert "two histories" in refusal(node)
-    recover_other_history(node)
+    assert "two timelines" in refusal(node)
+    recover_other_timeline(node)
     node.check(objects)
 
 
@@ -179,7 +179,7 @@ def test_an_unconfirmed_recovery_does_not_hide_a_better_copy_that_returns(lab):
         serve(node)
         node.stop()
     assert "every acknowledged write" not in node.run_command("recover", *drive_flags(node))[1]
-    recover_other_history(node)
+    recover_other_timeline(node)
     node.check(objects)
 
 
@@ -198,8 +198,8 @@ def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
         node.does("scrub")
         until(lambda: "drive_unverified" not in node.checks(), what="the inventory")
         node.stop()
-    assert "two histories" in refusal(node)
-    recover_other_history(node)
+    assert "two timelines" in refusal(node)
+    recover_other_timeline(node)
     node.check(objects)
 
 
@@ -260,7 +260,7 @@ def test_a_drive_that_was_absent_during_a_restoration_is_used_again(lab):
     node.check(objects)
 
 
-def test_the_history_that_a_rollback_has_abandoned_does_not_come_back(lab):
+def test_the_timeline_that_a_rollback_has_abandoned_does_not_come_back(lab):
     node = lab.add(drives=3)
     backup = node.data_dir.with_name("backup")
     node.does("backup", backup)

@@ -13,7 +13,7 @@ use crate::cause::ExitCause;
 use crate::check::availability::RECOVERY;
 use crate::check::voters;
 use crate::drive::Loss;
-use crate::machine::{Directory, Machine, StartHistory, WAL_DIR};
+use crate::machine::{Directory, IncarnationLogFate, Machine, WAL_DIR};
 use crate::workload::BlobSize;
 
 /// The time within which a stale node that can reach all others must report that it is stale and exit.
@@ -178,13 +178,13 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
     node.stale.set(true);
     if loss == LogLoss::Whole {
         let history = if random.one_in(2) {
-            StartHistory::Kept
+            IncarnationLogFate::Kept
         } else {
-            StartHistory::Deleted
+            IncarnationLogFate::Deleted
         };
         node.resync(history);
     } else if super::log_end::damage_and_check(&node, random).await? {
-        node.resync(StartHistory::Kept);
+        node.resync(IncarnationLogFate::Kept);
     }
     node.start();
     for other in &behind {

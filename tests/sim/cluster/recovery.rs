@@ -17,7 +17,7 @@ use super::faults::up_to;
 use super::{CONVERGE_TIMEOUT, Cluster, Node, mistakes, propose};
 use crate::check::availability::RECOVERY;
 use crate::check::{placement, voters};
-use crate::machine::{Machine, StartHistory};
+use crate::machine::{IncarnationLogFate, Machine};
 use crate::metadata;
 use crate::workload::write_to_be_lost;
 
@@ -42,7 +42,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         node.power_off(random);
     }
     let mut identity = survivor.identity();
-    identity.record.lineage = random.number().max(1);
+    identity.record.timeline = random.number().max(1);
     identity.record.members = Default::default();
     survivor.set_identity(identity);
     if random.one_in(2) {
@@ -111,7 +111,7 @@ async fn refound(node: &Rc<Node>) -> Result<(), String> {
     )
     .await?;
     node.set_kv(kv.fork());
-    node.delete_log(StartHistory::Deleted);
+    node.delete_log(IncarnationLogFate::Deleted);
     metadata::refound(node, Terms::default()).await
 }
 
@@ -139,7 +139,7 @@ async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(),
     timeout(CONVERGE_TIMEOUT, admitted)
         .await
         .map_err(|_| format!("liveness: node {} is not readmitted", node.number))?;
-    node.resync(StartHistory::Deleted);
+    node.resync(IncarnationLogFate::Deleted);
     node.enrol(issuer, &placement::members(&cluster.rows()));
     node.start();
     cluster.set_nodes([cluster.nodes(), vec![node]].concat());

@@ -142,7 +142,7 @@ impl RpcHandler {
             acknowledged: last_seen.acknowledged,
             membership: last_seen.membership,
         };
-        let history = fence.reliable_history();
+        let incarnations = fence.reliable_incarnations();
         let last_log = monitor.last_log().map_or(0, |id| id.index);
         let membership = *raft
             .group
@@ -151,7 +151,7 @@ impl RpcHandler {
             .membership_config
             .log_id();
         let mut own_state = OwnState {
-            history: history.as_ref(),
+            incarnations: incarnations.as_ref(),
             log_index: last_log.max(raft.shared.progress.applied()),
             membership: membership.map(|id| id.index),
             is_only_voter: raft.is_only_voter(),

@@ -9,12 +9,12 @@
 //! |-----|-----------------|-----------------------------------------------------------------|-------------|
 //! | F1  | no log          | the founder, neither just initialised nor resynchronising       | stale       |
 //! | F2  | no log          | any other node                                                  | unconfirmed |
-//! | F3  | start           | the history says that the directory is stale                    | stale       |
-//! | F4  | start           | there is no history                                             | unconfirmed |
-//! | F5  | start           | the history is a copy, or has not been confirmed since          | unconfirmed |
+//! | F3  | start           | the incarnation log says that the directory is stale                    | stale       |
+//! | F4  | start           | there is no incarnation log                                             | unconfirmed |
+//! | F5  | start           | the incarnation log is a copy, or has not been confirmed since          | unconfirmed |
 //! | F6  | start           | the node resynchronises                                         | unconfirmed |
 //! | F7  | start           | none of these                                                   | fresh       |
-//! | F8  | peer connects   | it knows a committed start that the history lacks               | stale       |
+//! | F8  | peer connects   | it knows a committed start that the incarnation log lacks               | stale       |
 //! | F9  | peer connects   | it knows an acknowledged entry that the log lacks               | stale       |
 //! | F10 | peer connects   | it knows a later membership, and this node is the only voter    | stale       |
 //! | F11 | peer connects   | F8 or F9 from an unknown peer, while members may still answer   | disputed    |
@@ -22,19 +22,19 @@
 //! | F13 | peer connects   | none of these                                                   | fresh       |
 //! | F14 | leader appends  | its log contradicts an entry that this node knows as committed  | stale       |
 //! | F15 | entry applied   | the leader's digest of the log differs from this node's         | stale       |
-//! | F16 | start committed | apply refused it, because the history lacks the previous start  | stale       |
+//! | F16 | start committed | apply refused it, because the incarnation log lacks the previous start  | stale       |
 //! | F17 | start committed | apply accepted it                                               | fresh       |
 //!
 //! [`reconcile`](super::reconcile) checks that the log and the store belong to each other, and the
-//! cluster port refuses a peer from another lineage. Two more checks need no Raft state, and are in
+//! cluster port refuses a peer from another timeline. Two more checks need no Raft state, and are in
 //! the binary: that no drive is newer than the directory, and that no copy of the node is running.
 
 pub(crate) mod digest;
-pub(crate) mod history;
+pub(crate) mod incarnations;
 
 use std::fmt;
 
-use history::History;
+use incarnations::IncarnationLog;
 
 use crate::state::record::DigestRecord;
 
@@ -48,9 +48,9 @@ pub enum Evidence<'a> {
         founds: bool,
         resyncs: bool,
     },
-    /// The node has read its history of starts; `None` if there is none.
+    /// The node has read its incarnation log; `None` if there is none.
     Start {
-        history: Option<&'a History>,
+        incarnations: Option<&'a IncarnationLog>,
         resyncs: bool,
     },
     /// A peer has said what it last knew of this node.
@@ -88,8 +88,8 @@ pub struct PeerClaim {
 /// The state against which a [`PeerClaim`] is checked.
 #[derive(Clone, Copy)]
 pub struct OwnState<'a> {
-    /// `None` if the history was lost with the log, and no start has been committed since.
-    pub history: Option<&'a History>,
+    /// `None` if the incarnation log was lost with the log, and no start has been committed since.
+    pub incarnations: Option<&'a IncarnationLog>,
     /// The index at which the log ends.
     pub log_index: u64,
     /// The log index of the latest membership.
@@ -156,11 +156,14 @@ pub fn judge(evidence: Evidence<'_>) -> Verdict {
                 Verdict::Unconfirmed
             }
         }
-        Evidence::Start { history, resyncs } => match history {
-            Some(history) if !history.stale.is_empty() => {
-                Verdict::Stale(Cause::Recorded(history.stale.clone()))
+        Evidence::Start {
+            incarnations,
+            resyncs,
+        } => match incarnations {
+            Some(incarnations) if !incarnations.stale.is_empty() => {
+                Verdict::Stale(Cause::Recorded(incarnations.stale.clone()))
             }
-            Some(history) if !history.unconfirmed && !resyncs => Verdict::Fresh,
+            Some(incarnations) if !incarnations.unconfirmed && !resyncs => Verdict::Fresh,
             _ => Verdict::Unconfirmed,
         },
         Evidence::Peer(claim, own) => judge_claim(claim, own),
@@ -207,8 +210,8 @@ fn judge_claim(claim: PeerClaim, own: OwnState<'_>) -> Verdict {
 
 /// Returns the sign of staleness, if the peer remembers something that this node has forgotten.
 fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
-    if let Some(history) = own.history
-        && history.lacks(claim.nonce, claim.incarnation)
+    if let Some(incarnations) = own.incarnations
+        && incarnations.lacks(claim.nonce, claim.incarnation)
     {
         return Some(Cause::RanElsewhere(claim.incarnation));
     }

@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// Returns the history of a directory on which incarnations 1 and 2 ran, with nonces 101 and 102.
-fn history() -> History {
-    let mut history = History::default();
-    history.record(101, 1);
-    history.record(102, 2);
-    history
+/// Returns the incarnation log of a directory on which incarnations 1 and 2 ran, with nonces 101 and 102.
+fn incarnations() -> IncarnationLog {
+    let mut incarnations = IncarnationLog::default();
+    incarnations.record(101, 1);
+    incarnations.record(102, 2);
+    incarnations
 }
 
 /// A claim that agrees with [`own_state`].
@@ -25,9 +25,9 @@ const LATER_START: PeerClaim = PeerClaim {
 };
 
 /// Returns the state of one of several voters that is starting.
-fn own_state(history: &History) -> OwnState<'_> {
+fn own_state(incarnations: &IncarnationLog) -> OwnState<'_> {
     OwnState {
-        history: Some(history),
+        incarnations: Some(incarnations),
         log_index: 50,
         membership: Some(10),
         is_only_voter: false,
@@ -46,8 +46,11 @@ fn no_log(is_founder: bool, founds: bool, resyncs: bool) -> Verdict {
     })
 }
 
-fn start(history: Option<&History>, resyncs: bool) -> Verdict {
-    judge(Evidence::Start { history, resyncs })
+fn start(incarnations: Option<&IncarnationLog>, resyncs: bool) -> Verdict {
+    judge(Evidence::Start {
+        incarnations,
+        resyncs,
+    })
 }
 
 fn peer(claim: PeerClaim, own: OwnState<'_>) -> Verdict {
@@ -74,11 +77,11 @@ fn other_nodes_may_start_without_a_log() {
 /// F3: an earlier start found it stale.
 #[test]
 fn a_stale_directory_stays_stale() {
-    let mut history = history();
-    history.stale = "why".to_owned();
+    let mut incarnations = incarnations();
+    incarnations.stale = "why".to_owned();
     for resyncs in [false, true] {
         assert_eq!(
-            start(Some(&history), resyncs),
+            start(Some(&incarnations), resyncs),
             Verdict::Stale(Cause::Recorded("why".to_owned()))
         );
     }
@@ -86,8 +89,8 @@ fn a_stale_directory_stays_stale() {
 
 #[test]
 fn only_a_directory_with_its_own_history_and_log_starts_confirmed() {
-    let own = history();
-    let mut copy = history();
+    let own = incarnations();
+    let mut copy = incarnations();
     copy.unconfirmed = true;
     assert_eq!(start(None, false), Verdict::Unconfirmed, "F4: new");
     assert_eq!(
@@ -99,24 +102,24 @@ fn only_a_directory_with_its_own_history_and_log_starts_confirmed() {
     assert_eq!(start(Some(&own), false), Verdict::Fresh, "F7: a restart");
 }
 
-/// F8: unless the history was lost with the log.
+/// F8: unless the incarnation log was lost with the log.
 #[test]
 fn a_start_on_another_directory_proves_this_one_stale() {
-    let history = history();
-    let mut own = own_state(&history);
+    let incarnations = incarnations();
+    let mut own = own_state(&incarnations);
     assert_eq!(
         peer(LATER_START, own),
         Verdict::Stale(Cause::RanElsewhere(3))
     );
-    own.history = None;
+    own.incarnations = None;
     assert_eq!(peer(LATER_START, own), Verdict::Fresh);
 }
 
 /// F9: unless the node has started, or resynchronises.
 #[test]
 fn a_lost_acknowledged_entry_proves_the_directory_stale() {
-    let history = history();
-    let own = own_state(&history);
+    let incarnations = incarnations();
+    let own = own_state(&incarnations);
     let claim = PeerClaim {
         acknowledged: 51,
         ..CLAIM
@@ -151,8 +154,8 @@ fn a_lost_acknowledged_entry_proves_the_directory_stale() {
 /// F10: such a copy is its own quorum, and knows none of the members.
 #[test]
 fn a_copy_of_the_only_voter_believes_a_stranger() {
-    let history = history();
-    let mut own = own_state(&history);
+    let incarnations = incarnations();
+    let mut own = own_state(&incarnations);
     own.is_confirmed_by_quorum = true;
     let claim = PeerClaim {
         is_member: false,
@@ -171,8 +174,8 @@ fn a_copy_of_the_only_voter_believes_a_stranger() {
 /// F11: all members may have been restored from a backup.
 #[test]
 fn a_stranger_is_believed_only_if_no_member_answers() {
-    let history = history();
-    let mut own = own_state(&history);
+    let incarnations = incarnations();
+    let mut own = own_state(&incarnations);
     let claim = PeerClaim {
         is_member: false,
         ..LATER_START
@@ -185,8 +188,8 @@ fn a_stranger_is_believed_only_if_no_member_answers() {
 /// F12: the peer is faulty.
 #[test]
 fn the_quorum_outweighs_one_peer() {
-    let history = history();
-    let mut own = own_state(&history);
+    let incarnations = incarnations();
+    let mut own = own_state(&incarnations);
     own.is_confirmed_by_quorum = true;
     assert_eq!(
         peer(LATER_START, own),
@@ -197,8 +200,8 @@ fn the_quorum_outweighs_one_peer() {
 /// F13: the peer agrees, or lags.
 #[test]
 fn a_peer_that_knows_no_more_proves_nothing() {
-    let history = history();
-    let own = own_state(&history);
+    let incarnations = incarnations();
+    let own = own_state(&incarnations);
     let lagging = PeerClaim {
         incarnation: 1,
         nonce: 101,

@@ -54,8 +54,13 @@ fn next_second(world: &mut World) -> u64 {
 
 /// Returns the keys of all rows of the history, snapshots first.
 fn history_rows(world: &World) -> Vec<Vec<u8>> {
-    let is_history = |row: &Vec<u8>| [key::TAG_SNAPSHOT, key::TAG_RETAINED_BLOB].contains(&row[0]);
-    world.all_rows().into_keys().filter(is_history).collect()
+    let is_incarnation_log =
+        |row: &Vec<u8>| [key::TAG_SNAPSHOT, key::TAG_RETAINED_BLOB].contains(&row[0]);
+    world
+        .all_rows()
+        .into_keys()
+        .filter(is_incarnation_log)
+        .collect()
 }
 
 /// Offers every row for expiry, however young.

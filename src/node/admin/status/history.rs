@@ -93,9 +93,9 @@ impl LoadPoint {
 
 /// This node's samples, oldest first.
 #[derive(Default)]
-pub struct LoadHistory(RefCell<VecDeque<(Instant, LoadPoint)>>);
+pub struct LoadSamples(RefCell<VecDeque<(Instant, LoadPoint)>>);
 
-impl LoadHistory {
+impl LoadSamples {
     fn push(&self, at: Instant, sample: LoadPoint) {
         let mut samples = self.0.borrow_mut();
         while samples
@@ -179,7 +179,7 @@ mod tests {
     fn an_hour_is_kept_and_nodes_add_up_whatever_their_number_of_samples() {
         let end = Instant(0) + 2 * RETENTION;
         let points_of = |interval_s: u64, requests_per_second: f64, p50_us: f64| {
-            let history = LoadHistory::default();
+            let history = LoadSamples::default();
             for second in (0..=7200).step_by(interval_s as usize) {
                 let sample = LoadPoint {
                     requests_per_second,

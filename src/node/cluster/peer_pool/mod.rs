@@ -296,7 +296,7 @@ fn is_removed(member: &Member) -> bool {
 fn sync_link(links: &Links, number: u16, record: &MemberRecord) {
     match record.state() {
         MemberState::Removed => links.forget(number),
-        // Do not dial a detached member: the handshake would reveal the cluster's lineage.
+        // Do not dial a detached member: the handshake would reveal the cluster's timeline.
         _ if record.is_detached => {}
         _ => links.set_address(number, &record.address),
     }

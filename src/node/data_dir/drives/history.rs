@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::{DriveHistory, NodeDrives};
+use engine::drives::{FaultCounts, NodeDrives};
 
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
-const HISTORY_FILE: &str = "drive-history";
+const INCARNATION_LOG_FILE: &str = "drive-history";
 const HISTORY_RECORD: RecordType = RecordType {
     tag: *b"drvh",
     version: 1,
@@ -27,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 struct HistoryRecord {
     /// The counts, keyed by the drive's number.
     #[prost(btree_map = "uint32, message", tag = "1")]
-    drives: BTreeMap<u32, DriveHistory>,
+    drives: BTreeMap<u32, FaultCounts>,
 }
 
 impl HistoryRecord {
@@ -60,7 +60,7 @@ impl HistoryKeeper {
     /// # Errors
     /// No thread can be started. A file that cannot be read is only logged: the node works without it.
     pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<HistoryKeeper> {
-        let file = data_dir.join(HISTORY_FILE);
+        let file = data_dir.join(INCARNATION_LOG_FILE);
         let saved = HistoryRecord::read(&file).unwrap_or_else(|error| {
             tracing::warn!("cannot load the drives' fault counts, so they restart at 0: {error}");
             HistoryRecord::default()

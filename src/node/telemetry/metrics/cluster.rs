@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::drives::DriveHistory;
+use engine::drives::FaultCounts;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::State;
 use raft::state::record::UsageRecord;
@@ -80,7 +80,7 @@ pub struct DriveStats {
     /// Its room for the shards of new objects, bytes; `None` if it cannot be measured.
     pub room_bytes: Option<u64>,
     /// The counts of its faults.
-    pub history: DriveHistory,
+    pub history: FaultCounts,
     /// The mean duration of its recent reads, microseconds.
     pub read_latency_us: Option<u64>,
     /// The mean duration of its recent writes and syncs, microseconds.
@@ -332,7 +332,7 @@ fn drives(out: &mut Families, drives: &[DriveStats]) {
 }
 
 fn drive_counts(out: &mut Families, drives: &[DriveStats]) {
-    let mut counter = |name, help, value: fn(&DriveHistory) -> u64| {
+    let mut counter = |name, help, value: fn(&FaultCounts) -> u64| {
         let family = out.counter(name, help, &["drive"]);
         for drive in drives {
             family.sample(&[&drive.number.to_string()], value(&drive.history) as f64);

@@ -1,10 +1,10 @@
-//! The roster: a file on every working drive that says which drives hold current copies of the metadata.
+//! The manifest: a file on every working drive that says which drives hold current copies of the metadata.
 //!
-//! A copy cannot tell that it was left behind, because its drive hung or was missing at the time. The rosters of the
+//! A copy cannot tell that it was left behind, because its drive hung or was missing at the time. The manifests of the
 //! other drives can: the one with the highest number counts.
 //!
 //! The file has two pages, which are overwritten in turn, so that it needs no free space and survives a torn write. A page
-//! holds the magic (8 bytes), the CRC-32C (4) and the length (4) of a [`Roster`] as protobuf, that message, and zeros.
+//! holds the magic (8 bytes), the CRC-32C (4) and the length (4) of a [`MirrorManifest`] as protobuf, that message, and zeros.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use engine::hash::crc32c;
 use engine::io::{ALIGNMENT, File, list_or_create_dir, sync_dir};
 use prost::Message;
 
-/// The directory of a drive that holds the roster, and one directory per copy.
+/// The directory of a drive that holds the manifest, and one directory per copy.
 pub const DIRECTORY: &str = "metadata";
 pub const FILE_NAME: &str = "roster";
 /// The last digit is the version of the format.
@@ -22,20 +22,20 @@ const MAGIC: &[u8; 8] = b"HAMROST1";
 
 /// Says where a node keeps its metadata. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Roster {
+pub struct MirrorManifest {
     /// Grows with each change.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// See [`super::Provenance::lineage`].
+    /// See [`super::Provenance::timeline`].
     #[prost(fixed64, tag = "2")]
-    pub lineage: u64,
+    pub timeline: u64,
     /// The [epoch](crate::state::record::SettingsRecord::epoch) of the metadata, which each recovery raises.
     #[prost(uint32, tag = "3")]
     pub epoch: u32,
     /// The numbers of the drives with a current copy.
     #[prost(uint32, repeated, tag = "4")]
     pub copies: Vec<u32>,
-    /// The numbers of the working drives, to all of which the roster was sent.
+    /// The numbers of the working drives, to all of which the manifest was sent.
     #[prost(uint32, repeated, tag = "5")]
     pub drives: Vec<u32>,
     /// Whether the node is the only voter. Each copy then has every acknowledged write; otherwise it may trail.
@@ -44,48 +44,48 @@ pub struct Roster {
     /// See [`super::Provenance::node`].
     #[prost(bytes = "vec", tag = "7")]
     pub node: Vec<u8>,
-    /// The node had applied its log up to this index. A log of the lineage that ends earlier has gone back in time.
+    /// The node had applied its log up to this index. A log of the timeline that ends earlier has gone back in time.
     #[prost(uint64, tag = "8")]
     pub applied_index: u64,
 }
 
-/// Returns the directory of a lineage's copy on a drive.
-pub fn copy_directory(drive: &Path, lineage: u64) -> PathBuf {
-    drive.join(DIRECTORY).join(format!("{lineage:016x}"))
+/// Returns the directory of a timeline's copy on a drive.
+pub fn mirror_directory(drive: &Path, timeline: u64) -> PathBuf {
+    drive.join(DIRECTORY).join(format!("{timeline:016x}"))
 }
 
-/// Lists the lineages that have a directory on a drive.
+/// Lists the timelines that have a directory on a drive.
 ///
 /// # Errors
 /// The drive cannot be read.
-pub async fn lineages(drive: &Path) -> io::Result<Vec<u64>> {
+pub async fn timelines(drive: &Path) -> io::Result<Vec<u64>> {
     let paths = super::checkpoint::list_files(&drive.join(DIRECTORY)).await?;
-    let lineage_of = |path: &PathBuf| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
-    Ok(paths.iter().filter_map(lineage_of).collect())
+    let timeline_of = |path: &PathBuf| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
+    Ok(paths.iter().filter_map(timeline_of).collect())
 }
 
-impl Roster {
-    /// Returns the number of the next roster. It follows the clock, to exceed those on absent drives too.
+impl MirrorManifest {
+    /// Returns the number of the next manifest. It follows the clock, to exceed those on absent drives too.
     pub fn next_number(&self) -> u64 {
         engine::io::unix_ms().max(self.number + 1)
     }
 
-    /// Reads the newest intact page of a drive's roster; `None` if it has none.
-    pub async fn read(drive: &Path) -> Option<Roster> {
+    /// Reads the newest intact page of a drive's manifest; `None` if it has none.
+    pub async fn read(drive: &Path) -> Option<MirrorManifest> {
         let path = drive.join(DIRECTORY).join(FILE_NAME);
-        let mut rosters = Vec::new();
+        let mut manifests = Vec::new();
         for offset in [0, ALIGNMENT as u64] {
             let read = async { File::open(&path).await?.read_at(offset, ALIGNMENT).await };
             match read.await {
-                Ok(page) => rosters.extend(Roster::from_page(&page)),
+                Ok(page) => manifests.extend(MirrorManifest::from_page(&page)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => tracing::warn!(%error, "cannot read {}", path.display()),
             }
         }
-        rosters.into_iter().max_by_key(|roster| roster.number)
+        manifests.into_iter().max_by_key(|manifest| manifest.number)
     }
 
-    /// Durably writes the roster to a drive.
+    /// Durably writes the manifest to a drive.
     ///
     /// # Errors
     /// The drive cannot be written.
@@ -101,7 +101,7 @@ impl Roster {
             }
             opened => opened?,
         };
-        // Both pages get the new contents, so that a bad sector cannot uncover an old roster.
+        // Both pages get the new contents, so that a bad sector cannot uncover an old manifest.
         for offset in [0, ALIGNMENT as u64] {
             file.write_synced(self.to_page(), offset).await?;
         }
@@ -112,7 +112,7 @@ impl Roster {
         let message = self.encode_to_vec();
         assert!(
             message.len() <= ALIGNMENT - 16,
-            "a roster must fit in one page"
+            "a manifest must fit in one page"
         );
         let mut page = Buf::with_capacity(ALIGNMENT);
         page.extend_from_slice(MAGIC);
@@ -123,14 +123,14 @@ impl Roster {
         page
     }
 
-    fn from_page(page: &[u8]) -> Option<Roster> {
+    fn from_page(page: &[u8]) -> Option<MirrorManifest> {
         let (crc, rest) = page.strip_prefix(MAGIC)?.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
         let message = rest.get(..u32::from_le_bytes(*length) as usize)?;
         if crc32c(message) != u32::from_le_bytes(*crc) {
             return None;
         }
-        Roster::decode(message).ok()
+        MirrorManifest::decode(message).ok()
     }
 }
 
@@ -150,9 +150,9 @@ mod tests {
 
     #[test]
     fn the_bytes_are_frozen_and_any_damage_is_noticed() {
-        let roster = Roster {
+        let manifest = MirrorManifest {
             number: 1,
-            lineage: 2,
+            timeline: 2,
             epoch: 3,
             copies: vec![4],
             drives: vec![4, 5],
@@ -160,15 +160,15 @@ mod tests {
             node: vec![6],
             applied_index: 7,
         };
-        let mut page = roster.to_page();
+        let mut page = manifest.to_page();
         assert_eq!(
             hex::encode(&page[12..43]),
             "1b000000080111020000000000000018032201042a02040530013a01064007"
         );
-        assert_eq!(Roster::from_page(&page), Some(roster));
+        assert_eq!(MirrorManifest::from_page(&page), Some(manifest));
         for at in 0..43 {
             page[at] ^= 1;
-            assert_eq!(Roster::from_page(&page), None, "byte {at}");
+            assert_eq!(MirrorManifest::from_page(&page), None, "byte {at}");
             page[at] ^= 1;
         }
     }

@@ -3,10 +3,10 @@
 //! The only voter writes them in parallel with its own log, and applies an entry once they all have it. In a cluster the
 //! other nodes are the copies that count, and these trail by up to [`DURABILITY_INTERVAL`].
 //!
-//! A copy is waited for from before a roster lists it until after a roster has left it out. One that stalls is left out
+//! A copy is waited for from before a manifest lists it until after a manifest has left it out. One that stalls is left out
 //! until it has caught up. One whose drive fails, hangs or fills up moves to another drive.
 
-mod follower;
+mod mirror;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,51 +19,51 @@ use engine::drives::{Disk, NodeDrive, NodeDrives};
 use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn, spawn_urgent, timeout};
 use engine::limits::DISK_TIMEOUT;
 use engine::placement::layout::{DriveClass, Layout, Role};
-use follower::{Follower, copy_entries, remove_copy};
 use futures_lite::future;
+use mirror::{Mirror, copy_entries, remove_mirror};
 
 use super::checkpoint::{Checkpoint, Checkpoints};
-use super::roster::{self, Roster};
+use super::manifest::{self, MirrorManifest};
 use super::{DurabilityStats, Provenance, RaftStatus, log_error};
 use crate::consensus::feed::Progress;
 use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
-use crate::limits::{COPY_STALL_TIMEOUT, DURABILITY_INTERVAL};
+use crate::limits::{DURABILITY_INTERVAL, MIRROR_STALL_TIMEOUT};
 use crate::state::cluster::topology::layout;
 use crate::state::record::{Member, SettingsRecord};
 use crate::{Error, Result};
 
 /// How long the only voter waits for its copies before it serves without them.
-const START_TIMEOUT: Duration = COPY_STALL_TIMEOUT.saturating_mul(5);
-/// A drive on which a copy has failed is not tried again for this long. It is also the interval between rosters.
-const RETRY_DELAY: Duration = COPY_STALL_TIMEOUT.saturating_mul(5);
+const START_TIMEOUT: Duration = MIRROR_STALL_TIMEOUT.saturating_mul(5);
+/// A drive on which a copy has failed is not tried again for this long. It is also the interval between manifests.
+const RETRY_DELAY: Duration = MIRROR_STALL_TIMEOUT.saturating_mul(5);
 /// The greatest length of a copy's log segments. Its log is purged sooner than that of the data directory.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The copies of a node.
-pub struct Copies {
+pub struct Mirrors {
     /// The log of the data directory.
     pub primary: Wal,
     checkpoints: Checkpoints,
     drives: Arc<NodeDrives>,
     progress: Arc<Progress>,
     provenance: Provenance,
-    followers: RefCell<Vec<Rc<Follower>>>,
-    /// The newest roster that was read or written.
-    roster: RefCell<Roster>,
-    /// The drives to which this process has written that roster.
+    mirrors: RefCell<Vec<Rc<Mirror>>>,
+    /// The newest manifest that was read or written.
+    manifest: RefCell<MirrorManifest>,
+    /// The drives to which this process has written that manifest.
     informed: RefCell<BTreeSet<u16>>,
     /// When it last tried that.
     informed_at: Cell<Option<Instant>>,
-    /// Keeps the writes of rosters to each drive in order.
-    roster_turns: RefCell<BTreeMap<u16, Semaphore>>,
-    /// Whether apply waits for the copies.
+    /// Keeps the writes of manifests to each drive in order.
+    manifest_turns: RefCell<BTreeMap<u16, Semaphore>>,
+    /// Whether apply waits for the mirrors.
     is_synchronous: Cell<bool>,
     /// Counts the rounds in which trailing copies catch up.
     round: Cell<u64>,
     wanted: Cell<usize>,
     failed_at: RefCell<BTreeMap<u16, Instant>>,
-    /// The number of the last roster for which obsolete copies were removed.
+    /// The number of the last manifest for which obsolete copies were removed.
     swept: Cell<u64>,
     /// The drives on which obsolete copies are being removed.
     sweeping: RefCell<BTreeSet<u16>>,
@@ -82,25 +82,25 @@ struct Topology {
     layout: Layout,
 }
 
-impl Copies {
+impl Mirrors {
     pub fn new(
         primary: Wal,
         checkpoints: Checkpoints,
         drives: Arc<NodeDrives>,
         progress: Arc<Progress>,
         provenance: Provenance,
-    ) -> Rc<Copies> {
-        Rc::new(Copies {
+    ) -> Rc<Mirrors> {
+        Rc::new(Mirrors {
             primary,
             checkpoints,
             drives,
             progress,
             provenance,
-            followers: RefCell::default(),
-            roster: RefCell::default(),
+            mirrors: RefCell::default(),
+            manifest: RefCell::default(),
             informed: RefCell::default(),
             informed_at: Cell::default(),
-            roster_turns: RefCell::default(),
+            manifest_turns: RefCell::default(),
             is_synchronous: Cell::new(false),
             round: Cell::new(0),
             wanted: Cell::new(0),
@@ -113,28 +113,28 @@ impl Copies {
         })
     }
 
-    /// Reads the rosters before Raft starts. The only voter then takes over the entries that only its copies have, so
+    /// Reads the manifests before Raft starts. The only voter then takes over the entries that only its copies have, so
     /// that a log which has gone back in time loses nothing. `epoch` is that of the store; `None` during a
     /// resynchronisation.
     ///
     /// # Errors
     /// [`Error::Lost`] if the data directory is too old for that.
     pub async fn load(&self, epoch: Option<u32>) -> Result<()> {
-        self.read_rosters().await;
-        let roster = self.roster.borrow().clone();
-        let is_same_lineage = roster.lineage == self.provenance.lineage;
+        self.read_manifests().await;
+        let manifest = self.manifest.borrow().clone();
+        let is_same_timeline = manifest.timeline == self.provenance.timeline;
         let outdated = || {
             let path = self.drives.system.path().display();
             Error::Lost(format!("{path} is older than the metadata on the drives"))
         };
-        if !roster.is_only_voter || epoch.is_none() || self.primary.last().is_none() {
+        if !manifest.is_only_voter || epoch.is_none() || self.primary.last().is_none() {
             return Ok(());
         }
-        if Some(roster.epoch) > epoch {
+        if Some(manifest.epoch) > epoch {
             return Err(outdated());
         }
         for drive in self.working_drives() {
-            if !is_same_lineage || !roster.copies.contains(&drive.id.number().into()) {
+            if !is_same_timeline || !manifest.copies.contains(&drive.id.number().into()) {
                 continue;
             }
             let opened = Wal::open(self.config_for(&drive.disk), |_| ());
@@ -157,21 +157,20 @@ impl Copies {
             unless_faulty(&drive.disk, copy.release()).await;
         }
         let last_index = self.primary.last().map_or(0, |last| last.index);
-        if is_same_lineage && last_index < roster.applied_index {
+        if is_same_timeline && last_index < manifest.applied_index {
             return Err(outdated());
         }
         Ok(())
     }
 
-    /// Starts keeping the copies. For the only voter, returns once the rosters are true.
+    /// Starts keeping the mirrors. For the only voter, returns once the manifests are true.
     pub async fn start(self: &Rc<Self>, raft: impl RaftStatus + 'static) {
         let mut topology = Topology::default();
         let deadline = now() + START_TIMEOUT;
         loop {
             self.assign(&mut topology);
-            let is_settled =
-                |follower: &Rc<Follower>| follower.is_fit() || follower.is_stopped.get();
-            let are_settled = self.followers.borrow().iter().all(is_settled);
+            let is_settled = |mirror: &Rc<Mirror>| mirror.is_fit() || mirror.is_stopped.get();
+            let are_settled = self.mirrors.borrow().iter().all(is_settled);
             if are_settled || !raft.is_only_voter() || now() >= deadline {
                 break;
             }
@@ -202,26 +201,14 @@ impl Copies {
         self.work.wake_all();
         let committed = self.primary.committed().min(self.primary.last());
         let index = committed.map_or(0, |id| id.index);
-        let lags = |follower: &Follower| follower.is_fit() && self.holds_up(follower, index);
-        let have_all = || {
-            (!self
-                .followers
-                .borrow()
-                .iter()
-                .any(|follower| lags(follower)))
-            .then_some(())
-        };
-        if timeout(COPY_STALL_TIMEOUT, self.advanced.wait_for(have_all))
+        let lags = |mirror: &Mirror| mirror.is_fit() && self.holds_up(mirror, index);
+        let have_all = || (!self.mirrors.borrow().iter().any(|mirror| lags(mirror))).then_some(());
+        if timeout(MIRROR_STALL_TIMEOUT, self.advanced.wait_for(have_all))
             .await
             .is_err()
         {
-            for follower in self
-                .followers
-                .borrow()
-                .iter()
-                .filter(|follower| lags(follower))
-            {
-                follower.keeps_up.set(false);
+            for mirror in self.mirrors.borrow().iter().filter(|mirror| lags(mirror)) {
+                mirror.keeps_up.set(false);
             }
         }
     }
@@ -229,27 +216,23 @@ impl Copies {
     /// Waits until the entry at `index` may be applied. The wait ends, because the manager leaves out a copy that stalls.
     pub async fn wait_for(&self, index: u64) {
         let may_apply = || {
-            let followers = self.followers.borrow();
-            let is_missing = followers
-                .iter()
-                .any(|follower| self.holds_up(follower, index));
+            let mirrors = self.mirrors.borrow();
+            let is_missing = mirrors.iter().any(|mirror| self.holds_up(mirror, index));
             (!self.is_synchronous.get() || !is_missing).then_some(())
         };
         self.advanced.wait_for(may_apply).await;
     }
 
-    fn holds_up(&self, follower: &Follower, index: u64) -> bool {
-        follower.is_required.get() && follower.matched_index(&self.primary) < index
+    fn holds_up(&self, mirror: &Mirror, index: u64) -> bool {
+        mirror.is_required.get() && mirror.matched_index(&self.primary) < index
     }
 
     /// Returns the index after which some copy needs the log.
     pub fn needed_after(&self) -> Option<u64> {
-        let followers = self.followers.borrow();
-        let running = followers
-            .iter()
-            .filter(|follower| !follower.is_stopped.get());
+        let mirrors = self.mirrors.borrow();
+        let running = mirrors.iter().filter(|mirror| !mirror.is_stopped.get());
         running
-            .filter_map(|follower| follower.durable.get())
+            .filter_map(|mirror| mirror.durable.get())
             .map(|id| id.index)
             .min()
     }
@@ -257,19 +240,16 @@ impl Copies {
     /// Adds the state of the copies to `stats`.
     pub fn describe(&self, stats: &mut DurabilityStats) {
         let mut disks = vec![self.drives.system.clone()];
-        for follower in self.followers.borrow().iter() {
-            let is_listed = self.roster.borrow().copies.contains(&follower.drive.into());
+        for mirror in self.mirrors.borrow().iter() {
+            let is_listed = self.manifest.borrow().copies.contains(&mirror.drive.into());
             if is_listed
-                && follower.is_required.get()
-                && follower.is_fit()
-                && follower.disk.fault().is_none()
+                && mirror.is_required.get()
+                && mirror.is_fit()
+                && mirror.disk.fault().is_none()
             {
-                stats.copies.push(follower.drive);
-                if !disks
-                    .iter()
-                    .any(|disk| disk.shares_disk_with(&follower.disk))
-                {
-                    disks.push(follower.disk.clone());
+                stats.copies.push(mirror.drive);
+                if !disks.iter().any(|disk| disk.shares_disk_with(&mirror.disk)) {
+                    disks.push(mirror.disk.clone());
                 }
             }
         }
@@ -280,7 +260,7 @@ impl Copies {
 
     fn config_for(&self, disk: &Arc<Disk>) -> WalConfig {
         WalConfig {
-            directory: roster::copy_directory(disk.path(), self.provenance.lineage),
+            directory: manifest::mirror_directory(disk.path(), self.provenance.timeline),
             disk: disk.clone(),
             segment_bytes: self.primary.config().segment_bytes.min(SEGMENT_BYTES),
             cache_bytes: 0,
@@ -293,24 +273,22 @@ impl Copies {
     }
 
     /// Waits until a copy that ends at `last` should be written again, or is stopped.
-    async fn wait_for_work(&self, follower: &Follower, last: Option<LogId>) {
+    async fn wait_for_work(&self, mirror: &Mirror, last: Option<LogId>) {
         let round = self.round.get();
-        let is_due = || (self.round.get() != round || follower.is_stopped.get()).then_some(());
+        let is_due = || (self.round.get() != round || mirror.is_stopped.get()).then_some(());
         if self.is_synchronous.get() {
             future::or(self.primary.wait_for_more(last), self.work.wait_for(is_due)).await;
-        } else if follower.round.replace(round) == round {
+        } else if mirror.round.replace(round) == round {
             self.work.wait_for(is_due).await;
-            follower.round.set(self.round.get());
+            mirror.round.set(self.round.get());
         }
     }
 
     fn note_progress(&self) {
-        let followers = self.followers.borrow();
-        let required = followers
-            .iter()
-            .filter(|follower| follower.is_required.get());
+        let mirrors = self.mirrors.borrow();
+        let required = mirrors.iter().filter(|mirror| mirror.is_required.get());
         let copied = required
-            .map(|follower| follower.matched_index(&self.primary))
+            .map(|mirror| mirror.matched_index(&self.primary))
             .min();
         self.progress
             .durability
@@ -319,9 +297,9 @@ impl Copies {
         self.advanced.wake_all();
     }
 
-    fn note_failure(&self, follower: &Follower) {
-        self.failed_at.borrow_mut().insert(follower.drive, now());
-        follower.stop();
+    fn note_failure(&self, mirror: &Mirror) {
+        self.failed_at.borrow_mut().insert(mirror.drive, now());
+        mirror.stop();
         self.advanced.wake_all();
         self.wake_manager();
     }
@@ -355,53 +333,48 @@ impl Copies {
         let parity = usize::from(topology.layout.profile().m);
         self.wanted
             .set(parity.max(1).min(self.other_drives().count()));
-        let mut followers = self.followers.borrow().clone();
-        followers.retain(|follower| follower.is_required.get() || !follower.has_ended.get());
-        for follower in followers
-            .iter()
-            .filter(|follower| !follower.is_stopped.get())
-        {
+        let mut mirrors = self.mirrors.borrow().clone();
+        mirrors.retain(|mirror| mirror.is_required.get() || !mirror.has_ended.get());
+        for mirror in mirrors.iter().filter(|mirror| !mirror.is_stopped.get()) {
             let works = self
                 .working_drives()
-                .any(|drive| Arc::ptr_eq(&drive.disk, &follower.disk));
-            if !works || follower.is_full() {
+                .any(|drive| Arc::ptr_eq(&drive.disk, &mirror.disk));
+            if !works || mirror.is_full() {
                 engine::reach!("metadata-copy-given-up");
-                self.note_failure(follower);
+                self.note_failure(mirror);
             }
         }
-        let chosen = self.choose(&followers, &topology.layout);
+        let chosen = self.choose(&mirrors, &topology.layout);
         let mut are_ready = true;
         for drive in &chosen {
             let number = drive.id.number();
-            if let Some(follower) = followers.iter().find(|follower| follower.drive == number) {
-                are_ready &= follower.is_fit();
+            if let Some(mirror) = mirrors.iter().find(|mirror| mirror.drive == number) {
+                are_ready &= mirror.is_fit();
             } else {
                 are_ready = false;
-                let follower = Rc::new(Follower::new(number, drive.disk.clone()));
-                followers.push(follower.clone());
-                spawn_urgent(follower.run(self.clone()));
+                let mirror = Rc::new(Mirror::new(number, drive.disk.clone()));
+                mirrors.push(mirror.clone());
+                spawn_urgent(mirror.run(self.clone()));
             }
         }
-        for follower in &followers {
-            let is_chosen = chosen
-                .iter()
-                .any(|drive| drive.id.number() == follower.drive);
-            if !is_chosen && (are_ready || !follower.is_fit()) {
-                follower.stop();
+        for mirror in &mirrors {
+            let is_chosen = chosen.iter().any(|drive| drive.id.number() == mirror.drive);
+            if !is_chosen && (are_ready || !mirror.is_fit()) {
+                mirror.stop();
             }
         }
-        self.followers.replace(followers);
+        self.mirrors.replace(mirrors);
     }
 
-    /// Returns the drives that should hold the copies.
-    fn choose(&self, followers: &[Rc<Follower>], layout: &Layout) -> Vec<&NodeDrive> {
-        let follower_on = |drive: &NodeDrive| {
-            followers
+    /// Returns the drives that should hold the mirrors.
+    fn choose(&self, mirrors: &[Rc<Mirror>], layout: &Layout) -> Vec<&NodeDrive> {
+        let mirror_on = |drive: &NodeDrive| {
+            mirrors
                 .iter()
-                .find(|follower| follower.drive == drive.id.number())
+                .find(|mirror| mirror.drive == drive.id.number())
         };
         let is_listed = |drive: &NodeDrive| {
-            self.roster
+            self.manifest
                 .borrow()
                 .copies
                 .contains(&drive.id.number().into())
@@ -415,8 +388,8 @@ impl Copies {
         let has_room = |drive: &NodeDrive| {
             drive.disk.unclaimed_bytes() >= copy_bytes(drive) + drive.disk.metadata_reserve_bytes()
         };
-        let is_candidate = |drive: &&NodeDrive| match follower_on(drive) {
-            Some(follower) => !follower.is_stopped.get(),
+        let is_candidate = |drive: &&NodeDrive| match mirror_on(drive) {
+            Some(mirror) => !mirror.is_stopped.get(),
             None => {
                 failed_at(drive).is_none_or(|at| at.elapsed() >= RETRY_DELAY)
                     && !self.sweeping.borrow().contains(&drive.id.number())
@@ -443,7 +416,7 @@ impl Copies {
                 let recorded_class = layout.drive(drive.id).and_then(|drive| drive.class);
                 let class = recorded_class.or_else(|| disk.device()?.class);
                 let is_on_hard_drive = class == Some(DriveClass::Hdd);
-                let is_new = follower_on(drive).is_none();
+                let is_new = mirror_on(drive).is_none();
                 let room = self.drives.status(drive).room_bytes;
                 let takes_room_of_repair = is_new
                     && !is_listed(drive)
@@ -467,84 +440,84 @@ impl Copies {
         chosen
     }
 
-    /// Lets the copies catch up, and writes a new roster if the last one no longer describes them.
+    /// Lets the copies catch up, and writes a new manifest if the last one no longer describes them.
     async fn publish(&self, raft: &impl RaftStatus, topology: &Topology) {
         let is_only_voter = raft.is_only_voter();
         self.is_synchronous
             .update(|was_synchronous| was_synchronous || is_only_voter);
-        let followers = self.followers.borrow().clone();
-        for follower in followers.iter().filter(|follower| follower.is_fit()) {
-            follower.is_required.set(true);
+        let mirrors = self.mirrors.borrow().clone();
+        for mirror in mirrors.iter().filter(|mirror| mirror.is_fit()) {
+            mirror.is_required.set(true);
         }
         self.catch_up().await;
-        let current = followers
+        let current = mirrors
             .iter()
-            .filter(|follower| follower.is_required.get() && follower.is_fit());
-        let mut roster = Roster {
-            number: self.roster.borrow().number,
-            lineage: self.provenance.lineage,
+            .filter(|mirror| mirror.is_required.get() && mirror.is_fit());
+        let mut manifest = MirrorManifest {
+            number: self.manifest.borrow().number,
+            timeline: self.provenance.timeline,
             epoch: topology.settings.epoch,
-            copies: current.map(|follower| follower.drive.into()).collect(),
+            copies: current.map(|mirror| mirror.drive.into()).collect(),
             drives: self
                 .working_drives()
                 .map(|drive| drive.id.number().into())
                 .collect(),
             is_only_voter,
             node: self.provenance.node.clone(),
-            applied_index: self.roster.borrow().applied_index,
+            applied_index: self.manifest.borrow().applied_index,
         };
         let is_due = self
             .informed_at
             .get()
             .is_none_or(|at| at.elapsed() >= RETRY_DELAY);
-        if is_due || roster != *self.roster.borrow() {
-            roster.applied_index = self.progress.applied();
+        if is_due || manifest != *self.manifest.borrow() {
+            manifest.applied_index = self.progress.applied();
         }
-        if roster != *self.roster.borrow() {
-            if roster
+        if manifest != *self.manifest.borrow() {
+            if manifest
                 .drives
                 .iter()
-                .any(|drive| !self.roster.borrow().drives.contains(drive))
+                .any(|drive| !self.manifest.borrow().drives.contains(drive))
             {
-                self.read_rosters().await;
+                self.read_manifests().await;
             }
-            roster.number = self.roster.borrow().next_number();
+            manifest.number = self.manifest.borrow().next_number();
             self.informed.borrow_mut().clear();
-            self.write_roster(&roster).await;
-            self.roster.replace(roster.clone());
+            self.write_manifest(&manifest).await;
+            self.manifest.replace(manifest.clone());
         } else if is_due {
-            self.write_roster(&roster).await;
+            self.write_manifest(&manifest).await;
         }
-        for follower in &followers {
-            follower
+        for mirror in &mirrors {
+            mirror
                 .is_required
-                .set(roster.copies.contains(&follower.drive.into()));
+                .set(manifest.copies.contains(&mirror.drive.into()));
         }
         self.is_synchronous.set(is_only_voter);
         self.note_progress();
     }
 
-    async fn read_rosters(&self) {
+    async fn read_manifests(&self) {
         let mut reads = Vec::new();
         for drive in self.working_drives() {
             let disk = drive.disk.clone();
             reads.push(spawn(async move {
-                unless_faulty(&disk, Roster::read(disk.path()))
+                unless_faulty(&disk, MirrorManifest::read(disk.path()))
                     .await
                     .flatten()
             }));
         }
         for read in reads {
             if let Some(found) = read.await.flatten()
-                && found.number > self.roster.borrow().number
+                && found.number > self.manifest.borrow().number
             {
-                self.roster.replace(found);
+                self.manifest.replace(found);
             }
         }
     }
 
-    /// Writes a roster to the working drives that lack it. Returns once more than half of them have it, or all have answered.
-    async fn write_roster(&self, roster: &Roster) {
+    /// Writes a manifest to the working drives that lack it. Returns once more than half of them have it, or all have answered.
+    async fn write_manifest(&self, manifest: &MirrorManifest) {
         self.informed_at.set(Some(now()));
         let (sender, results) = flume::unbounded();
         for drive in self.working_drives() {
@@ -553,10 +526,10 @@ impl Copies {
                 continue;
             }
             let disk = drive.disk.clone();
-            let roster = roster.clone();
+            let manifest = manifest.clone();
             let sender = sender.clone();
             let turn = self
-                .roster_turns
+                .manifest_turns
                 .borrow_mut()
                 .entry(number)
                 .or_insert_with(|| Semaphore::new(1))
@@ -564,7 +537,7 @@ impl Copies {
             spawn_urgent(async move {
                 let write = async {
                     let _turn = turn.acquire(1).await;
-                    roster.write(disk.path()).await
+                    manifest.write(disk.path()).await
                 };
                 match unless_faulty(&disk, write).await {
                     // The receiver is gone if enough drives were faster.
@@ -579,9 +552,9 @@ impl Copies {
         }
         drop(sender);
         loop {
-            let has_majority = 2 * self.informed.borrow().len() > roster.drives.len();
+            let has_majority = 2 * self.informed.borrow().len() > manifest.drives.len();
             let patience = if has_majority {
-                COPY_STALL_TIMEOUT / 20
+                MIRROR_STALL_TIMEOUT / 20
             } else {
                 DISK_TIMEOUT
             };
@@ -594,10 +567,10 @@ impl Copies {
 
     /// Removes the copies that were left behind, once all wanted ones are current.
     fn sweep(self: &Rc<Self>) {
-        let roster = self.roster.borrow().clone();
-        let is_settled = roster.copies.len() >= self.wanted.get()
-            && roster.copies.len() == self.followers.borrow().len();
-        if !is_settled || self.swept.replace(roster.number) == roster.number {
+        let manifest = self.manifest.borrow().clone();
+        let is_settled = manifest.copies.len() >= self.wanted.get()
+            && manifest.copies.len() == self.mirrors.borrow().len();
+        if !is_settled || self.swept.replace(manifest.number) == manifest.number {
             return;
         }
         for drive in self.working_drives() {
@@ -605,17 +578,17 @@ impl Copies {
             if !self.sweeping.borrow_mut().insert(number) {
                 continue;
             }
-            let kept = roster
+            let kept = manifest
                 .copies
                 .contains(&number.into())
-                .then_some(roster.lineage);
+                .then_some(manifest.timeline);
             let path = drive.disk.path().to_owned();
-            let copies = self.clone();
+            let mirrors = self.clone();
             spawn(async move {
-                if let Err(error) = remove_copies(&path, kept).await {
+                if let Err(error) = remove_mirrors(&path, kept).await {
                     tracing::warn!(%error, "cannot remove an old copy of the metadata from {}", path.display());
                 }
-                copies.sweeping.borrow_mut().remove(&number);
+                mirrors.sweeping.borrow_mut().remove(&number);
             });
         }
     }
@@ -634,11 +607,11 @@ impl Topology {
     }
 }
 
-/// Removes the copies on a drive, except that of the lineage that is `kept`.
-async fn remove_copies(drive: &std::path::Path, kept: Option<u64>) -> io::Result<()> {
-    for lineage in roster::lineages(drive).await? {
-        if Some(lineage) != kept {
-            remove_copy(&roster::copy_directory(drive, lineage)).await?;
+/// Removes the copies on a drive, except that of the timeline that is `kept`.
+async fn remove_mirrors(drive: &std::path::Path, kept: Option<u64>) -> io::Result<()> {
+    for timeline in manifest::timelines(drive).await? {
+        if Some(timeline) != kept {
+            remove_mirror(&manifest::mirror_directory(drive, timeline)).await?;
         }
     }
     Ok(())

@@ -1,14 +1,14 @@
 //! Records the incarnations (node starts) that ran on a data directory, to detect a directory that was emptied or
 //! copied.
 //!
-//! Each incarnation draws a nonce, records it in the history file, and then commits it through Raft. A directory that
+//! Each incarnation draws a nonce, records it in the incarnation log file, and then commits it through Raft. A directory that
 //! lacks a committed nonce was emptied or is an older copy: its log may lack entries that this node acknowledged, and
 //! votes that it cast.
 //!
 //! The file stores its own file system identity, which a copy does not share. Every write creates a new file, so a copy
 //! that is written back over the directory is detected too, provided that the file was written after the copy was made.
 //!
-//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`History`] as protobuf, zeros.
+//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`IncarnationLog`] as protobuf, zeros.
 //! Version 1 had a count and that many nonces instead of length and message. Numbers are little-endian.
 
 use std::io;
@@ -41,7 +41,7 @@ struct Start {
 
 /// The contents of the file. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct History {
+pub struct IncarnationLog {
     /// Oldest first.
     #[prost(message, repeated, tag = "1")]
     starts: Vec<Start>,
@@ -56,28 +56,28 @@ pub struct History {
     pub stale: String,
 }
 
-impl History {
-    /// Reads the history file in `dir`; returns `None` if it does not exist.
+impl IncarnationLog {
+    /// Reads the incarnation log file in `dir`; returns `None` if it does not exist.
     ///
     /// # Errors
     /// The file can't be read, or is damaged.
-    pub fn read(dir: &Path) -> io::Result<Option<History>> {
+    pub fn read(dir: &Path) -> io::Result<Option<IncarnationLog>> {
         let path = dir.join(FILE_NAME);
         if !file_exists(&path) {
             return Ok(None);
         }
-        let Some(mut history) = parse(&read_small_file(&path, ALIGNMENT as u64)?) else {
+        let Some(mut incarnations) = parse(&read_small_file(&path, ALIGNMENT as u64)?) else {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{} is damaged", path.display()),
             ));
         };
         let identity = Bytes16::from(file_identity(&path)?.to_be_bytes());
-        history.unconfirmed |= history.file.is_some_and(|file| file != identity);
-        Ok(Some(history))
+        incarnations.unconfirmed |= incarnations.file.is_some_and(|file| file != identity);
+        Ok(Some(incarnations))
     }
 
-    /// Replaces the history file atomically and durably.
+    /// Replaces the incarnation log file atomically and durably.
     ///
     /// # Errors
     /// An I/O error.
@@ -139,13 +139,13 @@ fn encode_page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
     let mut rest = [&(length as u32).to_le_bytes(), body].concat();
     assert!(
         rest.len() <= ALIGNMENT - 12,
-        "the incarnation history must fit in one page"
+        "the incarnation log must fit in one page"
     );
     rest.resize(ALIGNMENT - 12, 0);
     [&magic[..], &crc32c(&rest).to_le_bytes(), &rest].concat()
 }
 
-fn parse(page: &[u8]) -> Option<History> {
+fn parse(page: &[u8]) -> Option<IncarnationLog> {
     let (magic, rest) = page.split_first_chunk()?;
     let (crc, rest) = rest.split_first_chunk()?;
     if u32::from_le_bytes(*crc) != crc32c(rest) {
@@ -154,16 +154,16 @@ fn parse(page: &[u8]) -> Option<History> {
     let (length, body) = rest.split_first_chunk()?;
     let length = u32::from_le_bytes(*length) as usize;
     match magic {
-        MAGIC => History::decode(body.get(..length)?).ok(),
+        MAGIC => IncarnationLog::decode(body.get(..length)?).ok(),
         MAGIC_1 => {
             let (nonces, _) = body.as_chunks::<8>();
             let starts = nonces.get(..length)?.iter().map(|nonce| Start {
                 nonce: u64::from_le_bytes(*nonce),
                 incarnation: 0,
             });
-            Some(History {
+            Some(IncarnationLog {
                 starts: starts.collect(),
-                ..History::default()
+                ..IncarnationLog::default()
             })
         }
         _ => None,
@@ -174,26 +174,26 @@ fn parse(page: &[u8]) -> Option<History> {
 mod tests {
     use super::*;
 
-    fn history(starts: u32) -> History {
-        let mut history = History::default();
-        (1..=starts).for_each(|number| history.record(u64::from(number) + 1000, number));
-        history
+    fn incarnations(starts: u32) -> IncarnationLog {
+        let mut incarnations = IncarnationLog::default();
+        (1..=starts).for_each(|number| incarnations.record(u64::from(number) + 1000, number));
+        incarnations
     }
 
     #[test]
     fn a_page_round_trips_and_corruption_is_detected() {
         for count in [0, 1, 500] {
-            let message = history(count).encode_to_vec();
+            let message = incarnations(count).encode_to_vec();
             let mut page = encode_page(MAGIC, message.len(), &message);
             assert_eq!(
                 (page.len(), parse(&page)),
-                (ALIGNMENT, Some(history(count)))
+                (ALIGNMENT, Some(incarnations(count)))
             );
             page[20] ^= 1;
             assert_eq!(parse(&page), None);
         }
         assert_eq!(
-            hex::encode(history(1).encode_to_vec()),
+            hex::encode(incarnations(1).encode_to_vec()),
             "0a0b09e9030000000000001001"
         );
         assert_eq!(
@@ -206,18 +206,18 @@ mod tests {
 
     #[test]
     fn a_start_on_another_directory_is_detected() {
-        assert!(history(0).lacks(1001, 1), "emptied");
-        assert!(history(2).lacks(1003, 3), "an older copy");
+        assert!(incarnations(0).lacks(1001, 1), "emptied");
+        assert!(incarnations(2).lacks(1003, 3), "an older copy");
         assert!(
-            history(5).lacks(7, 3),
+            incarnations(5).lacks(7, 3),
             "an older copy that was restarted alone"
         );
         assert!(
-            !history(5).lacks(1003, 3) && !history(500).lacks(1003, 3),
+            !incarnations(5).lacks(1003, 3) && !incarnations(500).lacks(1003, 3),
             "the peer lags"
         );
-        assert!(!history(0).lacks(0, 0), "the first start");
-        let mut failing = history(3);
+        assert!(!incarnations(0).lacks(0, 0), "the first start");
+        let mut failing = incarnations(3);
         (0..500).for_each(|nonce| failing.record(nonce, 0));
         assert!(failing.nonces().contains(&1003));
     }

@@ -13,16 +13,16 @@ use engine::limits::FILE_CHECK_INTERVAL;
 use futures_lite::future;
 use openraft::storage::IOFlushed;
 
-use super::Copies;
+use super::Mirrors;
 use crate::consensus::recovery::checkpoint::{self, Checkpoint};
 use crate::consensus::recovery::rebuild::next_index;
-use crate::consensus::recovery::{log_error, roster};
+use crate::consensus::recovery::{log_error, manifest};
 use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::DURABILITY_INTERVAL;
 
 /// A copy, and the task that keeps it up to date.
-pub struct Follower {
+pub struct Mirror {
     /// The number of its drive.
     pub drive: u16,
     pub disk: Arc<Disk>,
@@ -32,7 +32,7 @@ pub struct Follower {
     has_base: Cell<bool>,
     /// Whether its last write brought it level with the data directory's log as of the beginning of that write.
     pub keeps_up: Cell<bool>,
-    /// Whether a roster may list it, so that writes and deletes must wait for it.
+    /// Whether a manifest may list it, so that writes and deletes must wait for it.
     pub is_required: Cell<bool>,
     pub is_stopped: Cell<bool>,
     /// Whether its task has ended, and no longer uses any file.
@@ -55,7 +55,7 @@ pub async fn copy_entries(source: &Wal, target: &Wal) -> io::Result<()> {
 }
 
 /// Removes the files of a copy.
-pub async fn remove_copy(directory: &Path) -> io::Result<()> {
+pub async fn remove_mirror(directory: &Path) -> io::Result<()> {
     let paths = checkpoint::list_files(directory).await?;
     for path in &paths {
         remove_file(path).await?;
@@ -66,9 +66,9 @@ pub async fn remove_copy(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-impl Follower {
-    pub fn new(drive: u16, disk: Arc<Disk>) -> Follower {
-        Follower {
+impl Mirror {
+    pub fn new(drive: u16, disk: Arc<Disk>) -> Mirror {
+        Mirror {
             drive,
             disk,
             durable: Cell::default(),
@@ -82,7 +82,7 @@ impl Follower {
         }
     }
 
-    /// Whether a roster may list the copy, once it has the latest entries.
+    /// Whether a manifest may list the copy, once it has the latest entries.
     pub fn is_fit(&self) -> bool {
         self.has_base.get() && self.keeps_up.get() && !self.is_stopped.get()
     }
@@ -111,25 +111,25 @@ impl Follower {
 
     /// Opens the copy's log, or creates it.
     pub async fn open(&self, config: &WalConfig) -> io::Result<Wal> {
-        roster::create_directory(self.disk.path(), &config.directory).await?;
+        manifest::create_directory(self.disk.path(), &config.directory).await?;
         Wal::open(config.clone(), |_| ()).await
     }
 
     /// Follows the data directory until the copy is stopped or fails.
-    pub async fn run(self: Rc<Self>, copies: Rc<Copies>) {
+    pub async fn run(self: Rc<Self>, mirrors: Rc<Mirrors>) {
         let fail = |error: io::Error| {
             if !self.is_stopped.get() {
                 let path = self.disk.path().display();
                 tracing::warn!(%error, "cannot keep a copy of the metadata on {path}");
-                copies.note_failure(&self);
+                mirrors.note_failure(&self);
             }
         };
-        match self.open_or_reset(&copies).await {
+        match self.open_or_reset(&mirrors).await {
             Ok(log) => {
                 self.log.replace(Some(log.clone()));
-                let entries = async { self.follow_log(&copies, &log).await.unwrap_or_else(fail) };
+                let entries = async { self.follow_log(&mirrors, &log).await.unwrap_or_else(fail) };
                 let checkpoints = async {
-                    self.follow_checkpoints(&copies, &log)
+                    self.follow_checkpoints(&mirrors, &log)
                         .await
                         .unwrap_or_else(fail)
                 };
@@ -143,10 +143,10 @@ impl Follower {
     }
 
     /// Opens the log, and starts a new one if it is damaged or has nothing in common with the data directory's.
-    async fn open_or_reset(&self, copies: &Copies) -> io::Result<Wal> {
-        let config = copies.config_for(&self.disk);
+    async fn open_or_reset(&self, mirrors: &Mirrors) -> io::Result<Wal> {
+        let config = mirrors.config_for(&self.disk);
         match self.open(&config).await {
-            Ok(log) if last_in_common(&copies.primary, &log).is_some() => return Ok(log),
+            Ok(log) if last_in_common(&mirrors.primary, &log).is_some() => return Ok(log),
             Ok(log) => log.release().await,
             Err(error) => {
                 let cause = log_error(error);
@@ -156,26 +156,26 @@ impl Follower {
                 tracing::warn!("replacing a damaged copy of the metadata: {cause}");
             }
         }
-        remove_copy(&config.directory).await?;
+        remove_mirror(&config.directory).await?;
         self.open(&config).await
     }
 
-    async fn follow_log(&self, copies: &Copies, log: &Wal) -> io::Result<()> {
-        let primary = &copies.primary;
+    async fn follow_log(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
+        let primary = &mirrors.primary;
         while !self.is_stopped.get() {
             if let Some(vote) = primary.vote().filter(|vote| log.vote() != Some(*vote)) {
                 log.save_vote(vote).await?;
             }
             let goal = primary.last();
             if log.last().is_none()
-                && let Some(newest) = copies.newest_checkpoint()
+                && let Some(newest) = mirrors.newest_checkpoint()
             {
                 log.purge(newest.last).await?;
             } else if primary.continues(log.last()) {
                 if log.last() != goal {
                     copy_entries(primary, log)
                         .await
-                        .inspect_err(|error| copies.doubt(error))?;
+                        .inspect_err(|error| mirrors.doubt(error))?;
                 }
             } else if log.last().is_none() {
                 sleep(DURABILITY_INTERVAL).await;
@@ -190,17 +190,17 @@ impl Follower {
                 self.has_base.set(true);
             }
             if log.last() == goal && !self.keeps_up.replace(true) {
-                copies.wake_manager();
+                mirrors.wake_manager();
             }
-            copies.note_progress();
+            mirrors.note_progress();
             if log.last() == goal {
-                copies.wait_for_work(self, goal).await;
+                mirrors.wait_for_work(self, goal).await;
             }
         }
         Ok(())
     }
 
-    async fn follow_checkpoints(&self, copies: &Copies, log: &Wal) -> io::Result<()> {
+    async fn follow_checkpoints(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
         let directory = &log.config().directory;
         let indexes = checkpoint::list(directory).await?;
         // Writes need not wait until a large checkpoint is verified.
@@ -210,17 +210,17 @@ impl Follower {
         let mut held: Option<Checkpoint> = None;
         let mut files_checked_at = engine::io::now();
         while !self.is_stopped.get() {
-            if let Some(newest) = copies.newest_checkpoint()
+            if let Some(newest) = mirrors.newest_checkpoint()
                 && held.as_ref().is_none_or(|held| held.last != newest.last)
-                && self.matched_index(&copies.primary) >= newest.last.index
+                && self.matched_index(&mirrors.primary) >= newest.last.index
                 && log.continues(Some(newest.last))
             {
-                let copy = self.obtain(&newest, copies, directory).await?;
+                let copy = self.obtain(&newest, mirrors, directory).await?;
                 log.purge(copy.last).await?;
                 held = Some(copy);
                 checkpoint::retain(directory, held.as_slice()).await?;
                 self.has_base.set(true);
-                copies.wake_manager();
+                mirrors.wake_manager();
             }
             if files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
                 files_checked_at = engine::io::now();
@@ -242,7 +242,7 @@ impl Follower {
     async fn obtain(
         &self,
         original: &Checkpoint,
-        copies: &Copies,
+        mirrors: &Mirrors,
         directory: &Path,
     ) -> io::Result<Checkpoint> {
         let path = checkpoint::path(directory, original.last.index);
@@ -261,7 +261,7 @@ impl Follower {
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
         let copied = original.copy_to(directory).await;
         claim.settle().await;
-        copied.inspect_err(|error| copies.doubt(error))
+        copied.inspect_err(|error| mirrors.doubt(error))
     }
 }
 
