@@ -86,6 +86,9 @@ pub enum Error {
     /// The log and the checkpoints of this data directory do not suffice to rebuild the store.
     #[error("{0}: {RESTORE_ADVICE}")]
     Lost(String),
+    /// The data directory lacks state that this node once had, or contradicts the cluster.
+    #[error("{STALE_DIRECTORY}: {0}. Put this node's current directory back, or {STALE_ADVICE}")]
+    Stale(String),
     /// Stored or received bytes are corrupt, or were written by a later version.
     #[error("corrupt {what}: {why}")]
     Corrupt {
@@ -126,9 +129,7 @@ impl Error {
 
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: impl fmt::Display) -> Error {
-        Error::Refused(format!(
-            "{STALE_DIRECTORY}: {cause}. Put this node's current directory back, or {STALE_ADVICE}"
-        ))
+        Error::Stale(cause.to_string())
     }
 
     /// Returns the error for a log entry that only a later version of this program can apply.

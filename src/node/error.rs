@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use raft::error::{RESTORE_ADVICE, STALE_ADVICE, STALE_DIRECTORY};
+
 /// An error, classified by exit code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -17,6 +19,15 @@ pub enum Error {
     /// because that depends on the file and on the cluster.
     #[error("{0}")]
     Damaged(String),
+    /// The data directory lacks metadata that the node once had: exit code 3. A single node needs other advice, which
+    /// [`Remedy::advise`](crate::data_dir::remedy::Remedy::advise) puts in.
+    #[error("{problem}{advice}")]
+    Lost {
+        /// What is wrong, up to the place where the advice begins.
+        problem: String,
+        /// The next step for a member of a cluster.
+        advice: &'static str,
+    },
     /// An operation failed at run time: exit code 1.
     #[error("{0}")]
     Failed(String),
@@ -44,6 +55,29 @@ impl Error {
         Self::Damaged(one_line(message.into()))
     }
 
+    /// Creates an error for a data directory that lacks metadata.
+    pub fn lost(problem: impl Into<String>) -> Self {
+        Self::Lost {
+            problem: one_line(problem.into() + ": "),
+            advice: RESTORE_ADVICE,
+        }
+    }
+
+    /// Creates the error for metadata that cannot be opened.
+    pub fn cannot_open_metadata(error: &raft::Error) -> Self {
+        const CONTEXT: &str = "cannot open the metadata";
+        match error {
+            raft::Error::Lost(cause) => Self::lost(format!("{CONTEXT}: {cause}")),
+            raft::Error::Stale(cause) => Self::Lost {
+                problem: one_line(format!(
+                    "{CONTEXT}: {STALE_DIRECTORY}: {cause}. Put this node's current directory back, or "
+                )),
+                advice: STALE_ADVICE,
+            },
+            other => Self::refused(format!("{CONTEXT}: {other}")),
+        }
+    }
+
     /// Creates an error for a failure at run time.
     pub fn failed(message: impl Into<String>) -> Self {
         Self::Failed(one_line(message.into()))
@@ -54,7 +88,7 @@ impl Error {
         match self {
             Self::Failed(_) | Self::No => 1,
             Self::Usage(_) => 2,
-            Self::Refused(_) | Self::Damaged(_) => 3,
+            Self::Refused(_) | Self::Damaged(_) | Self::Lost { .. } => 3,
         }
     }
 }

@@ -172,9 +172,7 @@ fn is_unreadable(error: &io::Error) -> bool {
 /// Converts an error of reading the log or a file beside it. Damage becomes [`Error::Lost`].
 pub(crate) fn log_error(error: io::Error) -> Error {
     if error.kind() == io::ErrorKind::InvalidData {
-        let message = error.to_string();
-        let cause = message.trim_end_matches(crate::RESTORE_ADVICE);
-        Error::Lost(cause.trim_end_matches(": ").to_owned())
+        Error::Lost(error.to_string())
     } else if is_unreadable(&error) {
         Error::Lost(format!("cannot read the Raft log: {error}"))
     } else {

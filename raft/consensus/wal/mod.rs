@@ -210,7 +210,7 @@ impl Wal {
     /// Opens or creates the log in a directory. `on_fatal` is called once if the log fails.
     ///
     /// # Errors
-    /// The directory is unusable, or the log is damaged. The message is one line and gives the next step.
+    /// The directory is unusable, or the log is damaged. Damage has the kind `InvalidData`.
     pub async fn open(config: WalConfig, on_fatal: impl Fn(&str) + 'static) -> io::Result<Wal> {
         assert!(
             config.segment_bytes >= 64 << 10

@@ -46,7 +46,6 @@ use super::marker::Marker;
 use super::record::{LogRecord, RecordError, frame, starts_as_record};
 use super::segment::{self, BlankSegment, HEADER_PAGE, Segment};
 use super::{MAX_BATCH_BYTES, RecordLocation, WalConfig};
-use crate::RESTORE_ADVICE;
 
 const READ_BYTES: usize = 1 << 20;
 
@@ -72,7 +71,7 @@ fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
     engine::reach!("wal-refused");
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("{}: {why}: {RESTORE_ADVICE}", path.display()),
+        format!("{}: {why}", path.display()),
     )
 }
 

@@ -1,9 +1,9 @@
 //! Names the command that brings back a node whose data directory is damaged or stale.
 //!
 //! The code that finds the damage does not know the size of the cluster. It returns
-//! [`Error::Damaged`], or ends its message with the general advice of the `raft` crate.
+//! [`Error::Damaged`] or [`Error::Lost`].
 
-use raft::error::{RESTORE_ADVICE, STALE_ADVICE};
+use raft::error::RESTORE_ADVICE;
 
 use crate::error::Error;
 
@@ -34,20 +34,12 @@ impl Remedy {
     pub fn advise(self, error: Error) -> Error {
         match error {
             Error::Damaged(damage) => Error::refused(format!("{damage}: {}", self.command())),
-            // The log may lack entries, so a node with peers may not be the one to recover from.
-            Error::Refused(message) if self == Remedy::Recover => {
-                let problem = message
-                    .strip_suffix(RESTORE_ADVICE)
-                    .or(message.strip_suffix(STALE_ADVICE));
-                match problem {
-                    // An older copy of the directory does not know of the members that joined later.
-                    Some(problem) => Error::refused(format!(
-                        "{problem}{} if this is the cluster's only node",
-                        self.command()
-                    )),
-                    None => Error::Refused(message),
-                }
-            }
+            // The log may lack entries, so a node with peers may not be the one to recover from. And an older copy of the
+            // directory does not know of the members that joined later.
+            Error::Lost { problem, .. } if self == Remedy::Recover => Error::refused(format!(
+                "{problem}{} if this is the cluster's only node",
+                self.command()
+            )),
             other => other,
         }
     }
@@ -72,14 +64,15 @@ mod tests {
     fn a_single_node_is_never_told_to_join() {
         for error in [
             Error::damaged("lost"),
-            Error::refused(format!("lost: {RESTORE_ADVICE}")),
-            Error::refused(format!("lost: {STALE_ADVICE}")),
+            Error::lost("lost"),
+            Error::cannot_open_metadata(&raft::Error::Stale("lost".to_owned())),
         ] {
             let advised = Remedy::with_peers(0).advise(error).to_string();
             assert!(
-                advised.starts_with("lost: run `hamster recover --force`"),
+                advised.contains("run `hamster recover --force`"),
                 "{advised}"
             );
+            assert!(!advised.contains("join"), "{advised}");
         }
     }
 }

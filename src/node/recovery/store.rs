@@ -81,7 +81,7 @@ pub fn open(
         }
     }
     let kv =
-        opened.map_err(|error| Error::refused(format!("cannot open the metadata: {error}")))?;
+        opened.map_err(|error| Error::cannot_open_metadata(&error))?;
     remove_legacy_store(data, &kv)?;
     Ok((kv, phase))
 }

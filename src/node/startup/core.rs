@@ -16,7 +16,7 @@ use engine::shard::{ClusterView, ShardStore, ShardStoreInit};
 use futures_lite::future;
 use raft::error::METADATA_MISSING;
 use raft::state::command::{ChangeSettings, CommandKind, CreateBucket, Outcome};
-use raft::{Metadata, NodeInit, RESTORE_ADVICE};
+use raft::{Metadata, NodeInit};
 use s3::service::{Port, ReplicaCheck, RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
@@ -90,7 +90,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         match start_raft(init, &shared, &context, &peer_pool).await {
             Ok(node) => group = Some(node),
             Err(error) => {
-                let error = Error::refused(format!("cannot open the metadata: {error}"));
+                let error = Error::cannot_open_metadata(&error);
                 fatal::exit(&shared.plan.identity.record.remedy().advise(error))
             }
         }
@@ -470,9 +470,9 @@ async fn check_no_blobs(shared: &NodeContext) -> raft::Result<()> {
         match shared.blobs_found() {
             Some(0) => return Ok(()),
             Some(entries) => {
-                return Err(raft::Error::Refused(format!(
+                return Err(raft::Error::Lost(format!(
                     "the cores hold {entries} blobs, but {METADATA_MISSING} \
-                     (directories {LOG_DIR} and {METADATA_DIR}): {RESTORE_ADVICE}"
+                     (directories {LOG_DIR} and {METADATA_DIR})"
                 )));
             }
             None => sleep(CHECK_INTERVAL).await,
