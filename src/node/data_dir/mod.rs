@@ -35,6 +35,7 @@
 //! | D12 | `generation` above that of this binary            | a later version has used it          | refuse, before anything is changed                    |
 //! | D13 | `generation` below 8                              | the upgrade to 0.3 is not complete   | refuse, before anything is changed                    |
 //! | D14 | `generation`, truncated, altered or unreadable    | corruption                           | log it, and record the generation of the metadata     |
+//! | D15 | `drive`                                           | it is a drive                        | refuse, before anything is changed                    |
 
 pub mod drives;
 pub mod files;
@@ -107,6 +108,7 @@ impl DataDir {
     /// refuses root in the directory of another user.
     pub fn lock(path: &Path) -> Result<Self> {
         user::refuse_root(path, &[])?;
+        refuse_drive(path)?;
         check_generation(path)?;
         files::make_private_dir(path)?;
         let lock_path = path.join("lock");
@@ -185,6 +187,21 @@ impl DataDir {
             .map_err(|error| Error::failed(format!("cannot encode the addresses: {error}")))?;
         files::replace_secret(&self.path.join("addresses"), &text)
     }
+}
+
+/// Refuses a drive as the data directory. Its stores would be opened a second time, as those of the data directory.
+pub fn refuse_drive(path: &Path) -> Result<()> {
+    let marker = path.join(drives::MARKER_FILE);
+    // A directory of that name may well be a drive inside the data directory.
+    if !marker.is_file() && !mirrored::copy_of(&marker).is_file() {
+        return Ok(());
+    }
+
+    Err(Error::refused(format!(
+        "cannot use {} as the data directory, because it is a drive: give it only with --drive, \
+         and give --data-dir a directory of its own, which may be empty",
+        path.display()
+    )))
 }
 
 /// Refuses a data directory whose generation is too new or too old for this binary.

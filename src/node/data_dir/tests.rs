@@ -62,6 +62,7 @@ fn start(data: &DataDir, cores: u16) -> Result<u16> {
         paths: &[],
         replaces: &[],
         removed: &[],
+        check: &(std::sync::Arc::new(|_, _: &Path| Ok(())) as drives::DriveCheck),
     };
     Ok(data.open_drives(request)?.all[0].stores)
 }

@@ -13,8 +13,8 @@ use raft::state::record::{DriveRecord, DriveState};
 
 use super::Plan;
 use crate::data_dir::drives::{
-    DRIVES_MAX, Drive, DriveNotes, DriveOptions, DriveSource, Drives, FileSystem, FoundDrive,
-    MARKER_FILE, Origin, device, volume_and_space, with_deadline,
+    DRIVES_MAX, Drive, DriveCheck, DriveNotes, DriveOptions, DriveSource, Drives, FileSystem,
+    FoundDrive, MARKER_FILE, Origin, device, volume_and_space, with_deadline,
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -71,6 +71,7 @@ pub(super) fn open(
         paths,
         replaces,
         removed: &removed,
+        check: &accept_all(),
     })?;
     system.set_probe_count(drives.probe_count);
     if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
@@ -89,11 +90,11 @@ pub(super) fn open(
         let is_only_copy = members.len() == 1 && drives.all.len() == 1;
         let created = match &drive.size {
             Ok(_) => create_stores(drive, has_served, is_only_copy),
-            Err(cause) => Err(cause.clone()),
+            Err(cause) => Err(Error::refused(cause)),
         };
         match created {
-            Err(cause) if drive.marker.is_none() => return Err(Error::refused(cause)),
-            Err(cause) => disk.set_missing(cause),
+            Err(cause) if drive.marker.is_none() => return Err(cause),
+            Err(cause) => disk.set_missing(cause.to_string()),
             Ok(()) => {}
         }
         configs.push(configure(drive, disk));
@@ -119,6 +120,10 @@ pub(super) fn open(
         records,
         source,
     })
+}
+
+fn accept_all() -> DriveCheck {
+    Arc::new(|_, _| Ok(()))
 }
 
 fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {
@@ -188,6 +193,7 @@ impl HostDrives {
             paths,
             replaces: replaces.as_slice(),
             removed,
+            check: &accept_all(),
         };
         let (drive, retired) = self.data.open_drive(options, in_use, origin)?;
         let has_served = drives
@@ -197,7 +203,7 @@ impl HostDrives {
         let disk = Disk::new(&drive.path);
         let is_only_copy = has_served && drives.all.len() == 1;
         if let Err(cause) = create_stores(&drive, has_served, is_only_copy) {
-            disk.set_missing(cause);
+            disk.set_missing(cause.to_string());
         }
         let config = configure(&drive, disk);
         drives.skipped.retain(|flag| !flag.is_for(&drive.path));
@@ -334,22 +340,14 @@ impl DriveSource for HostDrives {
 
 /// Creates the directories of a drive's stores, inaccessible to other users. A lost directory is
 /// created again and filled by repair, unless the drive has the only copy of all data.
-fn create_stores(
-    drive: &Drive,
-    has_served: bool,
-    is_only_copy: bool,
-) -> std::result::Result<(), String> {
+fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> Result<()> {
     let stores = drive.stores;
-    with_deadline(&drive.path, move |directory| {
+    let create = move |directory: &Path| {
         let mut is_changed = !has_served;
         for path in store_paths(directory, stores) {
             if has_served && !path.exists() {
                 if is_only_copy {
-                    return Err(format!(
-                        "{} is missing: {}",
-                        path.display(),
-                        raft::RESTORE_ADVICE
-                    ));
+                    return Err(Error::lost(format!("{} is missing", path.display())));
                 }
                 is_changed = true;
                 tracing::error!(
@@ -357,13 +355,15 @@ fn create_stores(
                     path.display()
                 );
             }
-            files::restrict_dir(&path).map_err(|error| error.to_string())?;
+            files::restrict_dir(&path)?;
         }
+
         // A read-only file system may refuse even a sync that has nothing to write.
         if is_changed {
-            files::sync_dir(directory).map_err(|error| error.to_string())
-        } else {
-            Ok(())
+            files::sync_dir(directory)?;
         }
-    })
+        Ok(())
+    };
+
+    with_deadline(&drive.path, move |directory| Ok(create(directory))).map_err(Error::refused)?
 }

@@ -63,6 +63,17 @@ pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
         .collect()
 }
 
+/// Returns the number of the drive in a directory, if it belongs to the node with this id. Blocks while the drive hangs.
+///
+/// # Errors
+/// Why the drive's marker cannot be read.
+pub fn number_at(path: &Path, node: &[u8]) -> std::result::Result<Option<u32>, String> {
+    let marker = probe::read_marker(path)?;
+    Ok(marker
+        .filter(|marker| marker.node == node)
+        .map(|marker| marker.number))
+}
+
 /// Returns those of the directories that hold a drive of the node with this id, by number.
 pub fn of_node(paths: &[PathBuf], node: &[u8]) -> BTreeMap<u32, PathBuf> {
     let markers = probe::for_each(paths.to_vec(), probe::read_marker);
@@ -134,6 +145,31 @@ impl DataDir {
             .collect()
     }
 
+    /// The numbers of the drives that are on record and claimed; empty if the record cannot be read.
+    pub fn claimed_numbers(&self) -> Vec<u32> {
+        let claimed = self.drive_entries().filter(|entry| !entry.is_unclaimed());
+        claimed.map(|entry| entry.number).collect()
+    }
+
+    /// Removes those `paths` that hold a drive of the node with this id, which this directory has not claimed.
+    pub fn without_unclaimed(&self, mut paths: Vec<PathBuf>, node: &[u8]) -> Vec<PathBuf> {
+        let record = self.read_drives().ok().flatten().unwrap_or_default();
+        if !record.is_rebuilt && !record.drives.iter().any(DriveEntry::is_unclaimed) {
+            return paths;
+        }
+
+        let node = node.to_vec();
+        let are_unclaimed = probe::for_each(paths.clone(), move |path| {
+            let number = number_at(path, &node)?;
+            Ok(number.is_some_and(|number| record.is_unclaimed(number, path)))
+        });
+
+        // A drive that cannot be read is reported when it is opened.
+        let mut are_unclaimed = are_unclaimed.into_iter();
+        paths.retain(|_| are_unclaimed.next() == Some(Ok(false)));
+        paths
+    }
+
     fn drive_entries(&self) -> impl Iterator<Item = DriveEntry> {
         self.read_drives()
             .ok()
@@ -148,6 +184,11 @@ impl DataDir {
     /// call: the paths in the record may lead to the drives of a node that is intact, while this directory only tests a backup.
     pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
         files::remove(&self.path.join(engine::drives::PROBE_FILE))?;
+        self.claim_drives(member, given)
+    }
+
+    /// Like [`DataDir::adopt_drives`], but still refuses a drive that is newer than this directory.
+    pub fn claim_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
         let stored = match self.read_drives() {
             Err(Error::Damaged(damage)) => {
                 note(format_args!("{damage}, so it is rebuilt from the metadata"));
@@ -160,6 +201,18 @@ impl DataDir {
             None if member.drives.is_empty() => return Ok(()),
             None => rebuild(&member.drives),
         };
+
+        // An older list does not know the drives that were added since.
+        let known = list.last_number;
+        let of_member = rebuild(&member.drives);
+        list.last_number = known.max(of_member.last_number);
+        list.drives.extend(
+            of_member
+                .drives
+                .into_iter()
+                .filter(|entry| entry.number > known),
+        );
+
         for (path, marker) in given
             .iter()
             .zip(probe::for_each(given.to_vec(), probe::read_marker))
@@ -230,7 +283,7 @@ fn claim(
         .collect::<PathBuf>()
         .display()
         .to_string();
-    // The next start counts the stores.
+    // The drive itself says how many stores it has.
     let claimed = DriveEntry {
         number,
         path,

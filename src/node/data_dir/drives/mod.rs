@@ -1,8 +1,8 @@
 //! Finds this node's drives: at each start, and while it runs.
 //!
 //! The file `drives` in the data directory lists the drives, and the file `drive` on each one identifies it. So a drive is
-//! recognised at any path, and is remembered when its flag is left out. `probe` looks into the directories, and `matcher`
-//! decides what they are.
+//! recognised at any path, and is remembered when its flag is left out. Its `superblock` says how to read it. `probe`
+//! looks into the directories, and `matcher` decides what they are.
 
 mod adopt;
 pub mod device;
@@ -10,16 +10,20 @@ mod history;
 mod ignored;
 mod matcher;
 mod probe;
+mod sharing;
 mod source;
+mod superblock;
 mod volume;
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub(super) use adopt::marker_owners;
-pub use adopt::{lock_all, numbers, of_node, owner};
+pub use adopt::{lock_all, number_at, numbers, of_node, owner};
 pub use history::HistoryKeeper;
 pub use ignored::IgnoredFlag;
 pub use matcher::Origin;
@@ -95,6 +99,7 @@ struct DriveEntry {
     /// See [`Marker::nonce`]; 0 if this record was rebuilt, and the drive has not been claimed since.
     #[prost(fixed64, tag = "3")]
     nonce: u64,
+    /// The number of its stores; 0 until the drive has been seen.
     #[prost(uint32, tag = "4")]
     stores: u32,
     /// Whether the drive is the data directory, and no `--drive` has named it.
@@ -120,6 +125,10 @@ impl DriveEntry {
     }
 }
 
+/// Decides whether the metadata on the drive with this number and directory lets the node use the drive. The error is the
+/// cause, as the end of a sentence. It may block while the drive hangs.
+pub type DriveCheck = Arc<dyn Fn(u32, &Path) -> std::result::Result<(), String> + Send + Sync>;
+
 /// The inputs of [`DataDir::open_drives`].
 #[derive(Clone, Copy)]
 pub struct DriveOptions<'a> {
@@ -133,6 +142,8 @@ pub struct DriveOptions<'a> {
     pub replaces: &'a [u16],
     /// The drives that the metadata shows as removed.
     pub removed: &'a [u32],
+    /// Runs before anything is written to a drive.
+    pub check: &'a DriveCheck,
 }
 
 /// A drive of this node at start-up.
@@ -142,7 +153,7 @@ pub struct Drive {
     pub number: u16,
     /// Its directory.
     pub path: PathBuf,
-    /// The number of its stores.
+    /// The number of its stores. It is only a placeholder while the drive is missing.
     pub stores: u16,
     /// Whether other drives replace it, so that its shards move away.
     pub is_retired: bool,
@@ -201,20 +212,61 @@ impl ExaminedDirs {
         let node = options.node.to_vec();
         let record = record.clone();
         let removed = options.removed.to_vec();
+        let check = options.check.clone();
         let contents = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
             probe::examine(path, &node, |number| {
-                if !record.is_unclaimed(number, path) {
-                    Ok(())
-                } else if removed.contains(&number) {
-                    Err(removed_cause(number))
-                } else {
-                    Err(unclaimed_cause(path))
+                let is_removed = removed.contains(&number);
+                match (record.is_unclaimed(number, path), is_removed) {
+                    (false, false) => check(number, path),
+                    (false, true) => Ok(()),
+                    (true, false) => Err(unclaimed_cause(path)),
+                    (true, true) => Err(removed_cause(number)),
                 }
             })
         });
         for (path, contents) in paths.iter().zip(contents) {
             self.set_finding(path, contents);
         }
+    }
+
+    /// Puts the directory that should be used first, if several hold the same drive, as after `cp -a` to a new disk. That
+    /// is the one which was used last, and among equals the one that is `given` with a flag.
+    ///
+    /// # Errors
+    /// Only an older copy of a drive is given.
+    fn prefer_newest_copies(&mut self, given: &[String]) -> Result<()> {
+        let count = |path: &String| self.opened.get(path).and_then(|opened| opened.probe_count);
+
+        for first in 0..self.findings.len() {
+            for second in first + 1..self.findings.len() {
+                let (old_path, finding) = &self.findings[first];
+                let (new_path, other_finding) = &self.findings[second];
+                let Finding::Own { number, .. } = finding else {
+                    continue;
+                };
+                if finding != other_finding {
+                    continue;
+                }
+
+                let only_new_is_given = given.contains(new_path) && !given.contains(old_path);
+                match count(new_path).cmp(&count(old_path)) {
+                    Ordering::Less if only_new_is_given => {
+                        return Err(Error::refused(format!(
+                            "--drive {new_path} is an outdated copy of drive {number}, because the \
+                             node has used {old_path} since the copy was made: copy the drive again \
+                             while the node is stopped, or give --drive {old_path}"
+                        )));
+                    }
+                    Ordering::Less => {}
+                    Ordering::Equal if !only_new_is_given => {}
+                    Ordering::Equal | Ordering::Greater => {
+                        tracing::info!("drive {number} has moved from {old_path} to {new_path}");
+                        self.findings.swap(first, second);
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Matches the directories with the record, and formats the new directories as drives.
@@ -267,13 +319,16 @@ impl DataDir {
             origin: Origin::Flag,
             creates_in,
         };
+
         let mut examined = ExaminedDirs::default();
         examined.examine(
             &paths_to_examine(&old_record, match_options),
             &old_record,
             options,
         );
+        examined.prefer_newest_copies(&given)?;
         let mut matching = examined.match_with(&old_record, match_options, options.node)?;
+
         let probe_count = self.initial_probe_count(&mut matching, &examined)?;
         let mut all = Vec::new();
         for index in 0..matching.record.drives.len() {
@@ -281,6 +336,7 @@ impl DataDir {
                 all.push(self.describe(&mut matching, index, &mut examined, options)?);
             }
         }
+
         let Matching {
             mut record,
             skipped,
@@ -294,6 +350,7 @@ impl DataDir {
         if record != old_record {
             self.write_drives(&record)?;
         }
+
         let drives = Drives {
             all,
             skipped,
@@ -465,19 +522,21 @@ impl DataDir {
                 && let Some(count) = opened.probe_count
                 && count.saturating_sub(expected_count) > 1
             {
-                return Err(Error::refused(format!(
-                    "{} is an older copy of the data directory that used the drive {}, and would \
-                     delete the newer objects: start with the current data directory, or {}",
-                    self.path.display(),
-                    entry.path,
-                    raft::RESTORE_ADVICE
-                )));
+                return Err(Error::Lost {
+                    problem: format!(
+                        "{} is an older copy of the data directory that used the drive {}, and \
+                         would delete the newer objects: start with the current data directory, or ",
+                        self.path.display(),
+                        entry.path
+                    ),
+                    advice: raft::RESTORE_ADVICE,
+                });
             }
         }
         Ok(())
     }
 
-    /// Describes the drive at this position of the record, and decides its number of stores if it is new.
+    /// Describes the drive at this position of the record. If the drive is present, records its number of stores.
     fn describe(
         &self,
         matching: &mut Matching,
@@ -485,30 +544,39 @@ impl DataDir {
         examined: &mut ExaminedDirs,
         options: DriveOptions<'_>,
     ) -> Result<Drive> {
+        let is_active =
+            |entry: &&DriveEntry| !options.removed.contains(&entry.number) && !entry.is_retired;
         let active_drives = matching
             .record
             .drives
             .iter()
-            .filter(|entry| !options.removed.contains(&entry.number) && !entry.is_retired)
+            .filter(is_active)
             .count()
             .max(1);
+        let cores_per_drive = u32::from(options.cores).div_ceil(active_drives as u32);
+
         let entry = &mut matching.record.drives[index];
-        let path = if entry.path.is_empty() {
-            self.path.clone()
-        } else {
-            PathBuf::from(&entry.path)
+        let expectation = superblock::Expectation {
+            recorded: entry.stores,
+            may_be_guess: matching.record.is_rebuilt && !entry.path.is_empty(),
+            if_new: cores_per_drive.min(crate::limits::STORES_PER_DRIVE_MAX),
         };
-        if entry.stores == 0 {
-            // A drive that is newer than a restored record has its stores already.
-            let stores = with_deadline(&path, |path| {
-                super::core_dirs(path).map_err(|error| error.to_string())
-            })
-            .map_err(Error::refused)?;
-            let existing = stores.last().map(|last| *last as u32 + 1);
-            let cores_per_drive = u32::from(options.cores).div_ceil(active_drives as u32);
-            entry.stores =
-                existing.unwrap_or(cores_per_drive.min(crate::limits::STORES_PER_DRIVE_MAX));
+        let mut path = PathBuf::from(&entry.path);
+        if entry.path.is_empty() {
+            path.clone_from(&self.path);
+            entry.stores = superblock::count_stores(&path, expectation)?;
+        } else if matching.presence[index] == Presence::Present {
+            let nonce = entry.nonce;
+            let stores = with_deadline(&path, move |path| {
+                superblock::read_or_create(path, nonce, expectation)
+                    .map_err(|error| error.to_string())
+            });
+            match stores {
+                Ok(stores) => entry.stores = stores,
+                Err(cause) => matching.presence[index] = Presence::Missing(cause),
+            }
         }
+
         let mut lock = None;
         let measured = match &matching.presence[index] {
             Presence::Unmatched if entry.path.is_empty() => probe::measure(&self.path),
@@ -523,6 +591,7 @@ impl DataDir {
                 None => Err("it is in use already".to_owned()),
             },
         };
+
         let marker = Marker {
             node: options.node.to_vec(),
             number: entry.number,
@@ -628,74 +697,6 @@ impl DataDir {
     }
 }
 
-impl Drives {
-    /// Returns a sentence for each disk that several drives share.
-    pub fn notes(&self) -> Vec<String> {
-        let mut sharing: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-        for drive in self.all.iter().filter(|drive| !drive.is_retired) {
-            let group = self.disk_group_of(drive);
-            if group != 0 {
-                sharing
-                    .entry(group)
-                    .or_default()
-                    .push(drive.number.to_string());
-            }
-        }
-        sharing
-            .into_values()
-            .filter(|numbers| numbers.len() > 1)
-            .map(|numbers| {
-                format!(
-                    "the drives {} share a disk, so they would fail together",
-                    numbers.join(", ")
-                )
-            })
-            .collect()
-    }
-
-    /// Returns a number that is equal for the drives on one disk; 0 for a drive that shares none.
-    pub fn disk_group_of(&self, drive: &Drive) -> u32 {
-        let group = self.disk_sharers(drive);
-        match group.keys().next() {
-            Some(lowest) if group.len() > 1 => u32::from(*lowest) + 1,
-            _ => 0,
-        }
-    }
-
-    /// Returns the capacity for a drive's record, bytes; 0 if the drive is missing. The metadata divides it by the number of drives
-    /// on the disk, but only those on one file system share their space. So the size of a partition is scaled up.
-    pub fn recorded_capacity(&self, drive: &Drive) -> u64 {
-        let (Ok(size), Some(volume)) = (&drive.size, &drive.volume) else {
-            return 0;
-        };
-        let group = self.disk_sharers(drive);
-        let space_sharers = group
-            .values()
-            .filter(|other| other.device == volume.device)
-            .count();
-        let capacity = u128::from(*size) * group.len() as u128 / space_sharers.max(1) as u128;
-        u64::try_from(capacity).unwrap_or(u64::MAX)
-    }
-
-    /// Returns the volumes of a drive and of all that share a disk with it, also by way of a third drive, by their drives' numbers.
-    fn disk_sharers<'a>(&'a self, drive: &'a Drive) -> BTreeMap<u16, &'a Volume> {
-        let mut group = BTreeMap::new();
-        let mut unvisited = Vec::from_iter(&drive.volume);
-        while let Some(visited) = unvisited.pop() {
-            for other in &self.all {
-                if let Some(volume) = &other.volume
-                    && !group.contains_key(&other.number)
-                    && volume.shares_disk_with(visited)
-                {
-                    group.insert(other.number, volume);
-                    unvisited.push(volume);
-                }
-            }
-        }
-        group
-    }
-}
-
 /// Whether two directories are the same, or one contains the other.
 fn overlap(a: &Path, b: &Path) -> bool {
     a.starts_with(b) || b.starts_with(a)
@@ -712,9 +713,10 @@ fn device_of(path: &Path) -> Option<u64> {
 
 fn unclaimed_cause(path: &Path) -> String {
     format!(
-        "this data directory was restored without the drive. Unless you are testing a backup, \
-         stop the node and give --drive {} to `hamster join --readmit` (or to `hamster recover` if \
-         the other members have no quorum)",
+        "this data directory was restored without the drive. If the node restored itself, mount \
+         the drive and restart. Otherwise, unless you are testing a backup, stop the node and give \
+         --drive {} to `hamster recover` (or to `hamster join --readmit` if other members have a \
+         quorum)",
         path.display()
     )
 }

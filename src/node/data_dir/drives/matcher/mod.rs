@@ -13,7 +13,7 @@
 //! | V6  | other files, no intact `drive`, another node's drive  | swapped or overwritten           | skip it; a drive that was there is missing         |
 //! | V7  | a drive that was removed                              | its flag was left in             | skip it                                            |
 //! | V8  | a drive of this node that is newer than `drives`      | a crash while it was added       | add it                                             |
-//! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
+//! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it; the caller orders the copies              |
 //! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
 //! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
 //! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if `recover` or `join` has claimed it      |
@@ -22,6 +22,7 @@
 //! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
 //! | V16 | as V2, but a drive has moved from there to elsewhere  | its flag was left in             | skip it                                            |
 //! | V17 | as V5, but the flag is old, or another may be meant   | the old mount point is bare      | the drive is missing; nothing is written           |
+//! | V18 | as V2, but a drive is absent, and no flag names it    | its new mount point is bare      | skip it                                            |
 
 use std::path::{Path, PathBuf};
 
@@ -339,9 +340,28 @@ impl Matcher<'_> {
             Some(index) if self.has_old_flag(index) => false,
             // The replacement is at the new path if there is one.
             Some(index) => self.is_replaced(index) && self.new_path_count == 0,
-            None => !self.matching.record.vacated.contains(path),
+            None => {
+                !self.matching.record.vacated.contains(path) && self.drive_on_the_move().is_none()
+            }
         };
         is_free && self.options.origin != Origin::TakeBack && self.options.given.contains(path)
+    }
+
+    /// Returns the number of an absent drive whose old path no flag names. A new flag may be meant for that drive.
+    fn drive_on_the_move(&self) -> Option<u32> {
+        if self.options.origin != Origin::Flag {
+            return None;
+        }
+
+        let mut recorded = self.old_record.drives.iter().enumerate();
+        let (_, entry) = recorded.find(|(index, entry)| {
+            self.is_live(*index)
+                && !self.is_replaced(*index)
+                && !entry.path.is_empty()
+                && self.matching.presence[*index] != Presence::Present
+                && !self.options.given.contains(&entry.path)
+        })?;
+        Some(entry.number)
     }
 
     /// Refuses wrong flags before anything is written.
@@ -423,6 +443,14 @@ impl Matcher<'_> {
                  {path}` if this is a new disk",
                 self.drives()[index].number
             ),
+            (_, Some(index)) if self.is_live(index) && self.drives()[index].is_unclaimed() => {
+                format!(
+                    "it was absent when the data directory was restored, and its directory was \
+                     empty at startup. Mount the drive and restart the node, or run `hamster drive \
+                     replace {} {path}` if this is a new disk",
+                    self.drives()[index].number
+                )
+            }
             (_, Some(index)) if self.is_live(index) && self.drives()[index].had_replace_flag => {
                 format!(
                     "its directory is empty or absent. Mount the drive, or run `hamster drive \
@@ -456,7 +484,11 @@ impl Matcher<'_> {
                      add {path}` if this is a new disk"
                 )
             }
-            (_, None) => return None,
+            (_, None) => format!(
+                "it is empty, and may be the bare mount point of the missing drive {}. Mount that \
+                 drive and restart, or run `hamster drive add {path}` if this is a new disk",
+                self.drive_on_the_move()?
+            ),
         };
         match expected.filter(|index| !self.is_removed(*index)) {
             Some(index) => self.set_location(index, path, Presence::Missing(cause)),

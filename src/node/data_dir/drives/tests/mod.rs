@@ -1,5 +1,7 @@
 //! A test for each row of the table in `matcher/mod.rs`, and for sequences of them.
 
+mod moves;
+
 use std::fs;
 
 use raft::state::record::{Bytes16, DriveRecord, MemberRecord};
@@ -7,6 +9,10 @@ use raft::state::record::{Bytes16, DriveRecord, MemberRecord};
 use super::*;
 
 const NODE: &[u8] = b"sixteen id bytes";
+
+fn accept_all() -> DriveCheck {
+    Arc::new(|_, _| Ok(()))
+}
 
 /// A data directory named `data`, and room for drives beside it.
 struct Machine {
@@ -63,6 +69,7 @@ impl Machine {
             paths: &paths,
             replaces: &replaces,
             removed,
+            check: &accept_all(),
         })
     }
 
@@ -110,6 +117,7 @@ impl Machine {
             paths: &[self.path(name)],
             replaces: &[],
             removed,
+            check: &accept_all(),
         };
         self.data
             .open_drive(request, &[1], origin)
@@ -510,8 +518,8 @@ fn a_drive_is_used_by_one_process_and_wins_over_its_copy() {
     drop(running);
     fs::create_dir(machine.path("a")).unwrap();
     fs::copy(machine.path("b/drive"), machine.path("a/drive")).unwrap();
-    assert_eq!([machine.start("a b"), machine.start("a")], ["1b !"; 2]);
-    assert!(machine.causes("a").contains("a copy of drive 1"));
+    assert_eq!(machine.start("a b"), "1b !");
+    assert!(machine.causes("a b").contains("a copy of drive 1"));
     let machine = Machine::new();
     fs::create_dir(machine.path("a")).unwrap();
     std::os::unix::fs::symlink(machine.path("a"), machine.path("link")).unwrap();
@@ -689,10 +697,8 @@ fn drives_on_one_file_system_are_named() {
 /// V12: the list of drives is rebuilt from the member record, although one drive has moved and one is not mounted yet.
 #[test]
 fn surviving_drives_are_adopted_by_a_new_data_directory() {
-    let machine = Machine::with("a b c");
-    (0..5).for_each(|store| {
-        fs::create_dir(machine.path("c").join(format!("core-{store:02}"))).unwrap()
-    });
+    let mut machine = Machine::with("a b c");
+    machine.cores = 15;
     machine.lose_list();
     machine.remount("b", "moved");
     machine.remount("c", "shelf");
@@ -704,7 +710,7 @@ fn surviving_drives_are_adopted_by_a_new_data_directory() {
     assert_eq!(machine.start(""), "1a 2moved 3c?");
     machine.adopt("a moved c", "shelf");
     assert_eq!(machine.start(""), "1a 2moved 3shelf");
-    assert_eq!(machine.stores("")[2], 5);
+    assert_eq!(machine.stores("")[2], 2);
 }
 
 /// V13: regression test. A backup that was restored into a scratch directory took over the drives of the real node, at first

@@ -1,0 +1,82 @@
+//! The superblock: the file in which a drive says how its shards are laid out. It is [`mirrored`].
+//!
+//! A shard lies in the store that its partition selects, so a wrong number of stores hides shards. That number therefore
+//! never comes from the machine, and nothing is assumed about a drive that is absent.
+//!
+//! The number is not in the drive's marker, because version 0.4 compares that file byte for byte, and an upgrade can be
+//! rolled back.
+
+use std::path::Path;
+
+use crate::data_dir::files::Secrecy;
+use crate::data_dir::record::RecordType;
+use crate::data_dir::{CORES_MAX, core_dirs, mirrored};
+use crate::error::{Error, Result};
+
+const FILE_NAME: &str = "superblock";
+const RECORD: RecordType = RecordType {
+    tag: *b"supr",
+    version: 1,
+};
+
+/// The contents of the file. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct Superblock {
+    /// The nonce in the marker of the drive that is described.
+    #[prost(fixed64, tag = "1")]
+    nonce: u64,
+    /// The number of the drive's stores.
+    #[prost(uint32, tag = "2")]
+    stores: u32,
+}
+
+/// What is known about a drive's stores without looking at the drive.
+#[derive(Clone, Copy)]
+pub struct Expectation {
+    /// The number in the data directory's list of drives; 0 if the list has none.
+    pub recorded: u32,
+    /// Whether that list was rebuilt by a recovery, after which version 0.4 saved a guess for an absent drive.
+    pub may_be_guess: bool,
+    /// The number that the drive gets if it has no stores yet.
+    pub if_new: u32,
+}
+
+/// Returns the number of stores of the drive with this nonce, and gives the drive a superblock if it has no intact one.
+pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Result<u32> {
+    let path = drive.join(FILE_NAME);
+    let stored: Option<Superblock> = match mirrored::read(RECORD, &path, Secrecy::Public) {
+        Err(Error::Damaged(damage)) => {
+            tracing::warn!("{damage}, so it is written again; check the disk");
+            None
+        }
+        other => other?,
+    };
+
+    let is_valid =
+        |found: &Superblock| found.nonce == nonce && (1..=CORES_MAX.into()).contains(&found.stores);
+    if let Some(superblock) = stored.filter(is_valid) {
+        mirrored::mend(RECORD, &path, &superblock);
+        return Ok(superblock.stores);
+    }
+
+    let stores = count_stores(drive, expectation)?;
+    // A full or read-only drive is still read.
+    if let Err(error) = mirrored::write(RECORD, &path, &Superblock { nonce, stores }) {
+        tracing::warn!("{error}; the next start tries again");
+    }
+    Ok(stores)
+}
+
+/// Returns the number of stores in a directory without a superblock: the data directory, a new drive, or one of version 0.4.
+pub fn count_stores(drive: &Path, expectation: Expectation) -> Result<u32> {
+    // The list knows better than the directories, one of which may be lost.
+    if expectation.recorded > 0 && !expectation.may_be_guess {
+        return Ok(expectation.recorded);
+    }
+
+    Ok(match core_dirs(drive)?.last() {
+        Some(last) => (*last as u32).saturating_add(1),
+        None if expectation.recorded > 0 => expectation.recorded,
+        None => expectation.if_new,
+    })
+}
