@@ -169,6 +169,8 @@ pub(super) struct DiskHealth {
     is_probing: AtomicBool,
     /// Why the drive is missing.
     missing: OnceLock<String>,
+    /// Why the drive was not taken back when it was last found again.
+    refusal: Mutex<Option<String>>,
     /// The file that identifies the drive, and its contents.
     marker: OnceLock<(PathBuf, Vec<u8>)>,
     /// The directories of the drive's stores.
@@ -393,6 +395,16 @@ impl Disk {
     /// Why the drive is missing; `None` if it is not.
     pub fn missing_cause(&self) -> Option<&str> {
         self.health.missing.get().map(String::as_str)
+    }
+
+    /// Records why a missing drive that is mounted again cannot be taken back.
+    pub fn set_refusal(&self, cause: String) {
+        *self.health.refusal.lock() = Some(cause);
+    }
+
+    /// Returns the cause of the last [refusal](Disk::set_refusal).
+    pub fn refusal(&self) -> Option<String> {
+        self.health.refusal.lock().clone()
     }
 
     /// Makes the monitor check that the file with this name still has these contents, of at most a page.

@@ -374,7 +374,8 @@ impl DriveKeeper {
         let in_use = self.in_use();
         let removed = self.removed();
         let found_drive = blocking(SOURCE_TIMEOUT, move || {
-            source.find_again(&old, &in_use, &removed)
+            let found = source.find_again(&old, &in_use, &removed);
+            found.inspect_err(|error| old.disk.set_refusal(error.to_string()))
         })
         .await?;
         engine::reach!("drive-taken-back");

@@ -457,7 +457,7 @@ fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
         None
     };
     Drive {
-        cause: disk.missing_cause().map(str::to_owned),
+        cause: disk.refusal().or(disk.missing_cause().map(str::to_owned)),
         used_bytes: if disk.missing_cause().is_some() {
             0
         } else {
