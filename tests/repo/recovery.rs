@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The letter of each table's rows, and the file that holds the table.
-const TABLES: [(char, &str); 9] = [
+const TABLES: [(char, &str); 10] = [
     ('S', "engine/segment/open.rs"),
     ('B', "engine/segment/recovery/mod.rs"),
     ('L', "raft/consensus/wal/recovery.rs"),
@@ -16,6 +16,7 @@ const TABLES: [(char, &str); 9] = [
     ('D', "src/node/data_dir/mod.rs"),
     ('V', "src/node/data_dir/drives/matcher/mod.rs"),
     ('R', "src/node/recovery/replaced.rs"),
+    ('N', "src/node/recovery/decision.rs"),
     ('I', "src/node/identity/mod.rs"),
 ];
 

@@ -15,7 +15,7 @@ use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, spawn, timeout};
 use engine::limits::DISK_TIMEOUT;
 use hamster_node::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
-use raft::offline::{self, DriveMetadata, DriveSurvey, Sources, Terms};
+use raft::offline::{self, DriveMetadata, DriveSurvey, LogTip, Sources, Terms, TimelineHistory};
 use raft::state::key;
 use raft::state::kv::{Batch, Kv, MemoryKv};
 
@@ -194,44 +194,63 @@ async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String
         .collect();
     let kv = Arc::new(MemoryKv::new());
     let target = kv.clone();
+    let timeline = random.number().max(1);
     let salvage = async move {
         let mut survey = DriveSurvey::default();
         for (number, path) in paths {
-            if let Ok(Ok(metadata)) = timeout(DISK_TIMEOUT, DriveMetadata::read(&path)).await {
-                survey.add(number, path, metadata);
+            if let Ok(Ok(metadata)) =
+                timeout(DISK_TIMEOUT, DriveMetadata::read(number, &path)).await
+            {
+                survey.drives.push(metadata);
             }
         }
-        let manifest = survey.manifest.clone().unwrap_or_default();
+
+        let manifest = survey.manifest().cloned().unwrap_or_default();
+        let mirrors = survey
+            .mirrors()
+            .filter(|mirror| mirror.tip.history.timeline == manifest.timeline);
         let sources = Sources {
-            directories: survey
-                .directories()
-                .remove(&manifest.timeline)
-                .unwrap_or_default(),
+            directories: mirrors.map(|mirror| mirror.path.clone()).collect(),
             ..Sources::default()
         };
         let findings = offline::salvage(sources, &target).await?;
-        Ok((survey.possible_data_loss(&findings), manifest.epoch))
+
+        // A mirror may be on a branch that no manifest names yet.
+        let tips = survey
+            .tips()
+            .filter(|tip| tip.history.timeline == manifest.timeline);
+        let head = tips
+            .max_by_key(|tip| tip.committed_index)
+            .unwrap_or_default();
+        let tip = LogTip::new(head.history, findings.last_index, findings.last_index);
+        let loss = survey.possible_data_loss(&tip, &findings);
+        let history = tip.history_after_recovery(timeline, &Vec::from_iter(survey.tips()));
+        Ok((loss.map(|loss| loss.to_string()), manifest.epoch, history))
     };
-    let (doubt, epoch_of_drives) = offline_step(machine, salvage).await?;
+    let (doubt, epoch_of_drives, history) = offline_step(machine, salvage).await?;
     if doubt.is_some() {
         return Ok(doubt);
     }
     machine.install(Directory::empty(machine.setup));
     machine.set_kv(kv.fork());
     let mut identity = machine.identity();
-    identity.record.timeline = random.number().max(1);
+    identity.record.timeline = timeline;
     machine.set_identity(identity);
     let terms = Terms {
         is_lossless: true,
         epoch_of_drives,
         keeps_orphans_until_ms: 0,
     };
-    refound(machine, terms).await?;
+    refound(machine, terms, history).await?;
     Ok(None)
 }
 
 /// Makes a stopped node without a log the only voter.
-pub async fn refound(machine: &Machine, terms: Terms) -> Result<(), String> {
+pub async fn refound(
+    machine: &Machine,
+    terms: Terms,
+    history: TimelineHistory,
+) -> Result<(), String> {
     let config = machine.group().wal;
     let kv = machine.kv();
     let mut members = placement::members(&kv).into_iter();
@@ -239,7 +258,7 @@ pub async fn refound(machine: &Machine, terms: Terms) -> Result<(), String> {
         .find(|member| member.number == machine.number)
         .ok_or("the survivor is no member")?;
     offline_step(machine, async move {
-        offline::refound(&config, &*kv, &own, terms).await
+        offline::refound(&config, &*kv, &own, terms, &history).await
     })
     .await
 }

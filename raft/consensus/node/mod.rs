@@ -402,10 +402,7 @@ impl NodeInit {
             self.progress.clone(),
             self.config.provenance.clone(),
         );
-        let epoch = self.progress.durability.lock().settings.epoch;
-        mirrors
-            .load((!self.config.resyncs).then_some(epoch))
-            .await?;
+        mirrors.load(self.config.resyncs).await?;
         Ok(mirrors)
     }
 
@@ -561,7 +558,7 @@ impl Starting {
         if !is_purging {
             node.start_checks_and_purges();
         }
-        node.0.mirrors.start(raft.clone()).await;
+        node.0.mirrors.start(raft.clone(), init.process.nonce).await;
         let pacer = Pacer::new(init.writers);
         let counts = node.0.proposals.clone();
         spawn(proposer::run(
@@ -755,7 +752,7 @@ impl Node {
         let store_error = |error: std::io::Error| Error::Store(error.to_string());
         let closed = async {
             self.stop_raft().await?;
-            self.0.mirrors.catch_up().await;
+            self.0.mirrors.close().await;
             self.0.wal.clone().close().await.map_err(store_error)
         };
         // A log that has lost a file prepares no more segments, so a write may wait forever.

@@ -1,14 +1,19 @@
-//! Keeps the metadata as safe as the objects.
+//! Keeps the metadata as safe as the objects, and brings it back after damage.
 //!
-//! The truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of
-//! those, and any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata
-//! ([checker]). The drives hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are current.
+//! The truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of those, and
+//! any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata ([checker]). The drives
+//! hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are current.
+//!
+//! At startup, [reconcile] compares the log with the store, [timeline] compares it with the drives, and [freshness]
+//! with the other members; the [fence] keeps a doubtful node out of Raft. For a stopped node, [survey] reads the drives,
+//! [salvage] builds a store from what is left, and [offline] founds the group again. The node's own module `recovery`
+//! decides when to do what, and has the table of all detectors.
 //!
 //! Invariants:
 //! - The log is purged only up to the older of two verified checkpoints, unless its disk is full.
 //! - Rows that fail a check displace no checkpoint, and no shard is deleted on their word.
-//! - The only voter applies an entry only when it is in every copy that the manifest lists.
-//! - A shard is deleted only when the entry that released it is in those copies.
+//! - The only voter applies an entry only when it is in every mirror that the manifest lists as current.
+//! - A shard is deleted only when the entry that released it is in every mirror that the manifest lists.
 
 pub(crate) mod checker;
 pub(crate) mod checkpoint;
@@ -21,6 +26,8 @@ pub(crate) mod rebuild;
 pub(crate) mod reconcile;
 pub(crate) mod salvage;
 pub(crate) mod survey;
+pub(crate) mod timeline;
+mod twin_page;
 
 use std::io;
 use std::sync::Arc;
@@ -44,7 +51,7 @@ pub struct Provenance {
     pub cluster_name: String,
     /// The number that the last recovery drew, or 0. Each timeline has its own copies.
     pub timeline: u64,
-    /// The node's description of itself, without secrets; at most 2 KiB.
+    /// The node's description of itself, without secrets; at most 1 KiB.
     pub node: Vec<u8>,
 }
 

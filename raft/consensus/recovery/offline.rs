@@ -13,7 +13,8 @@ pub use super::manifest::MirrorManifest;
 use super::rebuild::{rebuild, replay};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
 pub use super::salvage::{Findings, Sources, salvage};
-pub use super::survey::{DriveMetadata, DriveSurvey};
+pub use super::survey::{DriveMetadata, DriveSurvey, LogDirectory, PossibleLoss};
+pub use super::timeline::{LogTip, TimelineHistory};
 use super::{checkpoint, log_error};
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::types::{Membership, StoredMembership, Vote, log_id};
@@ -42,16 +43,31 @@ pub fn has_checkpoint(directory: &std::path::Path) -> bool {
 }
 
 /// Brings the store of node `id` up to the committed entries of its log, with a rebuild if need be. It repairs a torn last
-/// write, as a start does. Returns false if the node has neither log nor store.
+/// write, as a start does. Returns the index of the log's last entry; `None` if the node has neither log nor store.
 ///
 /// # Errors
 /// [`Error::Lost`] if the log is damaged, or no rebuild is possible. Other errors do not indicate damage.
-pub async fn prepare<K: Kv>(config: &WalConfig, kv: &Arc<K>, id: u64) -> Result<bool> {
+pub async fn prepare<K: Kv>(config: &WalConfig, kv: &Arc<K>, id: u64) -> Result<Option<u64>> {
     IncarnationLog::read(&config.directory).map_err(log_error)?;
     let wal = Wal::open(config.clone(), |_| ()).await.map_err(log_error)?;
     let prepared = prepare_with(&wal, kv, id).await;
+    let last_index = wal.last().map_or(0, |last| last.index);
     let closed = wal.close().await.map_err(log_error);
-    prepared.and_then(|has_log| closed.map(|()| has_log))
+
+    let has_log = prepared?;
+    closed?;
+    Ok(has_log.then_some(last_index))
+}
+
+/// Whether the log itself is too damaged to be opened.
+pub async fn is_log_damaged(config: &WalConfig) -> bool {
+    match Wal::open(config.clone(), |_| ()).await {
+        Ok(wal) => {
+            wal.release().await;
+            false
+        }
+        Err(error) => matches!(log_error(error), Error::Lost(_)),
+    }
 }
 
 async fn prepare_with<K: Kv>(wal: &Wal, kv: &Arc<K>, id: u64) -> Result<bool> {
@@ -82,8 +98,8 @@ pub fn once_applied(kv: &impl Kv) -> Result<AppliedState> {
     Ok(StoreContents::of(kv)?.once_applied)
 }
 
-/// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log into the empty directory of
-/// `config`. It can be repeated after a crash, with an emptied directory.
+/// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log with this `history` into the
+/// empty directory of `config`. It can be repeated after a crash, with an emptied directory.
 ///
 /// # Errors
 /// The store or the log fails.
@@ -92,6 +108,7 @@ pub async fn refound<K: Kv>(
     kv: &K,
     survivor: &Member,
     terms: Terms,
+    history: &TimelineHistory,
 ) -> Result<()> {
     let rows = kv.snapshot();
     let id = u64::from(survivor.number);
@@ -106,6 +123,7 @@ pub async fn refound<K: Kv>(
         engine::io::unix_ms(),
         terms,
     )?;
+
     let vote = Vote::new(term + 1, id);
     let last = log_id(term + 1, id, index + 1);
     let nodes = BTreeMap::from([(
@@ -123,8 +141,10 @@ pub async fn refound<K: Kv>(
     batch.put(key::APPLIED, applied.to_row());
     kv.write(batch)?;
     kv.persist()?;
+
     let write_log = async {
         let wal = Wal::open(config.clone(), |_| ()).await?;
+        history.write(&config.directory).await?;
         wal.save_vote(vote).await?;
         wal.purge(last).await?;
         wal.close().await?;

@@ -1,7 +1,8 @@
 //! Puts together the latest metadata that the remains of a stopped node allow, for a recovery.
 //!
 //! Any intact store, checkpoint or backup can be the base. The intact parts of all logs continue it, so one log can bridge
-//! a bad sector in another. All sources must be of one timeline, because only there do equal entry ids mean equal entries.
+//! a bad sector in another. One of the logs must [contain](super::timeline::LogTip::contains) all others, because only then
+//! do equal entry ids mean equal entries.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -52,6 +53,8 @@ pub struct Findings {
     pub revived: Vec<CommandKind>,
     /// The directories whose logs have nothing, and have lost nothing, that the result lacks.
     pub exhausted: Vec<PathBuf>,
+    /// Those of the `exhausted` directories whose logs end exactly where the result does.
+    pub complete: Vec<PathBuf>,
     /// The description in one of the checkpoints, which names the cluster.
     pub description: Option<BackupRecord>,
     /// What was wrong with the rows before their index was made anew. Objects may then be missing.
@@ -62,14 +65,16 @@ impl Findings {
     /// Notes whether a log has, or had, entries after `end`.
     fn note_end(&mut self, log: &SalvagedLog, end: Option<LogId>) {
         let path = log.directory.display();
-        let log_end = log.runs.iter().filter_map(Run::last).max();
-        if let Some(log_end) = log_end.filter(|log_end| Some(*log_end) > end) {
+        if let Some(log_end) = log.last().filter(|log_end| Some(*log_end) > end) {
             self.damage.push(format!(
                 "the log in {path} reaches entry {}, but earlier entries are missing",
                 log_end.index
             ));
         } else if log.has_its_end {
             self.exhausted.push(log.directory.clone());
+            if log.last() == end {
+                self.complete.push(log.directory.clone());
+            }
         } else if log.is_damaged {
             self.damage.push(format!(
                 "the end of the log is damaged or missing in {path}"
@@ -160,6 +165,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
             .damage
             .push(format!("the node had applied entry {index}, which is lost"));
         findings.exhausted.clear();
+        findings.complete.clear();
     }
     match recount::check(&target.long_snapshot()) {
         Ok(_) => {}

@@ -1,113 +1,187 @@
 //! Reads what the drives of a stopped node say about its metadata, and judges whether they hold all of it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::manifest::{self, MirrorManifest};
-use crate::consensus::recovery::salvage::Findings;
+use super::salvage::Findings;
+use super::timeline::LogTip;
 
-/// The manifest and the copies on one drive.
+/// A directory with a log and its checkpoints.
+#[derive(Clone, Debug)]
+pub struct LogDirectory {
+    /// Its path.
+    pub path: PathBuf,
+    /// Where its log ends.
+    pub tip: LogTip,
+}
+
+/// The manifest and the mirrors on one drive.
+#[derive(Clone, Debug)]
 pub struct DriveMetadata {
-    manifest: Option<MirrorManifest>,
-    timelines: Vec<u64>,
+    /// The drive's number.
+    pub number: u32,
+    /// The drive's directory.
+    pub path: PathBuf,
+    /// The manifest, if it is intact.
+    pub manifest: Option<MirrorManifest>,
+    /// The mirrors, current or not. There is at most one of each timeline.
+    pub mirrors: Vec<LogDirectory>,
 }
 
 impl DriveMetadata {
-    /// Reads the drive with this directory. The caller must set a deadline, because the drive may hang.
+    /// Reads the drive with this number and directory. The caller must set a deadline, because the drive may hang.
     ///
     /// # Errors
-    /// The copies cannot be listed.
-    pub async fn read(path: &Path) -> io::Result<DriveMetadata> {
-        let manifest = MirrorManifest::read(path).await;
-        let timelines = manifest::timelines(path).await?;
+    /// The mirrors cannot be listed.
+    pub async fn read(number: u32, path: &Path) -> io::Result<DriveMetadata> {
+        let mut mirrors = Vec::new();
+        for timeline in manifest::timelines(path).await? {
+            let path = manifest::mirror_directory(path, timeline);
+            if let Some(tip) = LogTip::read(&path, timeline).await? {
+                mirrors.push(LogDirectory { path, tip });
+            }
+        }
+
         Ok(DriveMetadata {
-            manifest,
-            timelines,
+            number,
+            path: path.to_owned(),
+            manifest: MirrorManifest::read(path).await,
+            mirrors,
         })
+    }
+
+    /// Returns the tips of all logs that the drive has or knows of.
+    pub fn tips(&self) -> impl Iterator<Item = LogTip> {
+        let of_mirrors = self.mirrors.iter().map(|mirror| mirror.tip.clone());
+        of_mirrors.chain(self.manifest.as_ref().map(MirrorManifest::tip))
     }
 }
 
-/// The manifests and the copies on a node's drives.
-#[derive(Default)]
+/// Why recovered metadata may lack acknowledged writes. Its text completes "writes may be lost, because ...".
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages explain the variants")]
+pub enum PossibleLoss {
+    #[error("other members may have newer metadata")]
+    OtherMembers,
+    #[error("the disks hold two timelines, each with log entries that the other lacks")]
+    DivergentTimelines,
+    #[error("the drives hold no copy of the metadata that is known to be current")]
+    NoManifest,
+    #[error(
+        "only {present} of its {total} drives were found, and the others may have newer metadata"
+    )]
+    TooFewDrives { present: usize, total: usize },
+    #[error("no drive had a current copy of the metadata")]
+    NoCurrentMirror,
+    #[error("the current copy of the metadata, on drive {drive}, is missing or damaged")]
+    CurrentMirrorLost { drive: u32 },
+    #[error(
+        "the current copy of the metadata, on drive {drive}, is missing or damaged, and the copy \
+         on drive {trailing} may lack the last second before the node stopped"
+    )]
+    OnlyTrailingMirror { drive: u32, trailing: u32 },
+    #[error(
+        "the copies end at log entry {last_index}, but the node had reached entry {reached_index}"
+    )]
+    LogTooShort { last_index: u64, reached_index: u64 },
+    #[error("the metadata is inconsistent ({0})")]
+    Inconsistent(String),
+}
+
+/// The manifests and the mirrors on a node's drives. A drive that is not in it counts as absent.
+#[derive(Clone, Debug, Default)]
 pub struct DriveSurvey {
-    /// The newest manifest.
-    pub manifest: Option<MirrorManifest>,
-    /// The drives that have any manifest, by number.
-    pub witnesses: BTreeMap<u32, PathBuf>,
-    /// The copies of each timeline: the number of the drive, and the directory.
-    copies: BTreeMap<u64, Vec<(u32, PathBuf)>>,
+    /// The drives. A drive and its clone have the same number.
+    pub drives: Vec<DriveMetadata>,
 }
 
 impl DriveSurvey {
-    /// Adds the drive with this number and directory. A drive that is never added counts as absent.
-    pub fn add(&mut self, number: u32, path: PathBuf, metadata: DriveMetadata) {
-        for timeline in metadata.timelines {
-            let copy = (number, manifest::mirror_directory(&path, timeline));
-            self.copies.entry(timeline).or_default().push(copy);
-        }
-        if metadata.manifest.is_some() {
-            self.witnesses.insert(number, path);
-        }
-        let both = [self.manifest.take(), metadata.manifest]
-            .into_iter()
-            .flatten();
-        self.manifest = both.max_by_key(|manifest| manifest.number);
+    /// Returns the newest manifest.
+    pub fn manifest(&self) -> Option<&MirrorManifest> {
+        manifest::newest(self.drives.iter().flat_map(|drive| &drive.manifest))
     }
 
-    /// Returns the directories of the copies, current or not, by timeline.
-    pub fn directories(&self) -> BTreeMap<u64, Vec<PathBuf>> {
-        let mut directories = BTreeMap::new();
-        for (timeline, copies) in &self.copies {
-            directories.insert(
-                *timeline,
-                copies.iter().map(|(_, path)| path.clone()).collect(),
-            );
-        }
-        directories
+    /// Whether the node was the only voter when it last wrote to these drives.
+    pub fn is_of_only_voter(&self) -> bool {
+        self.manifest()
+            .is_some_and(|manifest| manifest.is_only_voter)
     }
 
-    /// Returns why a store may lack acknowledged writes; `None` if the drives prove that it has them all.
-    pub fn possible_data_loss(&self, findings: &Findings) -> Option<String> {
-        let Some(manifest) = self
-            .manifest
-            .as_ref()
-            .filter(|manifest| manifest.is_only_voter)
-        else {
-            return Some("the drives hold no copy that is known to be current".to_owned());
+    /// Returns the mirrors of all drives.
+    pub fn mirrors(&self) -> impl Iterator<Item = &LogDirectory> {
+        self.drives.iter().flat_map(|drive| &drive.mirrors)
+    }
+
+    /// Returns the tips of all logs that the drives have or know of.
+    pub fn tips(&self) -> impl Iterator<Item = LogTip> {
+        self.drives.iter().flat_map(DriveMetadata::tips)
+    }
+
+    /// Returns why a store that was salvaged up to `tip` may lack acknowledged writes; `None` if the drives prove that it
+    /// has them all.
+    pub fn possible_data_loss(&self, tip: &LogTip, findings: &Findings) -> Option<PossibleLoss> {
+        let Some(manifest) = self.manifest().filter(|manifest| manifest.is_only_voter) else {
+            return Some(PossibleLoss::NoManifest);
         };
-        // A newer manifest reached more than half of the drives that worked then.
-        let present = manifest
-            .drives
-            .iter()
-            .filter(|drive| self.witnesses.contains_key(drive))
-            .count();
-        if 2 * present <= manifest.drives.len() {
-            return Some(format!(
-                "only {present} of its {} drives were found, and the others may have newer metadata",
-                manifest.drives.len()
-            ));
+
+        // A newer manifest would have reached more than half of the drives that worked then.
+        let witnesses = self.drives.iter().filter(|drive| drive.manifest.is_some());
+        let witnesses: BTreeSet<u32> = witnesses.map(|drive| drive.number).collect();
+        let total = manifest.drives.len();
+        let present = manifest.drives.iter();
+        let present = present.filter(|drive| witnesses.contains(drive)).count();
+        if 2 * present <= total {
+            return Some(PossibleLoss::TooFewDrives { present, total });
         }
-        let mut copies = self.copies.get(&manifest.timeline).into_iter().flatten();
-        if !copies.any(|(drive, path)| {
-            manifest.copies.contains(drive) && findings.exhausted.contains(path)
-        }) {
-            return Some(match manifest.copies.first() {
-                Some(drive) => format!(
-                    "the current copy of the metadata, on drive {drive}, is missing or damaged"
-                ),
-                None => "no drive had a current copy of the metadata".to_owned(),
+
+        if self
+            .intact_mirror(&manifest.copies, manifest, findings)
+            .is_none()
+        {
+            let trailing = self.intact_mirror(&manifest.trailing, manifest, findings);
+            return Some(match (manifest.copies.first(), trailing) {
+                (Some(&drive), Some(trailing)) => {
+                    PossibleLoss::OnlyTrailingMirror { drive, trailing }
+                }
+                (Some(&drive), None) => PossibleLoss::CurrentMirrorLost { drive },
+                (None, _) => PossibleLoss::NoCurrentMirror,
             });
         }
-        if findings.last_index < manifest.applied_index {
-            return Some(format!(
-                "the copies end at log entry {}, but the node had reached entry {}",
-                findings.last_index, manifest.applied_index
-            ));
+
+        if let Some(further) = self.tips().find(|other| !tip.supersedes(other)) {
+            return Some(PossibleLoss::LogTooShort {
+                last_index: tip.last_index,
+                reached_index: further.last_index,
+            });
         }
         findings
             .inconsistency
-            .as_ref()
-            .map(|why| format!("the metadata is inconsistent ({why})"))
+            .clone()
+            .map(PossibleLoss::Inconsistent)
+    }
+
+    /// Returns one of the drives with these `numbers` whose mirror of the manifest's timeline was salvaged to its end.
+    fn intact_mirror(
+        &self,
+        numbers: &[u32],
+        manifest: &MirrorManifest,
+        findings: &Findings,
+    ) -> Option<u32> {
+        let listed_tip = manifest.tip();
+        let is_intact = |mirror: &LogDirectory| {
+            // The mirror on an old clone of the drive is intact too, but ends before the manifest was written.
+            mirror.tip.history.timeline == manifest.timeline
+                && mirror.tip.contains(&listed_tip)
+                && findings.exhausted.contains(&mirror.path)
+        };
+
+        let mut listed = self
+            .drives
+            .iter()
+            .filter(|drive| numbers.contains(&drive.number));
+        let drive = listed.find(|drive| drive.mirrors.iter().any(is_intact))?;
+        Some(drive.number)
     }
 }

@@ -107,6 +107,25 @@ impl SalvagedLog {
         Ok(log)
     }
 
+    /// Like [`SalvagedLog::read`], but reads only the newest segments, which suffice to tell where the log ends.
+    ///
+    /// # Errors
+    /// As for [`SalvagedLog::read`].
+    pub async fn read_end(directory: &Path, paths: &[PathBuf]) -> io::Result<SalvagedLog> {
+        /// The active segment, and up to two that are prepared (row L6).
+        const NEWEST_SEGMENTS: usize = 3;
+
+        let mut segments = paths.to_vec();
+        segments.retain(|path| segment::id_of(path).is_some());
+        let newest = &segments[segments.len().saturating_sub(NEWEST_SEGMENTS)..];
+        SalvagedLog::read(directory, newest).await
+    }
+
+    /// Returns the latest intact entry, purged or not.
+    pub fn last(&self) -> Option<LogId> {
+        self.runs.iter().filter_map(Run::last).max()
+    }
+
     async fn read_segment(&mut self, id: u64, file: Rc<File>) -> io::Result<()> {
         let path = segment::path(&self.directory, id);
         let salt = segment::salt(self.salt, id);

@@ -30,13 +30,13 @@ pub struct Flags {
     /// Go back to the time of the backup, even if the log has later writes
     #[arg(long, requires = "from")]
     discard_log: bool,
-    /// Timeline to keep, if `recover` has found several [default: the latest]
+    /// Timeline to keep, if `recover` has found several [default: the one with the longest log]
     #[arg(long, alias = "history", value_name = "ID", conflicts_with_all = ["from", "confirm"])]
     timeline: Option<u64>,
     /// Surviving drive of a node whose data directory is lost; repeatable
     #[arg(long, value_name = "DIR")]
     drive: Vec<PathBuf>,
-    /// Member of the backup to become, if neither an identity nor a --drive is left
+    /// Name of the node to restore, if its data directory and drives are lost
     #[arg(long, value_name = "NAME", requires = "from")]
     node: Option<String>,
     /// Run the recovery instead of only explaining it
@@ -133,7 +133,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         "This makes {} the only voter of the cluster {}.",
         node.node_name, node.cluster_name
     )];
-    let is_complete = recovery.possible_data_loss().is_none()
+    let is_complete = recovery.possible_data_loss(false).is_none()
         && recovery.others().is_empty()
         && !position.is_unconfirmed();
     match &recovery.source {
@@ -215,9 +215,9 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
         lines.push(format!("- Only the intact part of it is used: {damage}."));
     }
     if matches!(recovery.source, Source::Local)
-        && let Some(doubt) = recovery.possible_data_loss_on_drives()
+        && let Some(loss) = recovery.possible_data_loss_on_drives()
     {
-        lines.push(format!("- WARNING: writes may be lost, because {doubt}."));
+        lines.push(format!("- WARNING: writes may be lost, because {loss}."));
     }
     if let Some(own_position) = &recovery.own_position
         && own_position.recoveries != recovery.summary.recoveries
@@ -229,14 +229,15 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
-    for (timeline, summary) in &recovery.divergent_timelines {
+    for other in &recovery.divergent_timelines {
         lines.push(format!(
             "- WARNING: the disks hold another timeline too. It has {}; this one has {}.",
-            describe_contents(summary),
+            describe_contents(&other.summary),
             describe_contents(&recovery.summary)
         ));
         lines.push(format!(
-            "  The writes that only it has are lost. To keep it instead, add --timeline {timeline}."
+            "  Its own writes stay on the disks until you confirm. To use it instead, add --timeline {}.",
+            other.id
         ));
     }
     if let Some(why) = &findings.inconsistency {
@@ -289,11 +290,11 @@ fn explain_position(position: &Position) -> Vec<String> {
     let later_forks = position.later_forks();
     if fork.is_confirmed {
         lines.push(format!(
-            "  It went through a confirmed recovery from {}. A survivor that",
+            "  It went through a confirmed recovery from {}. If another survivor does not",
             fork.kept
         ));
         lines.push(
-            "  does not say the same has another timeline: compare its entry with that one instead."
+            "  report that recovery, it is on another timeline: compare its last entry with this one."
                 .to_owned(),
         );
         if later_forks.is_empty() {
@@ -327,13 +328,11 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             join_paths(&claimed)
         ));
         lines.push(
-            "  No other data directory can start with them afterwards, and the confirmation \
-             deletes every"
+            "  The node writes to them from its next start, and the confirmation deletes every shard"
                 .to_owned(),
         );
         lines.push(
-            "  shard on them that this metadata does not name. For a test, use copies on another \
-             machine."
+            "  on them that this metadata does not name. For a test, use copies on another machine."
                 .to_owned(),
         );
     }

@@ -1,141 +1,83 @@
-//! Recovers a single node from its drives without an operator, if they prove that no acknowledged write is lost.
+//! Restores a single node from its own disks without an operator, if they prove that no acknowledged write is lost.
 //!
-//! The old data directory may only have been unmounted. The recovery therefore raises the epoch on the drives before it
-//! ends, after which that directory counts as outdated, and is restored in its turn.
+//! The old data directory may only have been unmounted, and the drives may be old clones. So a restore begins a new
+//! timeline, and changes nothing on the drives. If the other disks return, their timeline is compared with this one.
 
 use std::path::{Path, PathBuf};
 
-use raft::state::kv::Reader;
-use raft::state::read;
-use raft::state::record::DriveState;
+use raft::offline::PossibleLoss;
 
+use super::decision::{Contents, Cure, Decision, Facts, Reason, decide};
+use super::phase::Phase;
 use super::{Confirmation, Recovery, RecoveryOptions, sources};
 use crate::checks;
 use crate::config::Config;
-use crate::data_dir::{DataDir, drives, user};
+use crate::data_dir::{DataDir, drives, refuse_drive, user};
 use crate::error::{Error, Result};
-use crate::identity::{self, NodeRecord};
-use crate::recovery::phase::Phase;
+use crate::identity;
 use crate::text::counted;
 
-/// Restores a data directory that holds no node, if its `--drive` flags name the drives of a single node.
-///
-/// # Errors
-/// As for [`restore`].
-pub fn restore_if_lost(config: &Config) -> Result<()> {
-    // The start itself explains a directory that cannot be read.
-    if matches!(Phase::read(&config.data_dir), Ok(Phase::Restoring)) {
-        return resume(config);
-    }
-    if !identity::is_absent(&config.data_dir) {
-        return Ok(());
-    }
-    let Some(node) = drives::owner(&config.drives)? else {
-        return Ok(());
-    };
-    checks::choose_io(config.io, 1)?;
-    if epoch_of_copies(&config.drives, &node).is_none() {
-        return Ok(());
-    }
-    user::refuse_root(&config.data_dir, &config.drives)?;
-    let data = DataDir::lock(&config.data_dir)?;
-    let problem = format!("{} holds no node, but its drives do", data.path().display());
-    restore(&data, &config.drives, &problem)
-}
-
-/// Repeats a restoration that was interrupted. It has not changed the copies on the drives.
-fn resume(config: &Config) -> Result<()> {
-    checks::choose_io(config.io, 1)?;
-    user::refuse_root(&config.data_dir, &config.drives)?;
-    let data = DataDir::lock(&config.data_dir)?;
-    let paths = [&config.drives[..], &data.drive_paths()].concat();
-    let node = drives::owner(&paths)?.unwrap_or_default();
-    let manifest = sources::survey(&paths, &node).manifest;
-    let options = RecoveryOptions {
-        drives: &config.drives,
-        timeline: manifest.map(|manifest| manifest.timeline),
-        ..RecoveryOptions::default()
-    };
-    restore_with(&data, &options, "a restoration was interrupted")
-}
-
-/// Returns the epoch of the metadata on these drives, if the node with this id kept every acknowledged write on them.
-pub fn epoch_of_copies(paths: &[PathBuf], node: &[u8]) -> Option<u32> {
-    let manifest = sources::survey(paths, node).manifest?;
-    manifest.is_only_voter.then_some(manifest.epoch)
-}
-
-/// Returns one of `paths` that holds a drive which was absent when the node restored itself. It may have other metadata.
-pub fn late_drive(
-    data: &DataDir,
-    paths: &[PathBuf],
-    node: &NodeRecord,
-    rows: &impl Reader,
-) -> raft::Result<Option<PathBuf>> {
-    let unclaimed = data.unclaimed_drives();
-    let recoveries = read::recoveries(rows)?;
-    if unclaimed.is_empty() || !recoveries.last().is_some_and(|last| last.is_automatic) {
-        return Ok(None);
-    }
-    let mut present = drives::of_node(paths, &node.node);
-    let mut members = read::members(rows)?;
-    members.retain(|member| member.number == node.number());
-    for drive in members.iter().flat_map(|member| &member.record.drives) {
-        if drive.state() == DriveState::Removed {
-            present.remove(&drive.number);
-        }
-    }
-    Ok(unclaimed
-        .iter()
-        .find_map(|(number, _)| present.remove(number)))
-}
-
-/// Recovers the node, because of this `problem`. `paths` are the values of `--drive`.
+/// Restores a data directory that holds no node, if its `--drive` flags name the drives of a single node. Also repeats a
+/// restore that was interrupted. Call it before the identity is loaded.
 ///
 /// # Errors
 /// Writes might be lost, which needs an operator's consent; or another process uses the drives.
-pub fn restore(data: &DataDir, paths: &[PathBuf], problem: &str) -> Result<()> {
-    let options = RecoveryOptions {
-        drives: paths,
-        ..RecoveryOptions::default()
-    };
-    restore_with(data, &options, problem)
-}
+pub fn restore_if_lost(config: &Config) -> Result<()> {
+    refuse_drive(&config.data_dir)?;
 
-/// Like [`restore`], for an intact node with a [`late_drive`]. If too few drives are there for that, the node goes on
-/// without that drive.
-pub fn take_in_late_drive(data: &DataDir, paths: &[PathBuf], problem: &str) -> Result<()> {
-    let options = RecoveryOptions {
-        drives: paths,
-        ..RecoveryOptions::default()
+    // The start itself explains a directory that cannot be read.
+    let contents = if matches!(Phase::read(&config.data_dir), Ok(Phase::Restoring)) {
+        Contents::InterruptedRestore
+    } else if identity::is_absent(&config.data_dir) {
+        Contents::NoNode
+    } else {
+        return Ok(());
     };
-    let recovery = Recovery::plan(data, &options)?;
-    if recovery.divergent_timelines.is_empty()
-        && let Some(doubt) = recovery.possible_data_loss()
-    {
-        tracing::error!(
-            "{problem}, and {doubt}. To use that drive, stop the node and name it to `hamster recover`"
-        );
+    let node = drives::owner(&config.drives)?;
+    if node.is_none() && contents == Contents::NoNode {
         return Ok(());
     }
-    tracing::warn!("{problem}: restoring the metadata again");
-    run_if_lossless(recovery, problem)
+
+    checks::choose_io(config.io, 1)?;
+    let facts = Facts {
+        contents,
+        has_peers: false,
+        survey: &sources::survey(&config.drives, &node.unwrap_or_default()),
+    };
+    let Decision::Restore(reason) = decide(facts) else {
+        return Ok(());
+    };
+
+    user::refuse_root(&config.data_dir, &config.drives)?;
+    restore(&DataDir::lock(&config.data_dir)?, &config.drives, &reason)
 }
 
-fn restore_with(data: &DataDir, options: &RecoveryOptions<'_>, problem: &str) -> Result<()> {
-    tracing::error!("{problem}: restoring the metadata from the drives");
-    let recovery = Recovery::plan(data, options)?;
+/// Restores the node for this `reason`. `paths` are the values of `--drive`.
+///
+/// # Errors
+/// As for [`restore_if_lost`].
+pub(super) fn restore(data: &DataDir, paths: &[PathBuf], reason: &Reason) -> Result<()> {
+    tracing::error!(
+        "{reason}: restoring the metadata in {}",
+        data.path().display()
+    );
+    let plan = |drives| {
+        let options = RecoveryOptions {
+            drives,
+            ..RecoveryOptions::default()
+        };
+        Recovery::plan(data, &options).map_err(|error| Error::refused(format!("{reason}; {error}")))
+    };
+
+    let recovery = plan(paths)?;
     let added = added_drives(&recovery)?;
     if added.is_empty() {
-        return run_if_lossless(recovery, problem);
+        return run_if_lossless(recovery, reason);
     }
+
     drop(recovery);
-    let paths = [options.drives, &added].concat();
-    let options = RecoveryOptions {
-        drives: &paths,
-        ..*options
-    };
-    run_if_lossless(Recovery::plan(data, &options)?, problem)
+    let all_paths = [paths, &added].concat();
+    run_if_lossless(plan(&all_paths)?, reason)
 }
 
 /// Returns the drives that the metadata names and the flags do not, as after `hamster drive add`. Returns none if a drive
@@ -147,26 +89,38 @@ fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
         let absolute = std::path::absolute(path);
         absolute.is_ok_and(|path| recorded.iter().any(|drive| path == Path::new(&drive.path)))
     };
+
     let given = drives::of_node(recovery.drives, node);
     if given.is_empty() || !given.values().all(is_in_place) {
         return Ok(Vec::new());
     }
+
     let added = drives::of_node(&recovery.unclaimed_drives(), node);
     Ok(added.into_values().collect())
 }
 
-fn run_if_lossless(recovery: Recovery<'_>, problem: &str) -> Result<()> {
-    if let Some(doubt) = recovery.possible_data_loss() {
-        let advice = if recovery.divergent_timelines.is_empty() {
-            "Mount all of its drives, and give each with --drive. To accept the loss of the latest \
-             writes instead, run `hamster recover --force`"
-        } else {
-            "To compare them, run `hamster recover`"
-        };
-        return Err(Error::refused(format!(
-            "{problem}, and {doubt}. {advice} with the same --data-dir and --drive flags"
-        )));
+fn run_if_lossless(recovery: Recovery<'_>, reason: &Reason) -> Result<()> {
+    // Other damage may mean that the log is an old one, or that of another node.
+    let may_trust_own_log = matches!(reason, Reason::DamagedLog(_) | Reason::InterruptedRestore);
+
+    match recovery.possible_data_loss(may_trust_own_log) {
+        None => {}
+        Some(loss @ PossibleLoss::DivergentTimelines) => {
+            return Err(Cure::ChooseTimeline.refusal(&format_args!("{reason}, and {loss}")));
+        }
+        Some(PossibleLoss::OtherMembers) => return Err(Cure::ReadmitOrRecover.refusal(reason)),
+        Some(PossibleLoss::NoManifest) if recovery.claimed_drives().is_empty() => {
+            return Err(Cure::Recover.refusal(reason));
+        }
+        Some(loss) => {
+            return Err(Error::refused(format!(
+                "{reason}, and {loss}. Mount all of the node's drives, and give each with --drive. \
+                 To accept the loss of the latest writes instead, run `hamster recover --force` \
+                 with the same --data-dir and --drive flags"
+            )));
+        }
     }
+
     let summary = recovery.run(Confirmation::Unnecessary)?;
     let extent = if summary.position().is_unconfirmed() {
         "every write since the unconfirmed recovery"

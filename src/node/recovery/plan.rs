@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
-use raft::offline::{self, DriveSurvey, Findings, MirrorManifest, Terms};
+use raft::offline::{self, DriveSurvey, Findings, LogTip, PossibleLoss, Terms};
 use raft::state::cluster::census::Census;
 use raft::state::generation::require_recent;
 use raft::state::kv::{DiskKv, Kv, Reader};
@@ -22,7 +22,7 @@ use raft::state::record::{
     BackupRecord, DriveState, Member, MemberRecord, MemberState, RecoveryRecord, Totals,
 };
 
-use super::sources::{self, Scratch};
+use super::sources::{self, OtherTimeline, Scratch};
 use super::store::{log_at, offline_work};
 use crate::checks;
 use crate::config::{IoMode, LISTEN_ADDRESS};
@@ -42,7 +42,7 @@ pub struct RecoveryOptions<'a> {
     pub from: Option<&'a BackupFile>,
     /// Whether to go back to the time of the backup, even if a log continues it.
     pub discards_log: bool,
-    /// The timeline to recover; `None` for the latest.
+    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the one with the longest log.
     pub timeline: Option<u64>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
@@ -72,8 +72,6 @@ pub enum Confirmation {
 pub struct Summary {
     /// The term and the index of its last log entry; `None` if it is empty.
     pub end: Option<(u64, u64)>,
-    /// Rises with each recovery.
-    pub epoch: u32,
     /// See [`Position::fork`].
     pub fork: Option<Fork>,
     /// See [`Position::recoveries`].
@@ -100,7 +98,6 @@ impl Summary {
         let recoveries = read::recoveries(rows)?;
         Ok(Summary {
             end,
-            epoch: settings.epoch,
             fork,
             recoveries,
             totals: Census::load(rows)?.totals,
@@ -130,8 +127,12 @@ pub struct Recovery<'a> {
     store: PathBuf,
     _scratch: Scratch,
     _drive_locks: Vec<File>,
-    /// Other timelines with entries that this one lacks, and whose loss nobody has confirmed.
-    pub divergent_timelines: Vec<(u64, Summary)>,
+    /// Where the entries of the new store end.
+    tip: LogTip,
+    /// The tips of all logs that the disks have or know of.
+    seen: Vec<LogTip>,
+    /// The timelines with entries that this one lacks, and whose loss nobody has confirmed.
+    pub divergent_timelines: Vec<OtherTimeline>,
     /// What was found while that store was built.
     pub findings: Findings,
     /// The node's record.
@@ -234,13 +235,16 @@ impl<'a> Recovery<'a> {
                 .unwrap_or(None),
             None => None,
         };
+
         let mut recovery = Recovery::gather(data, options)?;
         recovery.own_position = own_position;
         if recovery.summary.end.is_none() {
             let damage = recovery.findings.damage.first().cloned();
-            let cause = recovery.possible_data_loss_on_drives().or(damage);
+            let loss = recovery.possible_data_loss_on_drives();
+            let cause = loss.map(|loss| loss.to_string()).or(damage);
             return Err(recovery.needs_backup(cause.as_deref().unwrap_or("it holds no metadata")));
         }
+
         if let Source::Backup(_, backup, _) = &recovery.source {
             recovery.identify(&backup.clone(), options.node)?;
         } else if !recovery.node.is_valid() {
@@ -257,15 +261,18 @@ impl<'a> Recovery<'a> {
     fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         checks::file_access(data.path())?;
+
         let paths = [options.drives, &data.drive_paths()].concat();
         let drive_locks = drives::lock_all(&paths)?;
         let identity = identity::salvage(data.path())?;
         let id = node_id(identity.as_ref(), options.drives)?.unwrap_or_default();
         let survey = sources::survey(&paths, &id);
+
         let node = identity.as_ref().map(|identity| identity.record.clone());
         let node = node
             .or_else(|| sources::node_record(&survey))
             .unwrap_or_default();
+
         let mut source = Source::Local;
         if let Some(file) = options.from {
             let (backup, summary) = file.read()?;
@@ -277,8 +284,10 @@ impl<'a> Recovery<'a> {
             }
             source = Source::Backup(file, backup, summary.position());
         }
+
         let scratch = Scratch::create(data)?;
-        let best = sources::best(data, node.timeline, &survey, options, &scratch)?;
+        let choice = sources::choose(data, node.timeline, &survey, options, &scratch)?;
+        let best = choice.best;
         Ok(Recovery {
             data,
             drives: options.drives,
@@ -287,7 +296,9 @@ impl<'a> Recovery<'a> {
             store: best.path,
             _scratch: scratch,
             _drive_locks: drive_locks,
-            divergent_timelines: best.divergent_timelines,
+            tip: best.tip,
+            seen: choice.seen,
+            divergent_timelines: choice.others,
             findings: best.findings,
             node,
             source,
@@ -297,29 +308,41 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Returns why the metadata may lack acknowledged writes; `None` if the drives prove that it has them all.
-    pub fn possible_data_loss(&self) -> Option<String> {
+    /// Returns why the metadata may lack acknowledged writes; `None` if the drives prove that it has them all. With
+    /// `may_trust_own_log`, it is also proof that the data directory's log has survived from a checkpoint to its end.
+    pub fn possible_data_loss(&self, may_trust_own_log: bool) -> Option<PossibleLoss> {
+        let has_metadata = |member: &MemberRecord| member.is_counted() && !member.is_detached;
+        if self.others().iter().any(has_metadata) {
+            return Some(PossibleLoss::OtherMembers);
+        }
         if self
-            .others()
+            .divergent_timelines
             .iter()
-            .any(|member| member.is_counted() && !member.is_detached)
+            .any(|other| !other.is_abandoned)
         {
-            return Some("other members may have newer metadata".to_owned());
+            return Some(PossibleLoss::DivergentTimelines);
         }
-        if !self.divergent_timelines.is_empty() {
-            return Some(
-                "the node has two timelines, each with log entries that the other lacks".to_owned(),
-            );
+
+        if may_trust_own_log && self.is_own_log_complete() {
+            return None;
         }
-        self.survey.possible_data_loss(&self.findings)
+        self.survey.possible_data_loss(&self.tip, &self.findings)
     }
 
     /// Returns why the drives of a single node do not vouch for the metadata.
-    pub fn possible_data_loss_on_drives(&self) -> Option<String> {
-        if !self.survey.manifest.as_ref()?.is_only_voter {
+    pub fn possible_data_loss_on_drives(&self) -> Option<PossibleLoss> {
+        if !self.survey.is_of_only_voter() {
             return None;
         }
-        self.survey.possible_data_loss(&self.findings)
+        self.survey.possible_data_loss(&self.tip, &self.findings)
+    }
+
+    /// Whether the new store has all that a start with an undamaged data directory would have had.
+    fn is_own_log_complete(&self) -> bool {
+        let own_log = self.data.before_replacement(LOG_DIR);
+        own_log.is_ok_and(|path| self.findings.complete.contains(&path))
+            && self.findings.inconsistency.is_none()
+            && self.seen.iter().all(|other| self.tip.supersedes(other))
     }
 
     fn needs_backup(&self, cause: &str) -> Error {
@@ -388,25 +411,16 @@ impl<'a> Recovery<'a> {
 
     /// The directories of the node's further drives, which the recovered node does not use even with a `--drive`.
     pub fn unclaimed_drives(&self) -> Vec<PathBuf> {
-        let unclaimed = if self.data.has_started() {
-            self.data.unclaimed_drives()
-        } else {
-            let own_member = self
-                .summary
-                .members
-                .iter()
-                .filter(|member| member.number == self.node.number());
-            own_member
-                .flat_map(|member| &member.record.drives)
-                .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
-                .map(|drive| (drive.number, PathBuf::from(&drive.path)))
-                .collect()
-        };
-        let given_numbers = drives::numbers(self.drives);
-        unclaimed
-            .into_iter()
-            .filter(|(number, _)| !given_numbers.contains(number))
-            .map(|(_, path)| path)
+        let mut known_numbers = drives::numbers(self.drives);
+        known_numbers.extend(self.data.claimed_numbers());
+
+        let members = self.summary.members.iter();
+        let own_member = members.filter(|member| member.number == self.node.number());
+        own_member
+            .flat_map(|member| &member.record.drives)
+            .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
+            .filter(|drive| !known_numbers.contains(&drive.number))
+            .map(|drive| PathBuf::from(&drive.path))
             .collect()
     }
 
@@ -425,80 +439,49 @@ impl<'a> Recovery<'a> {
     pub fn run(self, confirmation: Confirmation) -> Result<Summary> {
         let mut survivor = self.survivor()?;
         let data = self.data;
-        let store = self.data.path().join(METADATA_DIR);
-        data.begin_recovery(match confirmation {
-            Confirmation::Required => Phase::Recovering,
-            Confirmation::Unnecessary => Phase::Restoring,
+        let is_lossless = confirmation == Confirmation::Unnecessary;
+        data.begin_recovery(if is_lossless {
+            Phase::Restoring
+        } else {
+            Phase::Recovering
         })?;
+        data.set_aside_both()?;
+
+        let timeline = random_u64().max(1);
         let record = NodeRecord {
-            timeline: random_u64().max(1),
+            timeline,
             members: BTreeMap::new(),
             ..self.node
         };
         match self.identity {
             Some(identity) => identity::save(data.path(), &Identity { record, ..identity })?,
-            None => {
-                identity::create(data, record)?;
-            }
+            None => _ = identity::create(data, record)?,
         }
         survivor.record.public_key = identity::load(data.path())?.public_key()?;
         data.adopt_drives(&survivor.record, self.drives)?;
-        data.set_aside(METADATA_DIR)?;
+
+        let store = data.path().join(METADATA_DIR);
         files::rename(&self.store, &store)?;
-        data.set_aside(LOG_DIR)?;
         data.create_private_dirs()?;
         let kv = DiskKv::open(&store).map_err(failed)?;
+
+        let manifests = self.survey.drives.iter().flat_map(|drive| &drive.manifest);
         let terms = Terms {
-            is_lossless: confirmation == Confirmation::Unnecessary,
-            epoch_of_drives: self
-                .survey
-                .manifest
-                .as_ref()
-                .map_or(0, |manifest| manifest.epoch),
-            keeps_orphans_until_ms: match confirmation {
-                Confirmation::Required => 0,
-                Confirmation::Unnecessary => unix_ms() + ORPHAN_GRACE_MS,
+            is_lossless,
+            epoch_of_drives: manifests.map(|manifest| manifest.epoch).max().unwrap_or(0),
+            keeps_orphans_until_ms: if is_lossless {
+                unix_ms() + ORPHAN_GRACE_MS
+            } else {
+                0
             },
         };
         let log = log_at(&data.path().join(LOG_DIR));
-        offline_work(offline::refound(&log, &kv, &survivor, terms))?;
-        let epoch = read::settings(&kv.snapshot()).map_err(failed)?.epoch;
-        match raise_epoch(&self.survey, epoch) {
-            Err(error) if !terms.is_lossless => note(format_args!("{error}")),
-            result => result?,
-        }
+        let history = self.tip.history_after_recovery(timeline, &self.seen);
+        offline_work(offline::refound(&log, &kv, &survivor, terms, &history))?;
+
         data.end_recovery()?;
         Summary::of(&kv.snapshot())
     }
-}
-
-/// Records a recovery on the drives, so that the former data directory refuses to start with them.
-fn raise_epoch(survey: &DriveSurvey, epoch: u32) -> Result<()> {
-    let Some(old) = &survey.manifest else {
-        return Ok(());
-    };
-    let manifest = MirrorManifest {
-        number: old.next_number(),
-        epoch,
-        ..old.clone()
-    };
-    let mut result = Err(Error::refused(
-        "cannot write to any of the drives: see `dmesg`",
-    ));
-    for path in survey.witnesses.values() {
-        let manifest = manifest.clone();
-        let written = drives::with_deadline(path, move |path| {
-            let written = engine::io::block_on(manifest.write(path));
-            written
-                .and_then(|result| result)
-                .map_err(|error| error.to_string())
-        });
-        match written {
-            Ok(()) => result = Ok(()),
-            Err(cause) => note(format_args!("cannot write to {}: {cause}", path.display())),
-        }
-    }
-    result
 }
 
 /// Rebuilds the node record of a member whose identity is lost.

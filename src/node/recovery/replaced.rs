@@ -15,21 +15,22 @@ use std::path::{Path, PathBuf};
 
 use raft::offline::INCARNATION_LOG_FILE;
 
+use super::decision::{Cure, Reason};
 use super::phase::{IncarnationLogFate, Phase};
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// The directory that holds the former log and store.
 pub const REPLACED_DIR: &str = "replaced";
 
 /// Makes the next start of the node in this data directory resynchronise.
-pub fn request_resync(data_dir: &Path, history: IncarnationLogFate) -> Result<()> {
+pub fn request_resync(data_dir: &Path, incarnations: IncarnationLogFate) -> Result<()> {
     // In any other phase, `replaced/` holds what was set aside for the event that is not over yet.
     if matches!(Phase::read(data_dir)?, Phase::Normal | Phase::Founding) {
         archive(data_dir)?;
     }
-    Phase::ResyncRequested(history).write(data_dir)
+    Phase::ResyncRequested(incarnations).write(data_dir)
 }
 
 /// Renames `replaced/` to the first free name of `replaced.1/`, `replaced.2/`, and so on.
@@ -55,17 +56,15 @@ impl DataDir {
     /// A recovery was interrupted, or a file cannot be moved.
     pub fn prepare_start(&self) -> Result<Phase> {
         match Phase::read(self.path())? {
-            Phase::Recovering | Phase::Restoring => Err(Error::refused(format!(
-                "a recovery of {} was interrupted: run `hamster recover --force` with the same flags \
-                 as before. If the node began it by itself, give its --data-dir and --drive flags",
-                self.path().display()
-            ))),
-            Phase::ResyncRequested(history) => {
+            Phase::Recovering | Phase::Restoring => {
+                Err(Cure::RepeatRecovery.refusal(&Reason::InterruptedRecovery))
+            }
+            Phase::ResyncRequested(incarnations) => {
                 self.set_aside(METADATA_DIR)?;
                 self.set_aside(LOG_DIR)?;
                 self.create_private_dirs()?;
-                if history == IncarnationLogFate::Keep {
-                    self.copy_history_back()?;
+                if incarnations == IncarnationLogFate::Keep {
+                    self.copy_incarnations_back()?;
                 }
                 Phase::Resyncing.write(self.path())?;
                 Ok(Phase::Resyncing)
@@ -74,14 +73,14 @@ impl DataDir {
         }
     }
 
-    /// Copies the history of starts from the log that was set aside, unless it is damaged too.
-    fn copy_history_back(&self) -> Result<()> {
+    /// Copies the incarnation log from the log that was set aside, unless it is damaged too.
+    fn copy_incarnations_back(&self) -> Result<()> {
         let old_log = self.path().join(REPLACED_DIR).join(LOG_DIR);
-        let history = old_log.join(INCARNATION_LOG_FILE);
-        if !raft::offline::is_incarnation_log(&history) {
+        let incarnations = old_log.join(INCARNATION_LOG_FILE);
+        if !raft::offline::is_incarnation_log(&incarnations) {
             return Ok(());
         }
-        let bytes = files::read(&history, Secrecy::Public)?;
+        let bytes = files::read(&incarnations, Secrecy::Public)?;
         files::replace_secret(
             &self.path().join(LOG_DIR).join(INCARNATION_LOG_FILE),
             &bytes,
@@ -99,8 +98,44 @@ impl DataDir {
         files::rename(&current, &aside)
     }
 
+    /// Moves the log and the store to `replaced/` for a recovery. An empty directory stands in for one that is missing, so
+    /// that after an interruption the new files are not taken for the old ones.
+    pub fn set_aside_both(&self) -> Result<()> {
+        let replaced = self.path().join(REPLACED_DIR);
+        files::make_private_dir(&replaced)?;
+
+        for name in [METADATA_DIR, LOG_DIR] {
+            self.set_aside(name)?;
+            files::make_private_dir(&replaced.join(name))?;
+        }
+        files::sync_dir(&replaced)?;
+        files::sync_dir(self.path())
+    }
+
+    /// Returns `replaced/`, `replaced.1/` and so on. The operator may have deleted any of them.
+    pub fn replaced_directories(&self) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(self.path())
+            .into_iter()
+            .flatten()
+            .flatten();
+        let paths = entries.map(|entry| entry.path());
+        paths
+            .filter(|path| path.file_stem().is_some_and(|stem| stem == REPLACED_DIR))
+            .collect()
+    }
+
+    /// Returns the log's or the store's directory from before a recovery or a resynchronisation that has not ended, or else
+    /// the current one.
+    pub fn before_replacement(&self, name: &str) -> Result<PathBuf> {
+        let aside = self.path().join(REPLACED_DIR).join(name);
+        if Phase::read(self.path())?.is_recovery() && aside.exists() {
+            return Ok(aside);
+        }
+        self.before_resync(name)
+    }
+
     /// Returns the log's or the store's directory from before a resynchronisation that has not ended, or else the current one.
-    pub fn before_resync(&self, name: &str) -> Result<PathBuf> {
+    fn before_resync(&self, name: &str) -> Result<PathBuf> {
         let aside = self.path().join(REPLACED_DIR).join(name);
         let phase = Phase::read(self.path())?;
         let resyncs = matches!(phase, Phase::ResyncRequested(_) | Phase::Resyncing);
@@ -129,6 +164,19 @@ impl DataDir {
 
     /// Lets the node start again.
     pub fn end_recovery(&self) -> Result<()> {
-        Phase::Normal.write(self.path())
+        Phase::Normal.write(self.path())?;
+
+        // Remove the stand-ins of `set_aside_both`.
+        let replaced = self.path().join(REPLACED_DIR);
+        for path in [
+            replaced.join(METADATA_DIR),
+            replaced.join(LOG_DIR),
+            replaced,
+        ] {
+            if std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()) {
+                files::remove(&path)?;
+            }
+        }
+        Ok(())
     }
 }

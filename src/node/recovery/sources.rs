@@ -1,48 +1,62 @@
 //! Finds the remains of a node's metadata, in its data directory and on its drives, and builds the best store from them.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use engine::io::block_on;
 use prost::Message;
-use raft::offline::{self, DriveMetadata, DriveSurvey, Findings, Sources};
+use raft::offline::{
+    self, DriveMetadata, DriveSurvey, Findings, LogTip, MirrorManifest, Sources, TimelineHistory,
+};
 use raft::state::kv::{DiskKv, Kv, legacy};
 
 use super::plan::failed;
+use super::ranking::{Group, rank};
 use super::store::offline_work;
-use super::{RecoveryOptions, Summary};
+use super::{BackupFile, RecoveryOptions, Summary};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result, note};
 use crate::identity::NodeRecord;
-use crate::recovery::phase::Phase;
-use crate::recovery::replaced::REPLACED_DIR;
 
 /// The directory in which stores are built.
 const SCRATCH_DIR: &str = "recovery.tmp";
 
 /// Reads those of the directories that are drives of the node with this id. One that cannot be read counts as absent.
 pub fn survey(paths: &[PathBuf], node: &[u8]) -> DriveSurvey {
-    // An executor cannot end while a read hangs, so each drive gets its own, on a thread that can be left behind.
-    let read = |path: &Path| {
-        let result = block_on(DriveMetadata::read(path)).flatten();
-        result.map_err(|error| error.to_string())
-    };
-    let drives = drives::of_node(paths, node);
-    let results = drives::for_each(drives.values().cloned().collect(), read);
+    let mut distinct: Vec<PathBuf> = Vec::new();
+    for path in paths {
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        if !distinct.contains(&path) {
+            distinct.push(path);
+        }
+    }
+
+    let node = node.to_vec();
+    let results = drives::for_each(distinct.clone(), move |path| {
+        let number = drives::number_at(path, &node)?;
+        number.map(|number| read_drive(number, path)).transpose()
+    });
+
     let mut survey = DriveSurvey::default();
-    for ((number, path), result) in drives.into_iter().zip(results) {
+    for (path, result) in distinct.iter().zip(results) {
         match result {
-            Ok(metadata) => survey.add(number, path, metadata),
+            Ok(metadata) => survey.drives.extend(metadata),
             Err(cause) => tracing::warn!("cannot read the metadata on {}: {cause}", path.display()),
         }
     }
     survey
 }
 
+/// Reads the metadata on one drive. An executor cannot end while a read hangs, so call this on a thread that can be left
+/// behind.
+pub fn read_drive(number: u32, path: &Path) -> std::result::Result<DriveMetadata, String> {
+    let result = block_on(DriveMetadata::read(number, path)).flatten();
+    result.map_err(|error| error.to_string())
+}
+
 /// Returns the node's description of itself in its newest manifest.
 pub fn node_record(survey: &DriveSurvey) -> Option<NodeRecord> {
-    let record = NodeRecord::decode(&survey.manifest.as_ref()?.node[..]).ok()?;
+    let record = NodeRecord::decode(&survey.manifest()?.node[..]).ok()?;
     record.is_valid().then_some(record)
 }
 
@@ -56,6 +70,11 @@ impl Scratch {
         files::make_private_dir(&path)?;
         Ok(Scratch(path))
     }
+
+    /// Returns a path in the directory that is not used yet.
+    fn new_path(&self) -> PathBuf {
+        self.0.join(format!("{:016x}", engine::io::random_u64()))
+    }
 }
 
 impl Drop for Scratch {
@@ -66,111 +85,263 @@ impl Drop for Scratch {
     }
 }
 
-/// A store that was built from the remains of one timeline.
+/// A store that was built from one group of logs.
 #[derive(Default)]
 pub struct Candidate {
-    pub timeline: u64,
+    /// The number by which an operator chooses it.
+    pub id: u64,
+    /// Where the store's entries end.
+    pub tip: LogTip,
+    /// The directory of the store.
     pub path: PathBuf,
     pub summary: Summary,
     pub findings: Findings,
-    /// See [`super::Recovery::divergent_timelines`].
-    pub divergent_timelines: Vec<(u64, Summary)>,
 }
 
-/// Builds a store from each timeline, and returns that of the latest one. The data directory is of `own_timeline`.
-pub fn best(
+/// Metadata with entries that the chosen metadata lacks.
+pub struct OtherTimeline {
+    /// The value of `--timeline` that chooses it.
+    pub id: u64,
+    /// What it holds.
+    pub summary: Summary,
+    /// Whether an earlier recovery, which is not confirmed yet, has already chosen against it.
+    pub is_abandoned: bool,
+}
+
+/// The metadata to recover, and what else the disks hold.
+#[derive(Default)]
+pub struct Choice {
+    /// The chosen store, which is empty if nothing could be salvaged.
+    pub best: Candidate,
+    pub others: Vec<OtherTimeline>,
+    /// The tips of all logs that the disks have or know of, outside `replaced/`.
+    pub seen: Vec<LogTip>,
+}
+
+/// A log, and the store that lies beside it.
+struct Remains {
+    log: PathBuf,
+    store: Option<PathBuf>,
+    tip: LogTip,
+}
+
+/// Builds stores in a scratch directory.
+struct Builder<'a> {
+    scratch: &'a Scratch,
+    backup: Option<&'a BackupFile>,
+    /// What was wrong with the groups from which nothing could be salvaged.
+    damage: Vec<String>,
+}
+
+/// Builds the store that `options` ask for, or else the best one. The data directory's identity names `own_timeline`.
+pub fn choose(
     data: &DataDir,
     own_timeline: u64,
     survey: &DriveSurvey,
     options: &RecoveryOptions<'_>,
     scratch: &Scratch,
-) -> Result<Candidate> {
-    let mut groups = BTreeMap::from([(own_timeline, Sources::default())]);
-    let mut damage = Vec::new();
-    if !options.discards_log {
-        groups.insert(own_timeline, local_sources(data, scratch, &mut damage)?);
-        for (timeline, directories) in survey.directories() {
-            groups
-                .entry(timeline)
-                .or_default()
-                .directories
-                .extend(directories);
+) -> Result<Choice> {
+    let remains = find_remains(data, own_timeline, survey)?;
+    let logs: Vec<LogTip> = remains.iter().map(|remains| remains.tip.clone()).collect();
+    let manifests = survey.drives.iter().flat_map(|drive| &drive.manifest);
+    let manifests: Vec<LogTip> = manifests.map(MirrorManifest::tip).collect();
+
+    let members_of = |group: &Group| Vec::from_iter(group.members.iter().map(|at| &remains[*at]));
+    let ranked = rank(&logs, &manifests);
+    let groups = ranked.iter().map(|group| (&group.head, members_of(group)));
+
+    let mut builder = Builder {
+        scratch,
+        backup: options.from,
+        damage: Vec::new(),
+    };
+    let mut choice = if options.discards_log {
+        builder.continue_backup([(&LogTip::default(), Vec::new())].into_iter())?
+    } else if options.from.is_some() {
+        builder.continue_backup(groups)?
+    } else {
+        let archives = find_archives(data, &logs)?;
+        builder.choose_timeline(groups.collect(), &archives, options.timeline)?
+    };
+
+    choice.best.findings.damage.extend(builder.damage);
+    choice.seen = [logs, manifests].concat();
+    Ok(choice)
+}
+
+impl Builder<'_> {
+    /// Chooses the group that takes the backup furthest.
+    fn continue_backup<'a>(
+        &mut self,
+        groups: impl Iterator<Item = (&'a LogTip, Vec<&'a Remains>)>,
+    ) -> Result<Choice> {
+        let mut choice = Choice::default();
+        for (head, members) in groups {
+            if let Some(candidate) = self.build(head, &members)?
+                && candidate.summary.end > choice.best.summary.end
+            {
+                choice.best = candidate;
+            }
         }
+
+        // A backup does not say which branch it was taken from.
+        let last_index = choice.best.tip.last_index;
+        let unknown = TimelineHistory::of_timeline(engine::io::random_u64());
+        choice.best.tip = LogTip::new(unknown, last_index, last_index);
+        Ok(choice)
     }
-    if let Some(chosen) = options.timeline {
-        groups.retain(|timeline, _| *timeline == chosen);
-        if groups.is_empty() {
-            return Err(Error::usage(format!(
-                "these disks hold no timeline {chosen}: check --timeline, --data-dir and --drive"
-            )));
+
+    /// Chooses the group or the archive with the `wanted` id, or else the first group that yields a store.
+    fn choose_timeline<'a>(
+        &mut self,
+        mut groups: Vec<(&'a LogTip, Vec<&'a Remains>)>,
+        archives: &'a [Remains],
+        wanted: Option<u64>,
+    ) -> Result<Choice> {
+        let (chosen_archives, archives): (Vec<_>, Vec<_>) = archives
+            .iter()
+            .partition(|archive| Some(archive.tip.id()) == wanted);
+        groups.extend(
+            chosen_archives
+                .into_iter()
+                .map(|archive| (&archive.tip, vec![archive])),
+        );
+
+        let mut best = None;
+        for (head, members) in &groups {
+            if best.is_none() && wanted.is_none_or(|id| id == head.id()) {
+                best = self.build(head, members)?;
+            }
         }
+        let best = match (best, wanted) {
+            (Some(best), _) => best,
+            (None, None) => return Ok(Choice::default()),
+            (None, Some(id)) => {
+                return Err(Error::usage(format!(
+                    "these disks hold no usable timeline {id}: check --data-dir and --drive, or \
+                     omit --timeline to list the timelines"
+                )));
+            }
+        };
+
+        // What an operator has set aside is offered again only until the confirmation.
+        let abandoned = archives
+            .into_iter()
+            .filter(|archive| best.tip.has_abandoned(&archive.tip));
+        groups.extend(abandoned.map(|archive| (&archive.tip, vec![archive])));
+        let offers_abandoned = best.summary.position().is_unconfirmed();
+
+        let mut others = Vec::new();
+        for (head, members) in &groups {
+            let is_abandoned = best.tip.has_abandoned(head);
+            if head.id() == best.id
+                || best.tip.contains(head)
+                || (is_abandoned && !offers_abandoned)
+            {
+                continue;
+            }
+            if let Some(other) = self.build(head, members)? {
+                others.push(OtherTimeline {
+                    id: other.id,
+                    summary: other.summary,
+                    is_abandoned,
+                });
+            }
+        }
+
+        Ok(Choice {
+            best,
+            others,
+            seen: Vec::new(),
+        })
     }
-    let mut candidates = Vec::new();
-    for (timeline, mut sources) in groups {
-        sources.backup = options.from.map(|file| file.rewound()).transpose()?;
-        let path = scratch.0.join(format!("{timeline:016x}"));
+
+    /// Builds the store of one group; `None` if nothing can be salvaged.
+    fn build(&mut self, head: &LogTip, members: &[&Remains]) -> Result<Option<Candidate>> {
+        let mut sources = Sources {
+            directories: members.iter().map(|member| member.log.clone()).collect(),
+            backup: self.backup.map(BackupFile::rewound).transpose()?,
+            ..Sources::default()
+        };
+        for store in members.iter().flat_map(|member| &member.store) {
+            match add_store(store, &self.scratch.new_path(), &mut sources) {
+                Err(error @ raft::Error::StoreDamaged(_)) => self.damage.push(error.to_string()),
+                result => result.map_err(failed)?,
+            }
+        }
+
+        let path = self.scratch.new_path();
         let kv = Arc::new(DiskKv::open(&path).map_err(failed)?);
         let findings = offline_work(offline::salvage(sources, &kv))?;
         let summary = Summary::of(&kv.snapshot())?;
         if summary.end.is_none() {
-            damage.extend(findings.damage);
-        } else {
-            candidates.push(Candidate {
-                timeline,
-                path,
-                summary,
-                findings,
-                divergent_timelines: Vec::new(),
-            });
+            self.damage.extend(findings.damage);
+            return Ok(None);
         }
-    }
-    // A member that was readmitted after a recovery of its own has left a timeline with a higher epoch behind.
-    let is_in_use = |candidate: &Candidate| {
-        survey.manifest.as_ref().is_some_and(|manifest| {
-            [own_timeline, manifest.timeline].contains(&candidate.timeline)
-                && candidate.summary.epoch >= manifest.epoch
-        })
-    };
-    candidates.sort_by_key(|candidate| {
-        let summary = &candidate.summary;
-        (
-            options.from.is_none() && is_in_use(candidate),
-            summary.epoch,
-            summary.end,
-        )
-    });
-    let mut best = candidates.pop().unwrap_or_default();
-    for other in candidates {
-        if best
-            .summary
-            .position()
-            .has_overlooked(&other.summary.position())
-        {
-            best.divergent_timelines
-                .push((other.timeline, other.summary));
+
+        // The history of a member, or of version 0.4, does not list the earlier timelines.
+        let mut history = head.history.clone();
+        if !history.has_nonce() {
+            history.unlisted_index = summary.recoveries.last().map_or(0, |last| last.index);
         }
+        Ok(Some(Candidate {
+            id: head.id(),
+            tip: LogTip::new(history, findings.last_index, findings.last_index),
+            path,
+            summary,
+            findings,
+        }))
     }
-    best.findings.damage.extend(damage);
-    Ok(best)
 }
 
-fn local_sources(data: &DataDir, scratch: &Scratch, damage: &mut Vec<String>) -> Result<Sources> {
-    let mut sources = Sources::default();
-    let mut stores = vec![data.before_resync(METADATA_DIR)?];
-    sources.directories.push(data.before_resync(LOG_DIR)?);
-    if Phase::read(data.path())?.is_recovery() {
-        let replaced = data.path().join(REPLACED_DIR);
-        stores.push(replaced.join(METADATA_DIR));
-        sources.directories.push(replaced.join(LOG_DIR));
-    }
-    for (number, path) in stores.iter().filter(|path| path.exists()).enumerate() {
-        let converted = scratch.0.join(format!("converted-{number}"));
-        match add_store(path, &converted, &mut sources) {
-            Err(error @ raft::Error::StoreDamaged(_)) => damage.push(error.to_string()),
-            result => result.map_err(failed)?,
+/// Returns the remains in the data directory, and then the mirrors.
+fn find_remains(data: &DataDir, own_timeline: u64, survey: &DriveSurvey) -> Result<Vec<Remains>> {
+    let log = data.before_replacement(LOG_DIR)?;
+    let store = data.before_replacement(METADATA_DIR)?;
+    let without_log = || LogTip::new(TimelineHistory::of_timeline(own_timeline), 0, 0);
+    let mut remains = vec![Remains {
+        tip: read_tip(&log, own_timeline)?.unwrap_or_else(without_log),
+        store: if_not_empty(store),
+        log,
+    }];
+
+    remains.extend(survey.mirrors().map(|mirror| Remains {
+        log: mirror.path.clone(),
+        store: None,
+        tip: mirror.tip.clone(),
+    }));
+    Ok(remains)
+}
+
+/// Returns what earlier recoveries have moved to `replaced/`, unless one of the `logs` has it too.
+fn find_archives(data: &DataDir, logs: &[LogTip]) -> Result<Vec<Remains>> {
+    let mut archives = Vec::new();
+    for directory in data.replaced_directories() {
+        let log = directory.join(LOG_DIR);
+        // Without a history, the timeline of the log is not known.
+        let Some(history) = offline_work(async { Ok(TimelineHistory::read(&log).await) })? else {
+            continue;
+        };
+
+        if let Some(tip) = read_tip(&log, history.timeline)?
+            && !logs.iter().any(|other| other.contains(&tip))
+        {
+            let store = if_not_empty(directory.join(METADATA_DIR));
+            archives.push(Remains { log, store, tip });
         }
     }
-    Ok(sources)
+    Ok(archives)
+}
+
+/// Reads the tip of a log in the data directory. If that fails, the salvage of the log reports why.
+fn read_tip(directory: &Path, timeline: u64) -> Result<Option<LogTip>> {
+    offline_work(async { Ok(LogTip::read(directory, timeline).await.unwrap_or(None)) })
+}
+
+/// Returns the directory of a store, unless it is missing or empty: opening it would create files.
+fn if_not_empty(store: PathBuf) -> Option<PathBuf> {
+    let is_empty = std::fs::read_dir(&store).is_ok_and(|mut entries| entries.next().is_none());
+    (store.exists() && !is_empty).then_some(store)
 }
 
 /// Adds the store at `path`. If one of version 0.3 is there too, adds a copy of that, which it writes to `converted`.
@@ -178,6 +349,7 @@ fn add_store(path: &Path, converted: &Path, sources: &mut Sources) -> raft::Resu
     let kv = DiskKv::open(path)?;
     sources.stores.push(Box::new(kv.long_snapshot()));
     sources.applied = offline::once_applied(&kv)?;
+
     if legacy::exists(path) {
         let kv = DiskKv::open(converted)?;
         legacy::convert(path, &kv)?;

@@ -1,7 +1,4 @@
-//! Opens the metadata store before the cores start, and rebuilds it if it is damaged.
-//!
-//! If the log or the checkpoints are damaged too, a member sets them aside and gets the metadata from the leader again,
-//! and a single node restores it from its drives. Either keeps its shards.
+//! Opens the metadata store before the cores start: collects the facts, and carries out the [decision](super::decision).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,106 +6,249 @@ use std::sync::Arc;
 use engine::drives::Disk;
 use engine::io::block_on;
 use raft::consensus::wal::WalConfig;
+use raft::offline::{self, DriveSurvey, LogTip, TimelineHistory};
 use raft::state::cluster::recount;
 use raft::state::generation::CHECK_GENERATION;
 use raft::state::kv::{DiskKv, Kv, StoreMemory, legacy};
-use raft::{GenerationGuard, OnFatal, offline};
+use raft::state::read;
+use raft::{GenerationGuard, OnFatal};
 
-use super::automatic;
+use super::decision::{Contents, Cure, Decision, Facts, decide};
+use super::phase::{IncarnationLogFate, Phase};
+use super::replaced::{REPLACED_DIR, request_resync};
+use super::{automatic, sources};
+use crate::data_dir::drives::DriveCheck;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, files, record_generation};
 use crate::error::{Error, Result};
 use crate::fatal;
-use crate::identity::NodeRecord;
-use crate::recovery::phase::{IncarnationLogFate, Phase};
-use crate::recovery::replaced::{REPLACED_DIR, request_resync};
+use crate::identity::{self, NodeRecord};
 
-/// Returns the store, and the phase in which the node starts. A restoration changes the stored identity.
+/// The metadata of a node that may start.
+pub struct OpenStore {
+    /// The metadata store.
+    pub kv: Arc<DiskKv>,
+    /// The phase in which the node starts.
+    pub phase: Phase,
+    /// Refuses a drive that was mounted only after the decision, if its metadata would have changed the decision.
+    pub drive_check: DriveCheck,
+}
+
+/// What was found in the data directory and on the drives.
+struct Examination {
+    contents: Contents,
+    /// The store and the phase, if the contents are intact.
+    opened: Option<(Arc<DiskKv>, Phase)>,
+    /// The values of `--drive` that the node may use.
+    flags: Vec<PathBuf>,
+    survey: DriveSurvey,
+}
+
+/// Opens the store, after a resynchronisation or a restore if it needs one. `flags` are the values of `--drive`. A restore
+/// changes the stored identity.
+///
+/// # Errors
+/// The node must not start. The error names the next step.
 pub fn open(
     data: &DataDir,
     record: &NodeRecord,
     flags: &[PathBuf],
     memory: StoreMemory,
-) -> Result<(Arc<DiskKv>, Phase)> {
-    let mut phase = data.prepare_start()?;
-    let id = record.number().into();
-    let mut opened = open_and_prepare(data, id, memory);
-    let mut epoch_of_copies = None;
-    if !record.has_peers() {
-        // A directory that only tests a backup has claimed no drive, whatever its flags say.
-        let mut drives = data.drive_paths();
-        if data.unclaimed_drives().is_empty() {
-            drives.extend_from_slice(flags);
-        }
-        epoch_of_copies = automatic::epoch_of_copies(&drives, &record.node);
-    }
-    let mut has_late_drive = false;
-    opened = opened.and_then(|kv| {
-        if epoch_of_copies > Some(raft::state::read::settings(&kv.snapshot())?.epoch) {
-            let path = data.path().display();
-            return Err(raft::Error::Lost(format!(
-                "{path} is older than the metadata on the drives"
-            )));
-        }
-        if epoch_of_copies.is_some()
-            && let Some(path) = automatic::late_drive(data, flags, record, &kv.snapshot())?
-        {
-            has_late_drive = true;
-            let path = path.display();
-            return Err(raft::Error::Lost(format!(
-                "{path} was absent when the metadata was restored"
-            )));
-        }
-        Ok(kv)
-    });
-    if let Err(raft::Error::Lost(damage)) = &opened {
-        if record.has_peers() && data.has_started() {
-            tracing::error!(
-                "{damage}. This node keeps its shards and gets the metadata from the other members \
-                 again. The old files are in {REPLACED_DIR}/, which can be deleted once the node is \
-                 ready"
-            );
-            request_resync(data.path(), IncarnationLogFate::Keep)?;
-            phase = data.prepare_start()?;
-            opened = open_and_prepare(data, id, memory);
-        } else if epoch_of_copies.is_some() {
-            if has_late_drive {
-                automatic::take_in_late_drive(data, flags, damage)?;
-            } else {
-                automatic::restore(data, flags, damage)?;
+) -> Result<OpenStore> {
+    let mut record = record.clone();
+    let mut has_repaired = false;
+    loop {
+        let found = examine(data, &record, flags, memory)?;
+        let facts = Facts {
+            contents: found.contents.clone(),
+            has_peers: record.has_peers(),
+            survey: &found.survey,
+        };
+
+        match decide(facts) {
+            Decision::Start => return finish(data, &record, found),
+            Decision::Refuse(reason, cure) => return Err(cure.refusal(&reason)),
+            Decision::Resync(reason) | Decision::Restore(reason) if has_repaired => {
+                return Err(Cure::Recover.refusal(&reason));
             }
-            phase = data.prepare_start()?;
-            opened = open_and_prepare(data, id, memory);
+            Decision::Resync(reason) => {
+                tracing::error!(
+                    "{reason}. This node keeps its shards and gets the metadata from the other \
+                     members again. The old files are in {REPLACED_DIR}/, which can be deleted once \
+                     the node is ready"
+                );
+                request_resync(data.path(), IncarnationLogFate::Keep)?;
+            }
+            Decision::Restore(reason) => {
+                drop(found.opened);
+                automatic::restore(data, &found.flags, &reason)?;
+                record = identity::load(data.path())?.record;
+            }
         }
+        has_repaired = true;
     }
-    let kv =
-        opened.map_err(|error| Error::cannot_open_metadata(&error))?;
-    remove_legacy_store(data, &kv)?;
-    Ok((kv, phase))
 }
 
-/// Opens the store of node `id`, and brings it up to the committed entries of the log.
-fn open_and_prepare(data: &DataDir, id: u64, memory: StoreMemory) -> raft::Result<Arc<DiskKv>> {
+/// Returns the check of a drive that a running node takes back. It refuses metadata that the node's log lacks.
+pub fn check_while_running(data: &DataDir) -> DriveCheck {
+    let directory = data.path().join(LOG_DIR);
+    Arc::new(move |number, path| {
+        let history = block_on(TimelineHistory::read(&directory));
+        let history = history.map_err(|error| format!("it cannot be examined: {error}"))?;
+
+        // No disk can be further along the branch that this very process writes.
+        match history.filter(TimelineHistory::has_nonce) {
+            Some(history) => check_drive(&LogTip::new(history, u64::MAX, u64::MAX), number, path),
+            None => Ok(()),
+        }
+    })
+}
+
+fn check_drive(own: &LogTip, number: u32, path: &Path) -> std::result::Result<(), String> {
+    let drive = sources::read_drive(number, path);
+    let drive = drive.map_err(|cause| format!("its metadata cannot be read: {cause}"))?;
+
+    if drive.tips().all(|tip| own.supersedes(&tip)) {
+        return Ok(());
+    }
+    Err(
+        "it holds metadata that this node lacks, so it is left untouched. Restart the node, \
+         which then compares the two timelines"
+            .to_owned(),
+    )
+}
+
+fn examine(
+    data: &DataDir,
+    record: &NodeRecord,
+    flags: &[PathBuf],
+    memory: StoreMemory,
+) -> Result<Examination> {
+    let mut opened = None;
+    let contents = match Phase::read(data.path())? {
+        Phase::Recovering => Contents::InterruptedRecovery,
+        Phase::Restoring => Contents::InterruptedRestore,
+        _ => {
+            let phase = data.prepare_start()?;
+            match open_and_prepare(data, record, memory) {
+                Ok((kv, tip)) => {
+                    opened = Some((kv, phase));
+                    Contents::Intact(tip)
+                }
+                Err(raft::Error::Lost(cause)) => classify_damage(data, cause)?,
+                Err(error) => return Err(Error::cannot_open_metadata(&error)),
+            }
+        }
+    };
+
+    // A drive that was absent during a restore is welcome back. But after `recover`, the directory may only be testing a
+    // backup, so a flag alone gives it no drive.
+    let mut flags = flags.to_vec();
+    let was_restored = opened
+        .as_ref()
+        .map(|(kv, _)| was_restored(kv))
+        .transpose()?;
+    if was_restored != Some(true) {
+        flags = data.without_unclaimed(flags, &record.node);
+    }
+
+    // The other members know better than a member's drives.
+    let mut survey = DriveSurvey::default();
+    if !record.has_peers() {
+        survey = sources::survey(&[&flags[..], &data.drive_paths()].concat(), &record.node);
+    }
+    Ok(Examination {
+        contents,
+        opened,
+        flags,
+        survey,
+    })
+}
+
+fn classify_damage(data: &DataDir, cause: String) -> Result<Contents> {
+    let log = log_at(&data.path().join(LOG_DIR));
+    if offline_work(async { Ok(offline::is_log_damaged(&log).await) })? {
+        Ok(Contents::DamagedLog(cause))
+    } else {
+        Ok(Contents::Damaged(cause))
+    }
+}
+
+/// Whether the latest recovery was one that the node made by itself.
+fn was_restored(kv: &DiskKv) -> Result<bool> {
+    let recoveries = read::recoveries(&kv.snapshot());
+    let recoveries = recoveries.map_err(|error| Error::cannot_open_metadata(&error))?;
+    Ok(recoveries.last().is_some_and(|last| last.is_automatic))
+}
+
+/// Prepares the start with an intact data directory.
+fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<OpenStore> {
+    let (Contents::Intact(own), Some((kv, phase))) = (found.contents, found.opened) else {
+        unreachable!("only an intact data directory with an identity starts");
+    };
+    remove_legacy_store(data, &kv)?;
+
+    let examined: Vec<PathBuf> = found
+        .survey
+        .drives
+        .into_iter()
+        .map(|drive| drive.path)
+        .collect();
+    if data.without_unclaimed(examined.clone(), &record.node) != examined {
+        let members = read::members(&kv.snapshot());
+        let members = members.map_err(|error| Error::cannot_open_metadata(&error))?;
+        for member in members
+            .iter()
+            .filter(|member| member.number == record.number())
+        {
+            data.claim_drives(&member.record, &examined)?;
+        }
+    }
+
+    let has_peers = record.has_peers();
+    let drive_check: DriveCheck = Arc::new(move |number, path| {
+        if has_peers || examined.iter().any(|examined| examined == path) {
+            return Ok(());
+        }
+        check_drive(&own, number, path)
+    });
+    Ok(OpenStore {
+        kv,
+        phase,
+        drive_check,
+    })
+}
+
+/// Opens the store, and brings it up to the committed entries of the log. Also returns the tip of the log.
+fn open_and_prepare(
+    data: &DataDir,
+    record: &NodeRecord,
+    memory: StoreMemory,
+) -> raft::Result<(Arc<DiskKv>, LogTip)> {
     let path = data.path().join(METADATA_DIR);
     let kv = Arc::new(DiskKv::open_with(&path, memory)?);
     if !data.has_started() {
-        return Ok(kv);
+        let history = TimelineHistory::of_timeline(record.timeline);
+        return Ok((kv, LogTip::new(history, 0, 0)));
     }
+
     let log = log_at(&data.path().join(LOG_DIR));
-    let prepare = || {
-        let prepared = block_on(offline::prepare(&log, &kv, id));
-        prepared
-            .map_err(|error| raft::Error::Refused(format!("cannot start an executor: {error}")))?
-    };
+    let no_executor = |error| raft::Error::Refused(format!("cannot start an executor: {error}"));
+    let prepare =
+        || block_on(offline::prepare(&log, &kv, record.number().into())).map_err(no_executor)?;
+
     // A complete log is a better source than the store of version 0.3, whose journal may have been cut.
-    let prepared = prepare();
+    let mut prepared = prepare();
     let may_convert = legacy::exists(&path) && !has_left_legacy_store(&kv);
-    if may_convert && matches!(prepared, Ok(false) | Err(raft::Error::Lost(_))) {
+    if may_convert && matches!(prepared, Ok(None) | Err(raft::Error::Lost(_))) {
         convert(&path, &kv)?;
-        prepare()?;
-    } else {
-        prepared?;
+        prepared = prepare();
     }
-    Ok(kv)
+    let last_index = prepared?.unwrap_or(0);
+
+    let recovered_index = read::settings(&kv.snapshot())?.recovered_index;
+    let history = TimelineHistory::read_or_assume(&log.directory, record.timeline, recovered_index);
+    let history = block_on(history).map_err(no_executor)?;
+    Ok((kv, LogTip::new(history, last_index, last_index)))
 }
 
 /// Fills the store from that of version 0.3.
@@ -126,7 +266,7 @@ fn convert(path: &Path, kv: &DiskKv) -> raft::Result<()> {
 
 /// Whether the upgrade from version 0.3 can no longer be rolled back.
 fn has_left_legacy_store(kv: &DiskKv) -> bool {
-    let settings = raft::state::read::settings(&kv.snapshot());
+    let settings = read::settings(&kv.snapshot());
     settings.is_ok_and(|settings| settings.generation() >= CHECK_GENERATION)
 }
 

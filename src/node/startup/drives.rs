@@ -18,6 +18,7 @@ use crate::data_dir::drives::{
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
+use crate::recovery::store;
 
 /// The drives of a node that is about to start.
 pub struct OpenDrives {
@@ -45,6 +46,7 @@ pub(super) fn open(
     plan: &Plan,
     cores: u16,
     rows: &impl Reader,
+    check: &DriveCheck,
 ) -> Result<OpenDrives> {
     let record = &plan.identity.record;
     let system = Disk::new(data.path());
@@ -71,7 +73,7 @@ pub(super) fn open(
         paths,
         replaces,
         removed: &removed,
-        check: &accept_all(),
+        check,
     })?;
     system.set_probe_count(drives.probe_count);
     if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
@@ -120,10 +122,6 @@ pub(super) fn open(
         records,
         source,
     })
-}
-
-fn accept_all() -> DriveCheck {
-    Arc::new(|_, _| Ok(()))
 }
 
 fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {
@@ -193,7 +191,7 @@ impl HostDrives {
             paths,
             replaces: replaces.as_slice(),
             removed,
-            check: &accept_all(),
+            check: &store::check_while_running(&self.data),
         };
         let (drive, retired) = self.data.open_drive(options, in_use, origin)?;
         let has_served = drives

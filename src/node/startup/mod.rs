@@ -405,7 +405,11 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         memory.total >> 20
     );
     let data = Arc::new(data);
-    let (kv, phase) = store::open(
+    let store::OpenStore {
+        kv,
+        phase,
+        drive_check,
+    } = store::open(
         &data,
         &plan.identity.record,
         &plan.config.drives,
@@ -416,7 +420,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         shared: drives,
         records,
         source,
-    } = drives::open(&data, &plan, cores, &kv.snapshot())?;
+    } = drives::open(&data, &plan, cores, &kv.snapshot(), &drive_check)?;
     drives.set_index_allowance(memory.index_allowance);
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);

@@ -1,6 +1,5 @@
 """The drives hold copies of the metadata, so a node survives the loss of its data directory."""
 
-import contextlib
 import datetime
 import re
 import shutil
@@ -11,53 +10,10 @@ from botocore.exceptions import ClientError
 
 from support.faults import disk
 from support.faults.metadata import age
+from support.faults.mounts import clone, holders, recover_other_timeline, refusal, serve, swap_with_clones, unmounted
 from support.nodes.lab import until
 
 RESTORED = "with every acknowledged write"
-
-
-def holders(node):
-    """Waits until the node has all its copies, and returns their drives."""
-
-    def numbers():
-        metadata = node.status()["metadata"]
-        return len(metadata["copies"]) == metadata["wanted_copies"] and metadata["copies"]
-
-    return [node.drives[number - 1] for number in until(numbers, 60, "all copies of the metadata")]
-
-
-def serve(node):
-    """Starts a node without `init`."""
-    node.spawn()
-    node.wait_ready()
-
-
-def refusal(node):
-    node.spawn()
-    assert node.process.wait(60) == 3
-    return node.log_tail(1)
-
-
-@contextlib.contextmanager
-def unmounted(*paths):
-    """Puts empty directories in the place of these."""
-    for path in paths:
-        path.rename(path.with_suffix(".away"))
-        path.mkdir()
-    yield
-    for path in paths:
-        shutil.rmtree(path)
-        path.with_suffix(".away").rename(path)
-
-
-def drive_flags(node):
-    return [f"--drive={path}" for path in node.drives]
-
-
-def recover_other_timeline(node):
-    timeline = re.search(r"--timeline (\d+)", node.run_command("recover", *drive_flags(node))[1])[1]
-    node.does("recover", "--force", "--timeline", timeline, *drive_flags(node))
-    serve(node)
 
 
 def on_disks(lab, count):
@@ -116,7 +72,7 @@ def test_the_drives_of_a_running_node_are_not_taken_over(lab):
     other = lab.node(drives=0)
     other.drives = node.drives
     assert "another process uses the drive" in refusal(other)
-    assert other.run_command("recover", "--force", *drive_flags(other))[0] == 3
+    assert other.run_command("recover", "--force", *other.drive_flags())[0] == 3
     assert not (other.data_dir / "identity").exists()
     node.stop()
     shutil.copytree(node.data_dir, other.data_dir, dirs_exist_ok=True)
@@ -143,43 +99,49 @@ def test_a_timeline_that_a_restoration_overlooked_is_not_dropped(lab):
         serve(node)
         node.stop()
     assert "two timelines" in refusal(node)
-    recover_other_timeline(node)
+    # The first run has the longer log, or else it is offered.
+    node.does("recover", "--force", *node.drive_flags())
+    serve(node)
+    if not re.search(r"backup-interval +7 ?h", node.does("tune")):
+        node.stop()
+        recover_other_timeline(node)
     assert re.search(r"backup-interval +7 ?h", node.does("tune"))
 
 
 def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_timeline(lab):
     node = lab.add(drives=3)
-    assert holders(node) == node.drives[:1]
+    assert holders(node) == node.drives[:2]
     node.stop()
     with unmounted(node.data_dir, node.drives[2]):
         serve(node)
-        objects = node.fill("later", 3, 5000)
+        objects = node.fill("later", 30, 5000)
         node.stop()
     with unmounted(*node.drives[:2]):
         serve(node)
         node.stop()
     shutil.rmtree(node.data_dir)
     assert "two timelines" in refusal(node)
-    recover_other_timeline(node)
+    node.does("recover", "--force", *node.drive_flags())
+    serve(node)
     node.check(objects)
 
 
 def test_an_unconfirmed_recovery_does_not_hide_a_better_copy_that_returns(lab):
     node = lab.add(drives=4)
-    assert holders(node) == node.drives[:1]
+    assert holders(node) == node.drives[:2]
     node.stop()
-    with unmounted(node.drives[0]):
+    with unmounted(*node.drives[:2]):
         serve(node)
-        objects = node.fill("later", 3, 5000)
-        (holder,) = holders(node)
+        objects = node.fill("later", 10, 5000)
+        assert holders(node) == node.drives[2:]
         node.stop()
     shutil.rmtree(node.data_dir)
-    with unmounted(holder):
-        assert "WARNING: writes may be lost" in node.does("recover", "--force", *drive_flags(node))
+    with unmounted(*node.drives[2:]):
+        assert "WARNING: writes may be lost" in node.does("recover", "--force", *node.drive_flags())
         serve(node)
         node.stop()
-    assert "every acknowledged write" not in node.run_command("recover", *drive_flags(node))[1]
-    recover_other_timeline(node)
+    assert "another timeline" in node.does("recover", "--force", *node.drive_flags())
+    serve(node)
     node.check(objects)
 
 
@@ -188,7 +150,7 @@ def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
     node.stop()
     older = {path: shutil.copytree(path / "metadata", path.with_suffix(".older")) for path in node.drives}
     serve(node)
-    objects = node.fill("later", 3, 5000)
+    objects = node.fill("later", 30, 5000)
     node.stop()
     for path, copy in older.items():
         shutil.rmtree(path / "metadata")
@@ -199,7 +161,8 @@ def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
         until(lambda: "drive_unverified" not in node.checks(), what="the inventory")
         node.stop()
     assert "two timelines" in refusal(node)
-    recover_other_timeline(node)
+    node.does("recover", "--force", *node.drive_flags())
+    serve(node)
     node.check(objects)
 
 
@@ -278,24 +241,23 @@ def test_the_timeline_that_a_rollback_has_abandoned_does_not_come_back(lab):
 
 def test_a_copy_that_has_gone_back_in_time_is_not_believed(lab):
     node = lab.add(drives=3)
-    (holder,) = holders(node)
+    copies = [holder / "metadata" for holder in holders(node)]
     node.stop()
-    older = shutil.copytree(holder / "metadata", node.data_dir.with_name("older"))
+    clone(*copies)
     serve(node)
     node.fill("later", 3, 100)
-    node.restart()
     node.stop()
-    shutil.rmtree(holder / "metadata")
-    older.rename(holder / "metadata")
+    swap_with_clones(*copies)
     shutil.rmtree(node.data_dir)
-    assert "but the node had reached entry" in refusal(node)
+    assert "the current copy of the metadata, on drive 1, is missing or damaged" in refusal(node)
 
 
 def test_one_log_bridges_a_bad_sector_in_the_other(lab):
     node = lab.add(drives=3)
     objects = node.fill("k", 40, 100)
-    (holder,) = holders(node)
+    holder, trailing = holders(node)
     node.kill()
+    shutil.rmtree(next(trailing.glob("metadata/*/")))
     disk.rot(min(node.data_dir.glob("raft/*.wal")), [20 * 4096])
     disk.rot(min(holder.glob("metadata/*/*.wal")), [30 * 4096])
     serve(node)
@@ -307,32 +269,33 @@ def test_one_log_bridges_a_bad_sector_in_the_other(lab):
 def test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed(lab):
     node = on_disks(lab, 4)
     objects = age(node)
-    (left_behind,) = holders(node)
+    left_behind, _ = holders(node)
     node.shows(lambda status: status["data"]["tolerates"]["drives"] == 1)
-    assert "in 1 data directory and on 1 drive, checked" in node.screen()
+    assert "in 1 data directory and on 2 drives, checked" in node.screen()
     with disk.frozen(left_behind):
         objects |= node.fill("during", 5, 5000)
         until(lambda: left_behind not in holders(node), 60, "the move of the copy")
-        (current,) = holders(node)
+        current = holders(node)
         objects |= node.fill("after", 5, 5000)
         node.process.kill()
     node.process.wait(60)
     shutil.rmtree(node.data_dir)
     with unmounted(*(path / "metadata" for path in node.drives if path != left_behind)):
         assert "only 1 of its 4 drives" in refusal(node)
-    with unmounted(current / "metadata"):
+    with unmounted(*(next(path.glob("metadata/*/")) for path in current)):
         assert "the current copy of the metadata" in refusal(node)
     serve(node)
     node.check(objects)
-    until(lambda: len({path.parent for path in node.stored("metadata/*/*.wal")}) == 1, what="the removal of old copies")
+    until(lambda: len({path.parent for path in node.stored("metadata/*/*.wal")}) == 2, what="the removal of old copies")
 
 
 @pytest.mark.root
 def test_a_node_without_a_copy_says_so_and_promises_nothing(lab):
     node = on_disks(lab, 3)
-    (holder,) = holders(node)
+    copies = holders(node)
     node.stop()
-    shutil.rmtree(holder / "metadata")
+    for holder in copies:
+        shutil.rmtree(holder / "metadata")
     ballasts = [disk.fill(path, 20 * disk.MIB) for path in node.drives]
     node.start()
     assert "metadata_copies" in node.checks()
@@ -340,4 +303,4 @@ def test_a_node_without_a_copy_says_so_and_promises_nothing(lab):
     node.wait_for_metric("hamster_metadata_copies", 1)
     for ballast in ballasts:
         ballast.unlink()
-    node.wait_for_metric("hamster_metadata_copies", 2)
+    node.wait_for_metric("hamster_metadata_copies", 3)

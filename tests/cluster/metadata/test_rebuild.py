@@ -128,10 +128,18 @@ def test_a_bad_sector_early_in_the_only_log_costs_nothing(lab):
     objects = age(node)
     node.kill()
     disk.rot(min(node.data_dir.glob("raft/*.wal")), [0, 5 * 4096])
-    assert "`hamster recover --force`" in node.refusal()
-    node.does("recover", "--force")
     node.start()
     node.check(objects)
+    assert "recovery_unconfirmed" not in node.checks()
+
+
+def test_a_bad_sector_after_the_last_checkpoint_of_the_only_log_needs_an_operator(lab):
+    node = lab.add(drives=0)
+    node.fill("k", 40, 100)
+    node.kill()
+    disk.rot(min(node.data_dir.glob("raft/*.wal")), [30 * 4096])
+    shutil.rmtree(node.data_dir / "meta")
+    assert "`hamster recover --force`" in node.refusal()
 
 
 def test_an_older_copy_of_the_whole_log_is_noticed_although_the_store_was_not_flushed(lab):

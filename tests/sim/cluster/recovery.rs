@@ -8,7 +8,7 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
 use hamster_node::admin::api::{ConfirmRecovery, ConfirmRequest};
-use raft::offline::{self, Sources, Terms};
+use raft::offline::{self, Sources, Terms, TimelineHistory};
 use raft::state::command::Join;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::Member;
@@ -112,7 +112,8 @@ async fn refound(node: &Rc<Node>) -> Result<(), String> {
     .await?;
     node.set_kv(kv.fork());
     node.delete_log(IncarnationLogFate::Deleted);
-    metadata::refound(node, Terms::default()).await
+    let history = TimelineHistory::of_timeline(node.identity().record.timeline);
+    metadata::refound(node, Terms::default(), history).await
 }
 
 async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(), String> {

@@ -1,5 +1,8 @@
-//! One copy of the metadata on a drive: a log of its own, which follows that of the data directory as a Raft follower
+//! One mirror of the metadata on a drive: a log of its own, which follows that of the data directory as a Raft follower
 //! would, and the newest checkpoint.
+//!
+//! A mirror counts only while nothing is known to be wrong with it. Its checkpoint is read back when it is written, and
+//! the whole mirror at startup, after each new checkpoint, and for each scrub.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -8,20 +11,25 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::drives::Disk;
-use engine::io::{remove_file, sleep, sync_dir};
+use engine::io::sleep;
 use engine::limits::FILE_CHECK_INTERVAL;
 use futures_lite::future;
 use openraft::storage::IOFlushed;
 
 use super::Mirrors;
+use super::cleanup::remove_mirror;
 use crate::consensus::recovery::checkpoint::{self, Checkpoint};
 use crate::consensus::recovery::rebuild::next_index;
-use crate::consensus::recovery::{log_error, manifest};
+use crate::consensus::recovery::{is_unreadable, log_error, manifest};
 use crate::consensus::types::LogId;
+use crate::consensus::wal::salvage::SalvagedLog;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::DURABILITY_INTERVAL;
 
-/// A copy, and the task that keeps it up to date.
+/// A log has at most two spare segments, so a third read finds all files that it has listed.
+const READ_BACK_ATTEMPTS: u32 = 3;
+
+/// A mirror, and the task that keeps it up to date.
 pub struct Mirror {
     /// The number of its drive.
     pub drive: u16,
@@ -32,8 +40,12 @@ pub struct Mirror {
     has_base: Cell<bool>,
     /// Whether its last write brought it level with the data directory's log as of the beginning of that write.
     pub keeps_up: Cell<bool>,
-    /// Whether a manifest may list it, so that writes and deletes must wait for it.
+    /// Whether a manifest may list the mirror, so that deletes of shards must wait for it.
     pub is_required: Cell<bool>,
+    /// Whether the only voter's manifest may list the mirror as current, so that commits must wait for it too.
+    pub is_synchronous: Cell<bool>,
+    /// The last request for a scrub for which the mirror was read back.
+    pub scrub_request: Cell<u64>,
     pub is_stopped: Cell<bool>,
     /// Whether its task has ended, and no longer uses any file.
     pub has_ended: Cell<bool>,
@@ -54,20 +66,8 @@ pub async fn copy_entries(source: &Wal, target: &Wal) -> io::Result<()> {
     target.flush().await
 }
 
-/// Removes the files of a copy.
-pub async fn remove_mirror(directory: &Path) -> io::Result<()> {
-    let paths = checkpoint::list_files(directory).await?;
-    for path in &paths {
-        remove_file(path).await?;
-    }
-    if !paths.is_empty() {
-        sync_dir(directory).await?;
-    }
-    Ok(())
-}
-
 impl Mirror {
-    pub fn new(drive: u16, disk: Arc<Disk>) -> Mirror {
+    pub fn new(drive: u16, disk: Arc<Disk>, scrub_request: u64) -> Mirror {
         Mirror {
             drive,
             disk,
@@ -75,6 +75,8 @@ impl Mirror {
             has_base: Cell::default(),
             keeps_up: Cell::default(),
             is_required: Cell::default(),
+            is_synchronous: Cell::default(),
+            scrub_request: Cell::new(scrub_request),
             is_stopped: Cell::default(),
             has_ended: Cell::default(),
             round: Cell::default(),
@@ -82,12 +84,12 @@ impl Mirror {
         }
     }
 
-    /// Whether a manifest may list the copy, once it has the latest entries.
+    /// Whether a manifest may list the mirror, once it has the latest entries.
     pub fn is_fit(&self) -> bool {
         self.has_base.get() && self.keeps_up.get() && !self.is_stopped.get()
     }
 
-    /// Returns the index up to which the copy is known to equal `primary`.
+    /// Returns the index up to which the mirror is known to equal `primary`.
     pub fn matched_index(&self, primary: &Wal) -> u64 {
         let durable = self.durable.get().filter(|id| primary.continues(Some(*id)));
         durable.map_or(0, |id| id.index)
@@ -109,13 +111,13 @@ impl Mirror {
         }
     }
 
-    /// Opens the copy's log, or creates it.
+    /// Opens the mirror's log, or creates it.
     pub async fn open(&self, config: &WalConfig) -> io::Result<Wal> {
         manifest::create_directory(self.disk.path(), &config.directory).await?;
         Wal::open(config.clone(), |_| ()).await
     }
 
-    /// Follows the data directory until the copy is stopped or fails.
+    /// Follows the data directory until the mirror is stopped or fails.
     pub async fn run(self: Rc<Self>, mirrors: Rc<Mirrors>) {
         let fail = |error: io::Error| {
             if !self.is_stopped.get() {
@@ -146,7 +148,7 @@ impl Mirror {
     async fn open_or_reset(&self, mirrors: &Mirrors) -> io::Result<Wal> {
         let config = mirrors.config_for(&self.disk);
         match self.open(&config).await {
-            Ok(log) if last_in_common(&mirrors.primary, &log).is_some() => return Ok(log),
+            Ok(log) if last_in_common(&mirrors.source.log, &log).is_some() => return Ok(log),
             Ok(log) => log.release().await,
             Err(error) => {
                 let cause = log_error(error);
@@ -161,21 +163,25 @@ impl Mirror {
     }
 
     async fn follow_log(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
-        let primary = &mirrors.primary;
+        let primary = &mirrors.source.log;
+        let history = mirrors.source.history.borrow().clone();
+        history.write(&log.config().directory).await?;
+
         while !self.is_stopped.get() {
             if let Some(vote) = primary.vote().filter(|vote| log.vote() != Some(*vote)) {
                 log.save_vote(vote).await?;
             }
+
             let goal = primary.last();
             if log.last().is_none()
-                && let Some(newest) = mirrors.newest_checkpoint()
+                && let Some(newest) = mirrors.source.newest_checkpoint()
             {
                 log.purge(newest.last).await?;
             } else if primary.continues(log.last()) {
                 if log.last() != goal {
                     copy_entries(primary, log)
                         .await
-                        .inspect_err(|error| mirrors.doubt(error))?;
+                        .inspect_err(|error| mirrors.source.request_check(error))?;
                 }
             } else if log.last().is_none() {
                 sleep(DURABILITY_INTERVAL).await;
@@ -185,12 +191,13 @@ impl Mirror {
                 let common = last_in_common(primary, log).ok_or_else(too_old)?;
                 log.truncate_after(Some(common)).await?;
             }
+
             self.durable.set(log.last());
             if log.continues(None) {
                 self.has_base.set(true);
             }
             if log.last() == goal && !self.keeps_up.replace(true) {
-                mirrors.wake_manager();
+                mirrors.wakeups.manager.notify();
             }
             mirrors.note_progress();
             if log.last() == goal {
@@ -207,38 +214,56 @@ impl Mirror {
         if indexes.iter().any(|index| log.id_at(*index).is_some()) {
             self.has_base.set(true);
         }
+
         let mut held: Option<Checkpoint> = None;
         let mut files_checked_at = engine::io::now();
         while !self.is_stopped.get() {
-            if let Some(newest) = mirrors.newest_checkpoint()
-                && held.as_ref().is_none_or(|held| held.last != newest.last)
-                && self.matched_index(&mirrors.primary) >= newest.last.index
-                && log.continues(Some(newest.last))
-            {
-                let copy = self.obtain(&newest, mirrors, directory).await?;
+            let scrub_request = mirrors.source.settings().scrub_request;
+            if scrub_request > self.scrub_request.get() {
+                mirrors.catch_up().await;
+                read_back(log).await?;
+                if let Some(checkpoint) = &held
+                    && !is_intact(checkpoint).await?
+                {
+                    self.has_base.set(false);
+                    held = None;
+                }
+                self.scrub_request.set(scrub_request);
+            }
+
+            if let Some(newer) = self.next_checkpoint(mirrors, log, held.as_ref()) {
+                let copy = self.obtain(&newer, mirrors, directory).await?;
                 log.purge(copy.last).await?;
                 held = Some(copy);
                 checkpoint::retain(directory, held.as_slice()).await?;
+                read_back(log).await?;
                 self.has_base.set(true);
-                mirrors.wake_manager();
+                mirrors.wakeups.manager.notify();
             }
+
             if files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
                 files_checked_at = engine::io::now();
-                log.check_files().await?;
-                if let Some(held) = &held
-                    && !checkpoint::list(directory)
-                        .await?
-                        .contains(&held.last.index)
-                {
-                    return Err(io::Error::other("its checkpoint was removed"));
-                }
+                check_files(log, held.as_ref()).await?;
             }
             sleep(DURABILITY_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Makes sure that the copy's `directory` has an intact copy of a checkpoint.
+    /// Returns the checkpoint of the data directory that should replace the `held` one, if the mirror's log continues it.
+    fn next_checkpoint(
+        &self,
+        mirrors: &Mirrors,
+        log: &Wal,
+        held: Option<&Checkpoint>,
+    ) -> Option<Checkpoint> {
+        let newest = mirrors.source.newest_checkpoint()?;
+        let is_new = held.is_none_or(|held| held.last != newest.last);
+        let is_reached = self.matched_index(&mirrors.source.log) >= newest.last.index;
+        (is_new && is_reached && log.continues(Some(newest.last))).then_some(newest)
+    }
+
+    /// Makes sure that the mirror's `directory` has an intact copy of a checkpoint.
     async fn obtain(
         &self,
         original: &Checkpoint,
@@ -261,8 +286,62 @@ impl Mirror {
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
         let copied = original.copy_to(directory).await;
         claim.settle().await;
-        copied.inspect_err(|error| mirrors.doubt(error))
+        copied.inspect_err(|error| mirrors.source.request_check(error))
     }
+}
+
+/// Reads a mirror's checkpoint back from its drive. Fails if the error says nothing about the file.
+async fn is_intact(checkpoint: &Checkpoint) -> io::Result<bool> {
+    match Checkpoint::verify(&checkpoint.path).await {
+        Ok(found) => Ok(found.last == checkpoint.last),
+        Err(error) if error.raw_os_error().is_some() && !is_unreadable(&error) => Err(error),
+        Err(error) => {
+            let path = checkpoint.path.display();
+            tracing::error!(%error, "replacing {path}, which is damaged");
+            Ok(false)
+        }
+    }
+}
+
+/// Reads a mirror's log back as a restore would, and fails unless it leads from its checkpoint to its committed entries.
+async fn read_back(log: &Wal) -> io::Result<()> {
+    let directory = &log.config().directory;
+    let base = log.purged();
+    let committed = log.committed().min(log.last());
+    log.flush().await?;
+
+    // The log may recycle its spare segments during the read.
+    let mut attempts_left = READ_BACK_ATTEMPTS;
+    let salvaged = loop {
+        let paths = checkpoint::list_files(directory).await?;
+        attempts_left -= 1;
+        match SalvagedLog::read(directory, &paths).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && attempts_left > 0 => {}
+            result => break result?,
+        }
+    };
+
+    let runs = salvaged.runs.iter();
+    let ends = runs.filter_map(|run| run.following(base).last().map(|(id, _)| *id));
+    let reached = ends.max().or(base);
+    if reached < committed {
+        let index = next_index(reached);
+        return Err(io::Error::other(format!(
+            "its log is damaged at entry {index}"
+        )));
+    }
+    Ok(())
+}
+
+/// Fails if a file of a mirror was removed.
+async fn check_files(log: &Wal, held: Option<&Checkpoint>) -> io::Result<()> {
+    log.check_files().await?;
+
+    let indexes = checkpoint::list(&log.config().directory).await?;
+    if held.is_some_and(|held| !indexes.contains(&held.last.index)) {
+        return Err(io::Error::other("its checkpoint was removed"));
+    }
+    Ok(())
 }
 
 /// Returns the last entry that two logs share.

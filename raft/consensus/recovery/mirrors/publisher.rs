@@ -1,0 +1,162 @@
+//! Writes the manifests to the drives.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use engine::drives::{NodeDrive, NodeDrives};
+use engine::io::{Instant, Semaphore, now, spawn, spawn_urgent, timeout, unix_ms};
+use engine::limits::DISK_TIMEOUT;
+
+use super::{RETRY_DELAY, unless_faulty, working_drives};
+use crate::consensus::recovery::manifest::{self, MirrorManifest};
+use crate::limits::MIRROR_STALL_TIMEOUT;
+
+/// The node's manifest, and which drives have it.
+pub struct Publisher {
+    drives: Arc<NodeDrives>,
+    /// The newest manifest that was read at startup, or written since.
+    pub manifest: RefCell<MirrorManifest>,
+    /// The drives to which this process has written that manifest.
+    informed: RefCell<BTreeSet<u16>>,
+    /// When the last write began.
+    written_at: Cell<Option<Instant>>,
+    /// Keeps the writes to each drive in order.
+    turns: RefCell<BTreeMap<u16, Semaphore>>,
+}
+
+impl Publisher {
+    pub fn new(drives: Arc<NodeDrives>) -> Publisher {
+        Publisher {
+            drives,
+            manifest: RefCell::default(),
+            informed: RefCell::default(),
+            written_at: Cell::default(),
+            turns: RefCell::default(),
+        }
+    }
+
+    /// Takes over the newest of the drives' manifests, and returns them all.
+    pub async fn load(&self) -> Vec<MirrorManifest> {
+        let found = self.read_all().await;
+        let newest = manifest::newest(found.iter()).cloned();
+        self.manifest.replace(newest.unwrap_or_default());
+        found
+    }
+
+    /// Writes `next` if it lists other mirrors or drives than the last manifest. From time to time, also records a new
+    /// `applied_index`, and retries the drives that failed.
+    pub async fn publish(&self, next: MirrorManifest) {
+        let last = self.manifest.borrow().clone();
+        let only_advances = last
+            == MirrorManifest {
+                number: last.number,
+                applied_index: last.applied_index,
+                ..next.clone()
+            };
+        let is_due = self
+            .written_at
+            .get()
+            .is_none_or(|at| at.elapsed() >= RETRY_DELAY);
+
+        if !only_advances || (is_due && next.applied_index != last.applied_index) {
+            self.replace(next).await;
+        } else if is_due {
+            self.write(&last).await;
+        }
+    }
+
+    /// Writes `next` as a new manifest.
+    pub async fn replace(&self, mut next: MirrorManifest) {
+        let last = self.manifest.borrow().clone();
+
+        // Version 0.4 believes the highest number. So the number exceeds those on drives that have just returned, and
+        // follows the clock to exceed those on absent drives too.
+        next.number = unix_ms().max(last.number + 1);
+        let has_new_drive = next.drives.iter().any(|drive| !last.drives.contains(drive));
+        if has_new_drive || self.written_at.get().is_none() {
+            for found in self.read_all().await {
+                next.number = next.number.max(found.number.saturating_add(1));
+            }
+        }
+
+        self.informed.borrow_mut().clear();
+        self.write(&next).await;
+        self.manifest.replace(next);
+    }
+
+    async fn read_all(&self) -> Vec<MirrorManifest> {
+        let mut reads = Vec::new();
+        for drive in working_drives(&self.drives) {
+            let disk = drive.disk.clone();
+            reads.push(spawn(async move {
+                unless_faulty(&disk, MirrorManifest::read(disk.path())).await?
+            }));
+        }
+
+        let mut found = Vec::new();
+        for read in reads {
+            found.extend(read.await.flatten());
+        }
+        found
+    }
+
+    /// Writes a manifest to the working drives that lack it. Returns once more than half of them have it, or all have
+    /// answered.
+    async fn write(&self, manifest: &MirrorManifest) {
+        self.written_at.set(Some(now()));
+
+        let (sender, results) = flume::unbounded();
+        for drive in working_drives(&self.drives) {
+            if !self.informed.borrow().contains(&drive.id.number()) {
+                self.start_write(drive, manifest.clone(), sender.clone());
+            }
+        }
+        drop(sender);
+
+        loop {
+            let has_majority = 2 * self.informed.borrow().len() > manifest.drives.len();
+            let patience = if has_majority {
+                MIRROR_STALL_TIMEOUT / 20
+            } else {
+                DISK_TIMEOUT
+            };
+            let Ok(Ok(number)) = timeout(patience, results.recv_async()).await else {
+                return;
+            };
+            self.informed.borrow_mut().insert(number);
+        }
+    }
+
+    /// Starts a task that writes a manifest to a drive, and then sends the drive's number to `written`.
+    fn start_write(
+        &self,
+        drive: &NodeDrive,
+        manifest: MirrorManifest,
+        written: flume::Sender<u16>,
+    ) {
+        let number = drive.id.number();
+        let disk = drive.disk.clone();
+        let mut turns = self.turns.borrow_mut();
+        let turn = turns
+            .entry(number)
+            .or_insert_with(|| Semaphore::new(1))
+            .clone();
+
+        spawn_urgent(async move {
+            let write = async {
+                let _turn = turn.acquire(1).await;
+                manifest.write(disk.path()).await
+            };
+            match unless_faulty(&disk, write).await {
+                // The receiver is gone if enough drives were faster.
+                Some(Ok(())) => _ = written.send(number),
+                Some(Err(error)) => {
+                    let path = disk.path().display();
+                    tracing::warn!(%error, "cannot record the copies of the metadata on {path}");
+                }
+                None => {}
+            }
+        });
+    }
+}

@@ -1,0 +1,263 @@
+//! Decides how a node starts, from the facts about its data directory and its drives. Does no I/O.
+//!
+//! |     | data directory          | other members | drives                            | decision                        |
+//! |-----|-------------------------|---------------|-----------------------------------|---------------------------------|
+//! | N1  | holds no node           |               | not those of a single node        | start: found, join or refuse    |
+//! | N2  | holds no node           |               | those of a single node            | restore                         |
+//! | N3  | restore interrupted     |               |                                   | restore                         |
+//! | N4  | `recover` interrupted   |               |                                   | refuse: repeat `recover`        |
+//! | N5  | intact                  | some          |                                   | start: Raft checks the rest     |
+//! | N6  | damaged                 | some          |                                   | resynchronise                   |
+//! | N7  | intact                  | none          | nothing that the log lacks        | start                           |
+//! | N8  | intact                  | none          | continue the log                  | restore                         |
+//! | N9  | intact                  | none          | have diverged from the log        | refuse: choose a timeline       |
+//! | N10 | older, or damaged       | none          | those of a cluster's member       | refuse: readmit or recover      |
+//! | N11 | damaged                 | none          | those of a single node            | restore                         |
+//! | N12 | only its log is damaged | none          | no metadata                       | restore, from its own files     |
+//! | N13 | otherwise damaged       | none          | no metadata                       | refuse: recover                 |
+//!
+//! A restore goes ahead only if it can prove that no acknowledged write is lost.
+
+use std::path::PathBuf;
+
+use raft::offline::{DriveSurvey, LogTip};
+
+use crate::data_dir::remedy::Remedy;
+use crate::error::Error;
+
+/// What a data directory holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Contents {
+    /// It holds no identity.
+    NoNode,
+    /// The node had begun to restore itself.
+    InterruptedRestore,
+    /// An operator's `hamster recover` had begun.
+    InterruptedRecovery,
+    /// The log and the store can be used. The log of a new node ends at index 0.
+    Intact(LogTip),
+    /// The log cannot be opened, for this reason.
+    DamagedLog(String),
+    /// The log can be opened, but it and the other files do not make a store, for this reason.
+    Damaged(String),
+}
+
+/// Everything that the decision depends on.
+#[derive(Clone, Debug)]
+pub struct Facts<'a> {
+    /// What the data directory holds.
+    pub contents: Contents,
+    /// Whether the node's identity names other members that have the metadata.
+    pub has_peers: bool,
+    /// The drives that the node would use.
+    pub survey: &'a DriveSurvey,
+}
+
+/// How a node starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Start with the data directory as it is.
+    Start,
+    /// Move the log and the store to `replaced/`, and get the metadata from the other members.
+    Resync(Reason),
+    /// Build the metadata again from the node's own disks.
+    Restore(Reason),
+    /// Change nothing, and tell the operator what to do.
+    Refuse(Reason, Cure),
+}
+
+/// Why a node cannot start with its data directory as it is.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Reason {
+    #[error("the data directory holds no node, but its drives do")]
+    DataDirLost,
+    #[error("a restore from the drives was interrupted")]
+    InterruptedRestore,
+    #[error("a recovery was interrupted")]
+    InterruptedRecovery,
+    #[error("{0}")]
+    DamagedLog(String),
+    #[error("{0}")]
+    Damaged(String),
+    #[error("the data directory is older than the metadata on the drive {}", .0.display())]
+    OlderThanDrive(PathBuf),
+    #[error(
+        "the disks hold two timelines, each with log entries that the other lacks (see the drive \
+         {})",
+        .0.display()
+    )]
+    DivergedFromDrive(PathBuf),
+}
+
+/// What the operator must do about a refusal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cure {
+    /// Run the interrupted `hamster recover` again.
+    RepeatRecovery,
+    /// Compare the timelines with `hamster recover`, and keep one.
+    ChooseTimeline,
+    /// Run `hamster recover --force`, which may lose the latest writes.
+    Recover,
+    /// Run `hamster join --readmit`, or `hamster recover` if the cluster has no quorum.
+    ReadmitOrRecover,
+}
+
+impl Cure {
+    /// Returns the error that gives a problem and this cure.
+    pub fn refusal(self, problem: &dyn std::fmt::Display) -> Error {
+        match self {
+            Cure::RepeatRecovery => Error::refused(format!(
+                "{problem}: run `hamster recover --force` with the same flags as before"
+            )),
+            Cure::ChooseTimeline => Error::refused(format!(
+                "{problem}. Nothing was changed. Check that the right disks are mounted. To compare \
+                 the timelines and choose one, run `hamster recover` with the same --data-dir and \
+                 --drive flags"
+            )),
+            Cure::Recover => Error::lost(format!("cannot open the metadata: {problem}")),
+            Cure::ReadmitOrRecover => Remedy::Unknown.advise(Error::damaged(problem.to_string())),
+        }
+    }
+}
+
+/// Applies the table at the top of this module.
+pub fn decide(facts: Facts<'_>) -> Decision {
+    let survey = facts.survey;
+    let damage = match facts.contents {
+        Contents::NoNode if survey.is_of_only_voter() => {
+            return Decision::Restore(Reason::DataDirLost);
+        }
+        Contents::NoNode => return Decision::Start,
+        Contents::InterruptedRestore => return Decision::Restore(Reason::InterruptedRestore),
+        Contents::InterruptedRecovery => {
+            return Decision::Refuse(Reason::InterruptedRecovery, Cure::RepeatRecovery);
+        }
+        Contents::Intact(_) if facts.has_peers => return Decision::Start,
+        Contents::Intact(own) => return compare_with_drives(&own, survey),
+        Contents::DamagedLog(cause) => Reason::DamagedLog(cause),
+        Contents::Damaged(cause) => Reason::Damaged(cause),
+    };
+
+    if facts.has_peers {
+        return Decision::Resync(damage);
+    }
+    match (survey.manifest(), &damage) {
+        (Some(manifest), _) if manifest.is_only_voter => Decision::Restore(damage),
+        (Some(_), _) => Decision::Refuse(damage, Cure::ReadmitOrRecover),
+        (None, Reason::DamagedLog(_)) => Decision::Restore(damage),
+        (None, _) => Decision::Refuse(damage, Cure::Recover),
+    }
+}
+
+/// Decides for a single node whose intact log ends at `own`.
+fn compare_with_drives(own: &LogTip, survey: &DriveSurvey) -> Decision {
+    let mut drives = survey.drives.iter();
+    let Some(newer) = drives.find(|drive| drive.tips().any(|tip| !own.supersedes(&tip))) else {
+        return Decision::Start;
+    };
+    let path = newer.path.clone();
+
+    if survey
+        .manifest()
+        .is_some_and(|manifest| !manifest.is_only_voter)
+    {
+        // The data directory is from before the cluster grew.
+        return Decision::Refuse(Reason::OlderThanDrive(path), Cure::ReadmitOrRecover);
+    }
+
+    let supersedes_all = |tip: LogTip| {
+        let mut others = survey.tips().filter(|other| !own.supersedes(other));
+        tip.supersedes(own) && others.all(|other| tip.supersedes(&other))
+    };
+    if survey.tips().any(supersedes_all) {
+        Decision::Restore(Reason::OlderThanDrive(path))
+    } else {
+        Decision::Refuse(Reason::DivergedFromDrive(path), Cure::ChooseTimeline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::offline::{DriveMetadata, MirrorManifest, TimelineHistory};
+
+    use super::*;
+
+    /// Returns the tip of a log that one start has written up to entry 10, and the start with `nonce` up to `last_index`.
+    fn tip(nonce: u64, last_index: u64) -> LogTip {
+        let mut history = TimelineHistory::default();
+        history.begin_branch(1, 0);
+        history.begin_branch(nonce, 10);
+        LogTip::new(history, last_index, last_index)
+    }
+
+    fn drive(is_only_voter: bool) -> DriveSurvey {
+        let manifest = MirrorManifest {
+            is_only_voter,
+            history: Some(tip(2, 20).history),
+            applied_index: 20,
+            ..MirrorManifest::default()
+        };
+        let drive = DriveMetadata {
+            number: 1,
+            path: PathBuf::new(),
+            manifest: Some(manifest),
+            mirrors: Vec::new(),
+        };
+        DriveSurvey {
+            drives: vec![drive],
+        }
+    }
+
+    #[test]
+    fn each_row_of_the_table_holds() {
+        use Contents::{Intact, InterruptedRecovery, InterruptedRestore, NoNode};
+
+        let single = &drive(true);
+        let member = &drive(false);
+        let none = &DriveSurvey::default();
+        let bad_log = Contents::DamagedLog(String::new());
+        let bad_store = Contents::Damaged(String::new());
+
+        for (row, contents, has_peers, survey, expected) in [
+            ("N1: ", NoNode, false, member, "start"),
+            ("N2: ", NoNode, false, single, "restore"),
+            ("N3: ", InterruptedRestore, false, none, "restore"),
+            ("N4: ", InterruptedRecovery, false, single, "RepeatRecovery"),
+            ("N5: ", Intact(tip(2, 15)), true, member, "start"),
+            ("N6: ", bad_log.clone(), true, member, "resync"),
+            ("N7: ", Intact(tip(2, 20)), false, single, "start"),
+            ("N8: ", Intact(tip(2, 15)), false, single, "restore"),
+            ("N9: ", Intact(tip(3, 99)), false, single, "ChooseTimeline"),
+            (
+                "N10: ",
+                Intact(tip(2, 15)),
+                false,
+                member,
+                "ReadmitOrRecover",
+            ),
+            (
+                "damaged",
+                bad_log.clone(),
+                false,
+                member,
+                "ReadmitOrRecover",
+            ),
+            ("N11: ", bad_store.clone(), false, single, "restore"),
+            ("N12: ", bad_log, false, none, "restore"),
+            ("N13: ", bad_store, false, none, "Recover"),
+        ] {
+            let facts = Facts {
+                contents,
+                has_peers,
+                survey,
+            };
+            let decided = match decide(facts) {
+                Decision::Start => "start".to_owned(),
+                Decision::Resync(_) => "resync".to_owned(),
+                Decision::Restore(_) => "restore".to_owned(),
+                Decision::Refuse(_, cure) => format!("{cure:?}"),
+            };
+            assert_eq!(decided, expected, "{row}");
+        }
+    }
+}

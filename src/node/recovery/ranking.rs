@@ -1,0 +1,53 @@
+//! Sorts the logs on a node's disks into groups that can be combined, and puts the best group first. Does no I/O.
+//!
+//! Equal entry ids mean equal entries only in logs of which one contains the other. So each group has a *head*, and
+//! otherwise only logs of the same timeline that the head contains.
+
+use std::cmp::Reverse;
+
+use raft::offline::LogTip;
+
+/// Logs that can be combined.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Group {
+    /// The tip of the log that goes furthest.
+    pub head: LogTip,
+    /// The positions of all its logs in the list that was given.
+    pub members: Vec<usize>,
+}
+
+/// Groups the `logs`. `manifests` are the tips that the drives' manifests record.
+///
+/// Groups that another log continues or has abandoned come last. Among the others, the longest log comes first.
+pub fn rank(logs: &[LogTip], manifests: &[LogTip]) -> Vec<Group> {
+    let mut longest_first: Vec<&LogTip> = logs.iter().collect();
+    longest_first.sort_by_key(|tip| Reverse((tip.last_index, tip.history.has_nonce())));
+
+    let mut groups: Vec<Group> = Vec::new();
+    for tip in longest_first {
+        if !groups.iter().any(|group| can_combine(&group.head, tip)) {
+            let members = (0..logs.len()).filter(|member| can_combine(tip, &logs[*member]));
+            groups.push(Group {
+                head: tip.clone(),
+                members: members.collect(),
+            });
+        }
+    }
+
+    // The sort is stable, so the order by length remains.
+    groups.sort_by_key(|group| {
+        let mut others = logs.iter().chain(manifests);
+        others.any(|other| is_replaced_by(&group.head, other))
+    });
+    groups
+}
+
+fn can_combine(head: &LogTip, other: &LogTip) -> bool {
+    head.history.timeline == other.history.timeline && head.contains(other)
+}
+
+/// Whether `other` is on a later branch that continues or has abandoned `head`. A manifest that is merely further along
+/// the same branch does not count.
+fn is_replaced_by(head: &LogTip, other: &LogTip) -> bool {
+    other.id() != head.id() && other.supersedes(head) && !head.contains(other)
+}
