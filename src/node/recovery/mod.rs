@@ -40,3 +40,6 @@ pub use plan::{
     BackupFile, Confirmation, Recovery, RecoveryOptions, Source, Summary, local_position,
 };
 pub use sources::OtherTimeline;
+
+#[cfg(test)]
+mod mistakes_tests;
