@@ -1,6 +1,5 @@
 """A full disk under the data directory stops new objects, but not reads, deletes or restarts."""
 
-import errno
 import os
 
 import pytest
@@ -8,7 +7,7 @@ from botocore.exceptions import ClientError
 
 from support.clients.generator import load
 from support.faults import disk
-from support.nodes.lab import BUCKET, KIB, MIB, until
+from support.nodes.lab import BUCKET, MIB, until
 
 pytestmark = pytest.mark.root
 
@@ -19,16 +18,6 @@ def add_on_own_disk(lab, **settings):
     node.log_path = point.parent / "node.log"
     node.start()
     return node, point
-
-
-def take_last_bytes(point):
-    """Leaves no block free, which `disk.fill` cannot promise."""
-    os.sync()
-    with open(point / "ballast", "ab") as file, pytest.raises(OSError) as caught:
-        while True:
-            size = os.fstat(file.fileno()).st_size
-            os.posix_fallocate(file.fileno(), size, max(4 * KIB, disk.free_bytes(point) // 2))
-    assert caught.value.errno == errno.ENOSPC
 
 
 def assert_refuses_new_objects(node):
@@ -55,7 +44,7 @@ def test_a_single_node_refuses_new_objects_and_restarts_without_a_free_byte(lab,
     assert_reads_and_deletes(node, objects)
     for end in (node.stop, node.kill):
         end()
-        take_last_bytes(point)
+        disk.take_last_bytes(point)
         node.start()
         assert_refuses_new_objects(node)
         assert_reads_and_deletes(node, objects)
@@ -76,7 +65,7 @@ def test_a_cluster_writes_round_one_full_member_and_refuses_when_most_are_full(l
     objects |= third.fill("round", 3, 300_000)
     disk.fill(second_point, 100 * MIB)
     third.kill()
-    take_last_bytes(third_point)
+    disk.take_last_bytes(third_point)
     third.start()
     lab.settle()
     for node in lab.nodes:
@@ -110,12 +99,12 @@ def test_a_log_without_a_free_byte_draws_on_the_reserve_and_then_says_what_to_do
     lab.settle()
     objects = node.fill("k", 10, 5000)
     for point in points:
-        take_last_bytes(point)
+        disk.take_last_bytes(point)
     report = load(node.user, "delete", bucket=BUCKET, connections=1, requests=2500, may_fail=True)
     assert report["requests"] >= 2490
     for member, point in zip(lab.nodes, points):
         os.truncate(member.data_dir / "reserve", 0)
-        take_last_bytes(point)
+        disk.take_last_bytes(point)
     with pytest.raises(ClientError, match="SlowDown"):
         for number in range(3000):
             node.s3().delete_object(Bucket=BUCKET, Key=f"absent{number}")

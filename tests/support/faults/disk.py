@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import errno
 import fcntl
 import os
 import pathlib
@@ -101,6 +102,19 @@ def fill(point, left):
     with open(ballast, "wb") as file:
         os.posix_fallocate(file.fileno(), 0, max(1, free_bytes(point) - left))
     return ballast
+
+
+def take_last_bytes(point):
+    """Leaves no block free, which `fill` cannot promise. It does not trust statfs, which understates on btrfs."""
+    subprocess.run(["sync", "--file-system", point], check=True)
+    step_bytes = 64 * MIB
+    with open(point / "ballast", "ab") as file:
+        while step_bytes >= 4096:
+            try:
+                os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step_bytes)
+            except OSError as error:
+                assert error.errno == errno.ENOSPC
+                step_bytes //= 2
 
 
 @contextlib.contextmanager
