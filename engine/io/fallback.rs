@@ -19,6 +19,8 @@ pub enum Fallback {
     NoPreallocation,
     /// Free space inside files is reused, but not returned to the file system.
     NoHolePunching,
+    /// Some files on btrfs need free space to be overwritten.
+    CopyOnWrite,
     /// Cores are not pinned to CPUs.
     NoPinning,
 }
@@ -62,6 +64,7 @@ impl Fallback {
             Fallback::NoHolePunching => {
                 "the space of deleted objects is reused, but not all of it returns to the file system"
             }
+            Fallback::CopyOnWrite => "deletes can stop if the disk fills up",
             Fallback::NoPinning => "the cores are not pinned to CPUs",
         }
     }

@@ -8,6 +8,7 @@
 //! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
 mod backend;
+pub mod copy_on_write;
 mod fallback;
 #[cfg(not(sim))]
 mod host;

@@ -315,11 +315,7 @@ impl SharedStore {
     /// Creates a segment's file, whose blocks will be overwritten in place.
     pub(super) async fn create_empty_file(&self, role: Role, id: u32) -> std::io::Result<File> {
         let path = self.dir.join(file_name(role, id));
-        let file = self.track(File::create(&path)).await?;
-        if let Err(error) = file.disable_copy_on_write().await {
-            tracing::warn!(path = %path.display(), %error, "cannot turn off copy-on-write; deleted objects may keep their space");
-        }
-        Ok(file)
+        self.track(File::create(&path)).await
     }
 
     /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file

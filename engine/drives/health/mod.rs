@@ -663,7 +663,7 @@ impl Disk {
     /// Opens the probe file. A missing file is created only after the marker has been checked,
     /// because after a hang the path may lead to another disk or to a bare mount point.
     async fn open_probe_file(&self, path: &Path) -> io::Result<File> {
-        match File::open(path).await {
+        match File::open_to_overwrite(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.check_marker().await?;
                 if self.missing_cause().is_some() {

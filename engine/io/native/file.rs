@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, IFlags, Mode, OFlags};
+use rustix::fs::{FallocateFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::executor;
@@ -20,9 +20,12 @@ use super::operation::{Operation, has_ring, length_of, run_on_ring};
 use super::write_path;
 use crate::buf::Buf;
 use crate::io::host::descriptor::Descriptor;
-use crate::io::host::isolation::{Workers, workers_of};
+use crate::io::host::isolation::{Workers, change, workers_of};
 use crate::io::host::thread_pool::ThreadPool;
-use crate::io::{ALIGNMENT, Fallback, Permit, Semaphore, SpaceReuse, WritePath, spawn};
+use crate::io::{
+    ALIGNMENT, Fallback, Permit, Semaphore, SpaceReuse, WritePath, copy_on_write, rename, spawn,
+    sync_dir,
+};
 
 /// A file open for direct I/O. All cores may share it.
 pub struct File {
@@ -132,15 +135,14 @@ fn open_descriptor(path: &Path, flags: OFlags, workers: Arc<Workers>) -> io::Res
         opened => {
             let fd = opened?;
             write_path::wait_for_earlier_writes(&fd, path)?;
+            if flags.contains(OFlags::CREATE) {
+                copy_on_write::disable(&fd, path);
+            }
             let write_path = write_path::choose(&fd)?;
             workers.note_write_path(write_path);
             Ok(Descriptor::new(fd, workers, write_path))
         }
     }
-}
-
-fn is_on_btrfs(file: &OwnedFd) -> rustix::io::Result<bool> {
-    Ok(rustix::fs::fstatfs(file)?.f_type as u32 == libc::BTRFS_SUPER_MAGIC as u32)
 }
 
 /// Makes a system call on one of the threads of `pool`, and repeats it if it was interrupted.
@@ -208,7 +210,29 @@ impl File {
         Self::open_with(path, OFlags::empty()).await
     }
 
-    /// Creates a file, or truncates an existing one.
+    /// Like [`File::open`], for the only writer of a file that must be overwritten even if the disk is full. A file
+    /// that has copy-on-write, as after `cp` or from version 0.4, is first replaced by a copy that has not, if the
+    /// disk has room.
+    pub async fn open_to_overwrite(path: &Path) -> io::Result<Self> {
+        let file = Self::open(path).await?;
+        let has_copy_on_write = file.call(&file.workers().reads, |file| {
+            copy_on_write::is_enabled(file.get())
+        });
+        if !has_copy_on_write.await? {
+            return Ok(file);
+        }
+
+        let Some(copy) = change(path, |path| Ok(copy_on_write::make_copy(&path))).await? else {
+            return Ok(file);
+        };
+
+        // The rename is a call of its own, so that it does not happen if the caller has stopped waiting for the copy.
+        rename(&copy, path).await?;
+        sync_dir(path.parent().unwrap_or(Path::new("."))).await?;
+        Self::open(path).await
+    }
+
+    /// Creates a file, or truncates an existing one. On btrfs too, overwriting it will need no free space.
     pub async fn create(path: &Path) -> io::Result<Self> {
         Self::open_with(path, OFlags::CREATE | OFlags::TRUNC).await
     }
@@ -346,30 +370,16 @@ impl File {
             .map(drop)
     }
 
-    /// Makes btrfs overwrite this file in place, as `chattr +C` does. The file must be empty. Other file systems are left alone.
-    pub async fn disable_copy_on_write(&self) -> io::Result<()> {
-        self.call(&self.workers().changes, |file| {
-            let file = file.writable()?;
-            if is_on_btrfs(file)? {
-                // btrfs refuses the flag while the file has a compression flag from its directory.
-                rustix::fs::ioctl_setflags(file, IFlags::empty())?;
-                rustix::fs::ioctl_setflags(file, IFlags::NOCOW)?;
-            }
-            Ok(())
-        })
-        .await
-    }
-
     /// Returns what can be done with the file's unused ranges.
     pub async fn space_reuse(&self) -> io::Result<SpaceReuse> {
         self.call(&self.workers().reads, |file| {
             let file = file.get();
-            if !is_on_btrfs(file)? {
+            if !copy_on_write::is_on_btrfs(file)? {
                 return Ok(SpaceReuse::Any);
             }
             let stat = rustix::fs::fstat(file)?;
             let has_holes = i128::from(stat.st_blocks) * 512 < i128::from(stat.st_size);
-            let is_in_place = rustix::fs::ioctl_getflags(file)?.contains(IFlags::NOCOW);
+            let is_in_place = !copy_on_write::is_enabled(file)?;
             Ok(if is_in_place && !has_holes {
                 SpaceReuse::OverwriteOnly
             } else {

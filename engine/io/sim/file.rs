@@ -132,6 +132,11 @@ impl File {
         File::open_with(path, OpenMode::Existing).await
     }
 
+    /// The same as [`File::open`], because a simulated disk overwrites in place.
+    pub async fn open_to_overwrite(path: &Path) -> io::Result<File> {
+        File::open(path).await
+    }
+
     /// Creates a file, or truncates an existing one.
     pub async fn create(path: &Path) -> io::Result<File> {
         File::open_with(path, OpenMode::Create).await
@@ -273,11 +278,6 @@ impl File {
             Ok(())
         })
         .await
-    }
-
-    /// Does nothing, because a simulated disk overwrites in place.
-    pub async fn disable_copy_on_write(&self) -> io::Result<()> {
-        Ok(())
     }
 
     /// Returns what can be done with the file's unused ranges.

@@ -37,7 +37,7 @@ pub async fn read<R: TwinPageRecord>(path: &Path) -> Option<R> {
 /// Durably writes the file `name` in an existing directory.
 pub async fn write(directory: &Path, name: &str, record: &impl TwinPageRecord) -> io::Result<()> {
     let path = directory.join(name);
-    let file = match File::open(&path).await {
+    let file = match File::open_to_overwrite(&path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => File::create(&path).await?,
         opened => opened?,
     };

@@ -36,9 +36,7 @@ impl Wal {
                 let result = if batch.records.is_empty() {
                     Ok(())
                 } else {
-                    self.write_batch(&batch)
-                        .await
-                        .map_err(|error| format!("cannot write the Raft log: {error}"))
+                    self.write_batch(&batch).await.map_err(write_failure)
                 };
                 if let Err(why) = &result {
                     self.fail(why);
@@ -437,6 +435,17 @@ impl Batch {
         self.bytes += record.encoded_len();
         self.records.push(record);
     }
+}
+
+fn write_failure(error: io::Error) -> String {
+    // Segments are allocated ahead of use, so only copy-on-write makes a write need space.
+    let advice = match error.kind() {
+        io::ErrorKind::StorageFull => {
+            ": free some space, such as that of snapshots, and start the node"
+        }
+        _ => "",
+    };
+    format!("cannot write the Raft log: {error}{advice}")
 }
 
 /// Encodes a batch, padded to whole pages, and returns it with the locations of its entries.

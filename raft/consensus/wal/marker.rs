@@ -174,7 +174,7 @@ impl Wal {
 
 async fn open_or_create(directory: &Path) -> io::Result<File> {
     let path = directory.join(FILE_NAME);
-    match File::open(&path).await {
+    match File::open_to_overwrite(&path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => return opened,
     }

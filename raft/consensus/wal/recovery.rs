@@ -5,7 +5,7 @@
 //! |     | found                                           | meaning                                           | action                                    |
 //! |-----|-------------------------------------------------|---------------------------------------------------|-------------------------------------------|
 //! | L1  | no directory, or an empty one                   | a new log                                         | create it                                 |
-//! | L2  | `*.tmp`                                         | a crash while a segment was zeroed                | remove it                                 |
+//! | L2  | `*.tmp`                                         | a crash while a file was zeroed or copied         | remove it                                 |
 //! | L3  | the next file, zeroed or recycled               | prepared, not used yet                            | use it as the next segment                |
 //! | L4  | the next file, header torn, no second batch     | its first write was torn                          | discard, zero, use it as the next segment |
 //! | L5  | the next file, header valid, no complete batch  | its first write was torn                          | discard, zero, append to it               |
@@ -102,7 +102,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         let Some(id) = segment::id_of(&path) else {
             continue;
         };
-        let file = Rc::new(File::open(&path).await?);
+        let file = Rc::new(File::open_to_overwrite(&path).await?);
         let len = file.len().await?;
         let bytes = align_up(len).max(config.min_segment_bytes());
         let mut window = Window::new(file.clone(), len);

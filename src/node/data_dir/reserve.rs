@@ -4,13 +4,17 @@
 //! A start on a full disk frees half of the file, because that program may take the freed space too.
 //! A running node draws on it when its Raft log cannot be purged. A start with enough room fills it up
 //! again. Its contents mean nothing. The node works without it, so failures are only logged.
+//!
+//! btrfs frees the blocks of one allocation only together, so there the file is allocated in pieces. Version 0.4
+//! allocated it at once. Such a file has copy-on-write, and is only ever freed as a whole.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use engine::io::{File, fill_random, free_bytes};
+use engine::io::{File, copy_on_write, fill_random, free_bytes};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use super::files;
 use super::space::Space;
@@ -20,6 +24,8 @@ const RESERVE_FILE: &str = "reserve";
 const FILE_BYTES: u64 = 4 << 20;
 /// A start on a disk with less free space than this draws on the file.
 const START_BYTES: u64 = 1 << 20;
+/// The size of one allocation on btrfs. It is enough for the small files of a start.
+const PIECE_BYTES: u64 = 16 << 10;
 
 /// Frees a part of the reserve if the disk is full.
 pub(super) fn draw(data_dir: &Path) {
@@ -64,8 +70,17 @@ fn try_draw(data_dir: &Path) -> io::Result<()> {
     }
     let path = data_dir.join(RESERVE_FILE);
     let file = OpenOptions::new().write(true).open(&path)?;
-    file.set_len(file.metadata()?.len() / 2)?;
-    tracing::warn!("the disk is full, so half of {} was freed", path.display());
+    let (kept_bytes, part) = if copy_on_write::is_enabled(&file)? {
+        (0, "all")
+    } else {
+        (file.metadata()?.len() / 2, "half")
+    };
+    file.set_len(kept_bytes)?;
+    tracing::warn!(
+        "the disk is full, so {part} of {} was freed",
+        path.display()
+    );
+
     // A journalling file system reuses the blocks only after a commit.
     file.sync_all()
 }
@@ -75,17 +90,37 @@ fn try_refill(data_dir: &Path) -> io::Result<()> {
     if space.free_bytes < space.reserve_bytes / 2 {
         return Ok(());
     }
+
+    let path = data_dir.join(RESERVE_FILE);
     let mut file = OpenOptions::new()
         .append(true)
         .create(true)
         .mode(0o600)
-        .open(data_dir.join(RESERVE_FILE))?;
+        .open(&path)?;
+    if copy_on_write::is_on_btrfs(&file)? {
+        allocate_in_pieces(&file, &path)?;
+    }
+
     let missing_bytes = FILE_BYTES.saturating_sub(file.metadata()?.len());
     // Zeros would take no space on a file system that compresses.
     let mut noise = vec![0; missing_bytes as usize];
     fill_random(&mut noise);
     file.write_all(&noise)?;
     file.sync_all()
+}
+
+/// Allocates the missing part of the file on btrfs, without changing its length.
+fn allocate_in_pieces(file: &std::fs::File, path: &Path) -> io::Result<()> {
+    if copy_on_write::is_enabled(file)? {
+        file.set_len(0)?;
+        copy_on_write::disable(file, path);
+    }
+
+    for offset in (file.metadata()?.len()..FILE_BYTES).step_by(PIECE_BYTES as usize) {
+        let length = PIECE_BYTES.min(FILE_BYTES - offset);
+        fallocate(file, FallocateFlags::KEEP_SIZE, offset, length)?;
+    }
+    Ok(())
 }
 
 fn warn(operation: &str, data_dir: &Path, error: &io::Error) {

@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use engine::drives::PROBE_FILE;
+use engine::io::copy_on_write;
 
 use super::Volume;
 use crate::data_dir::files::{self, Secrecy};
@@ -200,11 +201,7 @@ fn open(path: &Path) -> Result<Opened, String> {
     })?;
     remove_unreadable_probe(path);
     // A full or read-only drive is still read, and the monitor finds out when it can be written.
-    let probe = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path.join(PROBE_FILE));
+    let probe = open_probe(path);
     // A frozen file system blocks a write, but neither the open nor the sync.
     match probe.and_then(|mut probe| probe.write_all(&[0]).and_then(|()| probe.sync_all())) {
         Err(error)
@@ -227,6 +224,20 @@ fn open(path: &Path) -> Result<Opened, String> {
         volume,
         probe_count: read_probe_count(path),
     })
+}
+
+/// Opens a directory's probe file for writing, or creates it so that it can be overwritten on a full disk.
+fn open_probe(directory: &Path) -> std::io::Result<File> {
+    let path = directory.join(PROBE_FILE);
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path)?;
+    if file.metadata()?.len() == 0 {
+        copy_on_write::disable(&file, &path);
+    }
+    Ok(file)
 }
 
 /// Returns a directory's [`engine::drives::probe_count`]; `None` if it cannot be read, as after a
@@ -262,11 +273,7 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
 
 /// Overwrites a directory's [`engine::drives::probe_count`], durably.
 pub fn write_probe_count(path: &Path, count: u64) -> Result<(), String> {
-    let file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path.join(PROBE_FILE));
+    let file = open_probe(path);
     file.and_then(|mut file| {
         file.write_all(&engine::drives::probe_page(count))
             .and_then(|()| file.sync_all())
