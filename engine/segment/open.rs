@@ -6,7 +6,7 @@
 //! | S1  | `new-`                                               | zero-filling was interrupted                          | removed                                         |
 //! | S2  | `free-` of a possible length                         | awaiting reuse; its contents are irrelevant           | kept                                            |
 //! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another generation       |
-//! | S4  | `free-` of another length                            | damage, or created with different limits              | removed                                         |
+//! | S4  | `free-` of another length, or with copy-on-write     | damage, or created with different limits or by 0.3    | removed                                         |
 //! | S5  | `log-` whose first page does not verify              | damage                                                | reported, replayed, its header written again    |
 //! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | reported, left alone, never reused              |
 //! | S7  | `log-` shorter than its header says                  | damage                                                | as S11                                          |

@@ -147,8 +147,9 @@ pub(super) async fn remove_unfinished(path: &Path) {
     }
 }
 
-/// Opens a free file for reuse, and returns it with its length, unless it is gone. One of the wrong length is removed: it may have
-/// holes, or be shorter than its header would say.
+/// Opens a free file for reuse, and returns it with its length, unless it is gone. One of the wrong length is removed:
+/// it may have holes, or be shorter than its header would say. So is one with copy-on-write, which could not be
+/// written on a full disk.
 pub(super) async fn open_free_file(
     path: &Path,
     is_right_length: impl Fn(u64) -> bool,
@@ -158,7 +159,7 @@ pub(super) async fn open_free_file(
         opened => opened?,
     };
     let length = file.len().await?;
-    if !is_right_length(length) {
+    if !is_right_length(length) || file.space_reuse().await? == io::SpaceReuse::PunchOnly {
         io::remove_file(path).await?;
         return Ok(None);
     }

@@ -1,5 +1,6 @@
 """A full btrfs stops new objects, but not reads, deletes or restarts, although its ordinary overwrites need space."""
 
+import os
 import shutil
 import subprocess
 
@@ -152,3 +153,19 @@ def test_full_drives_keep_every_write_in_their_mirror(lab, is_from_0_4):
     node.start()
     listed = {entry["Key"] for entry in node.s3(6).list_objects_v2(Bucket=BUCKET)["Contents"]}
     assert listed == set(objects)
+
+
+def test_a_free_segment_with_copy_on_write_is_not_reused(lab):
+    """Version 0.3 created such files, and they would be recycled for ever."""
+    node = lab.node(cores=1, drives=0)
+    node.drives.append(disk.mounted(500, kind="btrfs"))
+    node.start()
+    node.set_up()
+    objects = node.fill("k", 5, 5000)
+    assert node.stop() == 0
+    log = node.stored("*/log-*")[-1]
+    log.with_name("free-000000ff.seg").write_bytes(os.urandom(log.stat().st_size))
+
+    node.start()
+    node.check(objects)
+    assert not any(map(has_copy_on_write, node.stored("*/*.seg")))
