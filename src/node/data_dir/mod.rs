@@ -43,6 +43,7 @@ pub mod mirrored;
 pub mod record;
 pub mod remedy;
 pub mod reserve;
+mod sectors;
 pub mod space;
 pub mod user;
 
@@ -105,11 +106,15 @@ pub struct Addresses {
 
 impl DataDir {
     /// Creates the directory if it is missing, and locks it. Refuses a directory that needs another version, and
-    /// refuses root in the directory of another user.
+    /// refuses root in the directory of another user, and a disk whose sectors are too large.
     pub fn lock(path: &Path) -> Result<Self> {
         user::refuse_root(path, &[])?;
         refuse_drive(path)?;
         check_generation(path)?;
+        sectors::check(path).map_err(|cause| {
+            let path = path.display();
+            Error::refused(format!("cannot use {path} as the data directory: {cause}"))
+        })?;
         files::make_private_dir(path)?;
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()

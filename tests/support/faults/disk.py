@@ -56,6 +56,30 @@ def mounted(mib, on=None, kind="ext4"):
     return point
 
 
+def with_sectors(mib, sector_bytes, block_bytes):
+    """Mounts ext4 with this block size on a new disk with this logical sector size, and returns the mount point."""
+    require("mkfs.ext4", "mount", "losetup", root=True)
+    folder = temp_dir("sectors")
+    image, point = folder / "image", folder / "mnt"
+    with open(image, "wb") as out:
+        out.truncate(mib * MIB)
+    attached = quiet("losetup", "--find", "--show", "--sector-size", str(sector_bytes), image)
+    if attached.returncode != 0:
+        pytest.skip(f"no large blocks: {attached.stderr.strip()}")
+
+    device = attached.stdout.strip()
+    try:
+        subprocess.run(["mkfs.ext4", "-q", "-F", "-m", "0", "-b", str(block_bytes), device], check=True)
+        done = quiet("mount", "--mkdir", device, point)
+        if done.returncode != 0:
+            pytest.skip(f"no large blocks: {done.stderr.strip()}")
+        add_cleanup(quiet, "umount", "-l", str(point))
+    finally:
+        # This takes effect with the unmount.
+        subprocess.run(["losetup", "--detach", device], check=True)
+    return point
+
+
 def partitions(count, mib):
     """Mounts an ext4 file system on each of `count` partitions of a new disk, and returns the mount points."""
     require("mkfs.ext4", "mount", "losetup", "addpart", root=True)

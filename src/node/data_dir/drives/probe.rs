@@ -14,6 +14,7 @@ use super::Volume;
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::mirrored;
 use crate::data_dir::record::{self, RecordType};
+use crate::data_dir::sectors;
 use crate::data_dir::space::Space;
 use crate::error::Error;
 
@@ -113,6 +114,7 @@ pub fn with_deadline<T: Send + 'static>(
 /// Returns the volume and the space of a directory's file system.
 pub fn volume_and_space(path: &Path) -> Result<(Volume, Space), String> {
     with_deadline(path, |path| {
+        sectors::check(path)?;
         query_file_system(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
                 "it does not exist. Check the path and that the disk is mounted".to_owned()
@@ -165,8 +167,10 @@ pub fn examine(
     Ok(Found::Own(marker, opened))
 }
 
-/// Reads a directory's [`MARKER_FILE`] or its copy; `None` if it has neither.
+/// Reads a directory's [`MARKER_FILE`] or its copy; `None` if it has neither. Refuses a disk whose sectors are too
+/// large.
 pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
+    sectors::check(path)?;
     let file = path.join(MARKER_FILE);
     mirrored::read(MARKER_RECORD, &file, Secrecy::Public).map_err(|error| match error {
         Error::Damaged(damage) => format!(
@@ -259,6 +263,7 @@ fn cannot_query(error: std::io::Error) -> String {
 
 /// Makes an empty directory a drive.
 pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
+    sectors::check(path)?;
     files::make_private_dir(path).map_err(|error| error.to_string())?;
     files::sync_dir(path.parent().unwrap_or(path)).map_err(|error| error.to_string())?;
     let claim = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;

@@ -41,6 +41,20 @@ impl Volume {
         !self.disks.is_disjoint(&other.disks)
     }
 
+    /// Returns the largest logical sector size of the disks; `None` if sysfs lists none of them.
+    pub fn sector_bytes(&self) -> io::Result<Option<u64>> {
+        let mut largest = None;
+        for &disk in &self.disks {
+            let entry = format!("/sys/dev/block/{}:{}", major(disk), minor(disk));
+            let text = match std::fs::read_to_string(format!("{entry}/queue/logical_block_size")) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                text => text?,
+            };
+            largest = largest.max(Some(text.trim().parse().map_err(io::Error::other)?));
+        }
+        Ok(largest)
+    }
+
     fn whole_disk(device: u64) -> Volume {
         Volume {
             device,
