@@ -2,12 +2,14 @@
 //!
 //! Compaction appends a segment's live records to the log through ordinary group commits. The segment is reused only
 //! when all copies are durable and its last reader has finished. In the meantime it is shadowed, and extends the range
-//! of new tombstones ([`super::log_usage`]).
+//! of new tombstones ([`super::log_usage`]). A segment from which a needed record cannot be read stays, and is
+//! compacted again later ([`super::damaged`]).
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
+use super::damaged::MAX_ATTEMPTS;
 use super::extent::Reservation;
 use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
@@ -15,14 +17,15 @@ use super::read_range::{self, ReadRange};
 use super::recovery::Damage;
 use super::state::{blob_slot, key_of, slot_offset};
 use super::store::entry_of;
-use super::{Class, open};
+use super::{Class, IndexSlot, Key, open};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
     BlobHeader, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt,
     SegmentEntry, Tombstone, encode_tombstones, record_bytes,
 };
+use crate::frame::{BlockId, verify_block};
 use crate::io::{self, Fallback, File};
-use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
+use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
 
 /// A log segment is compacted when less than this share of it is live.
 const COMPACT_PERCENT: u64 = 50;
@@ -43,7 +46,8 @@ impl SharedStore {
         let rescued = self.rescue_vanished_logs().await;
         let low_space = self.low_on_space();
         let mut has_reclaimed = self.retire_dead_logs().await?;
-        if let Some(victim) = self.choose_victim(low_space) {
+        let damaged = self.choose_damaged(low_space);
+        if let Some(victim) = damaged.or_else(|| self.choose_victim(low_space)) {
             self.compact(victim).await?;
             self.retire_dead_logs().await?;
             has_reclaimed = true;
@@ -77,10 +81,34 @@ impl SharedStore {
         if !low_space {
             return logs.victim(COMPACT_PERCENT);
         }
-        // Copies that do not fit would use up the space that deletes need, and free none.
-        let victim = logs.victim(LOW_SPACE_COMPACT_PERCENT)?;
-        let fits = logs.needed_bytes(victim) <= self.room_for_logs().max(logs.active_room() / 2);
-        fits.then_some(victim)
+        logs.victim(LOW_SPACE_COMPACT_PERCENT)
+            .filter(|victim| self.has_room_to_compact(*victim))
+    }
+
+    /// Returns a damaged log segment that is no longer needed, or whose next compaction is due.
+    fn choose_damaged(&self, low_space: bool) -> Option<u32> {
+        let state = self.state.borrow();
+        // The read errors of a faulty disk say nothing about one segment, and must not use up its attempts.
+        let may_read =
+            |id| self.config.disk.fault().is_none() && (!low_space || self.has_room_to_compact(id));
+
+        let mut candidates = state.damaged.candidates();
+        let chosen = candidates.find(|&(id, due_at)| {
+            let is_waiting = state
+                .logs
+                .get(id)
+                .is_some_and(|log| log.stage == Stage::Damaged);
+            is_waiting
+                && (state.logs.needed_bytes(id) == 0 || (due_at <= io::now() && may_read(id)))
+        });
+        chosen.map(|(id, _)| id)
+    }
+
+    /// Whether the copies of a segment's records fit. Otherwise they would use up the space that deletes need,
+    /// and free none.
+    fn has_room_to_compact(&self, id: u32) -> bool {
+        let logs = &self.state.borrow().logs;
+        logs.needed_bytes(id) <= self.room_for_logs().max(logs.active_room() / 2)
     }
 
     /// Retires the dead log segments that have no readers. Returns whether there were any.
@@ -102,6 +130,7 @@ impl SharedStore {
                 Ok(()) => {
                     self.state.borrow_mut().logs.remove(id);
                     self.state.borrow_mut().summaries.forget(id);
+                    self.state.borrow_mut().damaged.forget(id);
                     self.watch.forget(id);
                 }
                 Err(error) => result = result.and(Err(error)),
@@ -234,16 +263,37 @@ impl SharedStore {
             }
             // The damaged records stay in place for repair; the intact records have been copied.
             Err(error @ Error::Corrupt(_)) => {
-                tracing::error!(core = self.config.core, segment = id, %error, "cannot compact a log segment");
-                crate::reach!("compaction-found-damage");
-                state.logs.set_stage(id, Stage::Damaged);
+                drop(state);
+                self.keep_damaged(id, &error);
                 Ok(())
             }
             Err(error) => {
                 crate::reach!("compaction-aborted");
                 state.logs.set_stage(id, stage);
+                state.damaged.postpone(id, io::now());
                 Err(error)
             }
+        }
+    }
+
+    /// Keeps a segment in which a compaction has found damage, and has its remaining shards verified.
+    fn keep_damaged(&self, id: u32, error: &Error) {
+        let directory = self.dir.display();
+        tracing::error!(%directory, segment = id, %error, "cannot compact a log segment yet; check the drive");
+        crate::reach!("compaction-found-damage");
+
+        let mut state = self.state.borrow_mut();
+        state.logs.set_stage(id, Stage::Damaged);
+        let attempts = state.damaged.note_damage(id, io::now());
+
+        // This asks for an inventory, which verifies the shards that `Store::mark` does not vouch for.
+        if attempts == 1 {
+            self.config.disk.note_orphans();
+        }
+
+        if attempts >= MAX_ATTEMPTS && state.logs.needed_tombstones(id) > 0 {
+            tracing::warn!(%directory, segment = id, "a log segment has lost deletes; the next startup repeats them");
+            state.logs.forget_tombstones(id);
         }
     }
 
@@ -283,13 +333,7 @@ impl SharedStore {
                     offset: slot_offset(slot),
                     length: slot.length,
                 };
-                let blob = BlobHeader {
-                    data_id: key.data_id,
-                    shard: key.shard,
-                    extent: key.extent,
-                    last: slot.last,
-                    ..BlobHeader::default()
-                };
+                let blob = header_from_index(key, slot);
                 let record = NewRecord {
                     kind: RecordKind::Publish,
                     blob,
@@ -320,34 +364,74 @@ impl SharedStore {
         }
     }
 
-    /// Copies the live records of a log segment to the log, and waits until the copies are durable.
+    /// Copies the needed records of a log segment to the log, and waits until the copies are durable.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if a needed record cannot be read. All others are copied.
     async fn rewrite(&self, id: u32, salt: Salt, length: u64) -> Result<()> {
         if self.state.borrow().logs.needed_bytes(id) == 0 {
             return Ok(());
         }
         let file = self.file_to_rewrite(id).await?;
         let loaded = open::load_batches(&file, salt, length).await?;
-        let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
-        let mut tombstones = Vec::new();
-        let mut corruption = None;
         let mut window = ReadWindow {
             end: length,
             start: 0,
             range: ReadRange::default(),
         };
-        for entry in &loaded.entries {
-            if let EntryKind::Tombstone { oldest, newest } = entry.kind {
-                tombstones.push(Tombstone {
-                    data_id: entry.data_id,
-                    oldest,
-                    newest: newest.min(id),
-                });
+
+        let mut found = self
+            .copy_records(&file, &mut window, &loaded.entries, salt)
+            .await?;
+        self.move_tombstones(id, &loaded.entries).await?;
+        if self.state.borrow().logs.needed_bytes(id) == 0 && found.is_empty() {
+            return Ok(());
+        }
+
+        // Without a damaged record to blame, a needed record is missing from the entries.
+        if found.is_empty() {
+            found = loaded.bad;
+        }
+        let cause = found.first().map_or(Corrupt::Body, |damage| damage.cause);
+        if self.state.borrow().damaged.attempts(id) == 0 {
+            found
+                .into_iter()
+                .for_each(|damage| self.report_damage(damage));
+        }
+
+        self.republish_extents(id).await?;
+        self.copy_without_headers(&file, &mut window, id).await?;
+
+        let logs = &mut self.state.borrow_mut().logs;
+        if logs.needed_bytes(id) == 0 {
+            let directory = self.dir.display();
+            tracing::warn!(%directory, segment = id, %cause, "rewrote damaged records of a log; check the drive");
+            return Ok(());
+        }
+        if loaded.from_footer {
+            logs.limit_shadow(
+                id,
+                loaded.entries.iter().map(|entry| entry.data_id).collect(),
+            );
+        }
+        Err(cause.into())
+    }
+
+    /// Copies the live blobs and publish records among a segment's entries, durably. Returns the damaged ones.
+    async fn copy_records(
+        &self,
+        file: &File,
+        window: &mut ReadWindow,
+        entries: &[SegmentEntry],
+        salt: Salt,
+    ) -> Result<Vec<Damage>> {
+        let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
+        let mut damaged = Vec::new();
+        for entry in entries {
+            if self.live_original(entry, salt.segment).is_none() {
                 continue;
             }
-            if self.live_original(entry, id).is_none() {
-                continue;
-            }
-            match self.copy(&file, &mut window, entry, salt).await {
+            match self.copy(file, window, entry, salt).await {
                 Ok(Some(outcome)) => {
                     let is_same_batch = outcomes
                         .last()
@@ -357,36 +441,116 @@ impl SharedStore {
                     }
                 }
                 Ok(None) => {}
-                Err(error @ Error::Corrupt(cause)) => {
-                    let data_id = Some(entry.data_id);
-                    self.report_damage(Damage {
-                        segment: id,
-                        offset: entry.record,
-                        data_id,
-                        cause,
-                    });
-                    corruption = Some(error);
-                }
+                Err(Error::Corrupt(cause)) => damaged.push(Damage {
+                    segment: salt.segment,
+                    offset: entry.record,
+                    data_id: Some(entry.data_id),
+                    cause,
+                }),
                 Err(error) => return Err(error),
             }
             io::yield_if_needed().await;
         }
+
+        for outcome in outcomes {
+            outcome.get().await?;
+        }
+        Ok(damaged)
+    }
+
+    /// Copies the needed tombstones among a segment's entries, durably. The segment is still needed afterwards
+    /// if some are missing from the entries.
+    async fn move_tombstones(&self, id: u32, entries: &[SegmentEntry]) -> Result<()> {
+        let mut tombstones = Vec::new();
+        let needed_count = {
+            let logs = &self.state.borrow().logs;
+            for entry in entries {
+                if let EntryKind::Tombstone { oldest, newest } = entry.kind
+                    && logs.tombstone_needed(id, (oldest, newest.min(id)))
+                {
+                    tombstones.push(Tombstone {
+                        data_id: entry.data_id,
+                        oldest,
+                        newest: newest.min(id),
+                    });
+                }
+            }
+            logs.needed_tombstones(id)
+        };
+        // An earlier compaction may have copied them.
+        if needed_count == 0 {
+            return Ok(());
+        }
+
+        let mut outcomes = Vec::new();
         for chunk in tombstones.chunks(TOMBSTONE_RECORDS_PER_STEP * MAX_DELETES_PER_RECORD) {
             outcomes.extend(self.copy_tombstones(id, chunk).await?);
         }
         for outcome in outcomes {
             outcome.get().await?;
         }
-        if let Some(error) = corruption {
-            return Err(error);
+
+        if tombstones.len() as u64 >= needed_count {
+            self.state.borrow_mut().logs.forget_tombstones(id);
         }
-        let live_bytes = self.state.borrow().logs.get(id).map_or(0, |log| log.live);
-        if live_bytes > 0 {
-            // A live record of this segment was not found.
-            for damage in loaded.bad {
-                self.report_damage(damage);
-            }
-            return Err(Corrupt::Body.into());
+        Ok(())
+    }
+
+    /// Copies the small shards that are left in a segment although their blocks verify, durably. No read looks
+    /// at the header of a record, so repair would never replace them. The new headers have only the fields that
+    /// recovery uses.
+    async fn copy_without_headers(
+        &self,
+        file: &File,
+        window: &mut ReadWindow,
+        id: u32,
+    ) -> Result<()> {
+        let mut shards = Vec::new();
+        let tables = self.state.borrow().index.tables();
+        for table in 0..tables {
+            shards.extend(
+                self.state
+                    .borrow()
+                    .index
+                    .entries_in(table)
+                    .filter(|(_, slot)| !slot.in_extent && slot.segment == id),
+            );
+            io::yield_if_needed().await;
+        }
+        shards.sort_unstable_by_key(|(_, slot)| slot.offset);
+
+        let mut outcomes = Vec::new();
+        for (key, slot) in shards {
+            io::yield_if_needed().await;
+            let body = match window
+                .read(file, slot_offset(slot), slot.length as usize)
+                .await
+            {
+                Ok(body) if has_intact_blocks(body, key) => body,
+                // The shard stays, and the caller reports that.
+                Ok(_) | Err(Error::Corrupt(_)) => continue,
+                Err(error) => return Err(error),
+            };
+            let blob = header_from_index(key, slot);
+            let record = NewRecord {
+                kind: RecordKind::Blob,
+                blob,
+                body: &[body],
+            };
+            let entry = SegmentEntry {
+                record: slot_offset(slot) - HEADER_BYTES as u64,
+                ..entry_of(
+                    &blob,
+                    EntryKind::Blob {
+                        length: slot.length,
+                    },
+                )
+            };
+            outcomes.extend(self.queue_copy(&record, &entry, id).await?);
+        }
+
+        for outcome in outcomes {
+            outcome.get().await?;
         }
         Ok(())
     }
@@ -513,6 +677,30 @@ impl SharedStore {
         }
         Ok(outcomes)
     }
+}
+
+/// Returns a header with the fields that the index knows.
+fn header_from_index(key: Key, slot: IndexSlot) -> BlobHeader {
+    BlobHeader {
+        data_id: key.data_id,
+        shard: key.shard,
+        extent: key.extent,
+        last: slot.last,
+        ..BlobHeader::default()
+    }
+}
+
+/// Whether all blocks of a small shard verify. Those of a shard that was moved or rebuilt never do: their
+/// checksums cover the id of the blob, and the store knows only the id under which the shard is stored.
+fn has_intact_blocks(body: &[u8], key: Key) -> bool {
+    (0..).zip(body.chunks(BLOCK_BYTES)).all(|(block, bytes)| {
+        let id = BlockId {
+            data_id: key.data_id,
+            shard: key.shard,
+            block,
+        };
+        verify_block(bytes, id).is_ok()
+    })
 }
 
 /// Reads a file from front to back in large pieces.

@@ -12,6 +12,9 @@ use crate::io::{self, File};
 /// The header, a batch and the last page.
 const MIN_LOG_BYTES: u64 = 3 * PAGE_BYTES as u64;
 
+/// The cause for a file with the intact header of another core or segment.
+pub(super) const MISPLACED: Corrupt = Corrupt::Field("segment id");
+
 /// What is needed to read a log segment.
 pub(super) struct Identity {
     pub(super) salt: Salt,
@@ -34,9 +37,9 @@ pub(super) async fn identify(
     let first_page = read(file, 0, PAGE_BYTES).await?;
     let cause = match SegmentHeader::decode(&first_page.bytes) {
         Ok(header) if header.core as usize != core => {
-            return Err(Corrupt::Field("segment id").into());
+            return Err(MISPLACED.into());
         }
-        Ok(header) if header.segment != id => Corrupt::Field("segment id"),
+        Ok(header) if header.segment != id => MISPLACED,
         Ok(header) if header.length < MIN_LOG_BYTES => Corrupt::Field("segment length"),
         Ok(header) => {
             return Ok(Identity {

@@ -4,13 +4,16 @@
 //! points to, and tombstones that are still needed. *A tombstone is needed while any other log segment that may hold a
 //! record of the deleted blob is in use.* The range of such segments is stored in the tombstone. Usually it is only the
 //! segment of the deleted record. Segments that hold *older copies* (a segment that is being compacted, or was when the
-//! process ended) are called *shadowed*, and extend the range.
+//! process ended) are called *shadowed*, and extend the range. A damaged segment may stay for long, so it extends only
+//! the ranges of the blobs that its footer lists.
 //!
 //! Totals and the order of compaction are updated with each change, so that no operation visits all
 //! segments. To make this possible, a needed tombstone is filed under one segment of its range, its
 //! *witness*, and is examined again only when the witness is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::DataId;
 
 /// The stage of a log segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +26,7 @@ pub(super) enum Stage {
     Sealed,
     /// Abandoned after a failed write. Recovery scans it.
     Unsealed,
-    /// Damaged: reported, never compacted or reused, left for repair.
+    /// Damaged. [`super::damaged`] decides when it is compacted. Its file is never reused.
     Damaged,
     /// Being compacted.
     Compacting,
@@ -40,7 +43,8 @@ impl Stage {
             // Only recovery makes a choice other than compaction.
             Sealed | Unsealed => matches!(next, Compacting | Active | Sealing | Unsealed),
             Compacting => matches!(next, Dead | Damaged | Sealed | Unsealed),
-            Damaged | Dead => false,
+            Damaged => next == Compacting,
+            Dead => false,
         }
     }
 }
@@ -79,6 +83,8 @@ type TombstoneRange = (u32, u32);
 pub(super) struct Logs {
     segments: BTreeMap<u32, LogSegment>,
     shadowed: BTreeSet<u32>,
+    /// The segments that are shadowed only for some blobs, with the sorted ids of those blobs.
+    shadowed_blobs: BTreeMap<u32, Vec<DataId>>,
     /// Bytes of needed tombstones, by witness, then by the segment that holds them and their range.
     tombstones: BTreeMap<u32, BTreeMap<(u32, TombstoneRange), u64>>,
     /// The segments that may be compacted, emptiest first.
@@ -179,24 +185,19 @@ impl Logs {
 
     /// Removes a segment whose file is no longer a log segment.
     pub(super) fn remove(&mut self, id: u32) -> Option<LogSegment> {
+        self.forget_tombstones(id);
         self.change(id, |segment| {
             segment.stage = Stage::Dead;
             segment.used = 0;
             segment.live = 0;
-            segment.tombstones = 0;
         });
         self.shadowed.remove(&id);
+        self.shadowed_blobs.remove(&id);
         self.dead.remove(&id);
         let removed = self.segments.remove(&id)?;
         debug_assert_eq!(removed.pins, 0, "segment {id} is still being read");
         self.length -= removed.length;
-        for witness in &removed.witnesses {
-            if let Some(filed) = self.tombstones.get_mut(witness) {
-                // `extract_if` removes only the entries that are iterated over.
-                let segment_keys = (id, (0, 0))..=(id, (u32::MAX, u32::MAX));
-                filed.extract_if(segment_keys, |_, _| true).for_each(drop);
-            }
-        }
+
         for ((holder, range), bytes) in self.tombstones.remove(&id).unwrap_or_default() {
             self.change(holder, |segment| {
                 segment.tombstones -= bytes;
@@ -205,6 +206,29 @@ impl Logs {
             self.file_tombstones(holder, range, bytes);
         }
         Some(removed)
+    }
+
+    /// Stops counting the tombstones in a segment as needed.
+    pub(super) fn forget_tombstones(&mut self, id: u32) {
+        let mut witnesses = BTreeSet::new();
+        self.change(id, |segment| {
+            segment.tombstones = 0;
+            witnesses = std::mem::take(&mut segment.witnesses);
+        });
+
+        for witness in witnesses {
+            if let Some(filed) = self.tombstones.get_mut(&witness) {
+                // `extract_if` removes only the entries that are iterated over.
+                let segment_keys = (id, (0, 0))..=(id, (u32::MAX, u32::MAX));
+                filed.extract_if(segment_keys, |_, _| true).for_each(drop);
+            }
+        }
+    }
+
+    /// Returns the number of tombstones in a segment that are needed.
+    pub(super) fn needed_tombstones(&self, id: u32) -> u64 {
+        self.get(id)
+            .map_or(0, |segment| segment.tombstones / TOMBSTONE_COST)
     }
 
     pub(super) fn add_used(&mut self, id: u32, bytes: u64) {
@@ -227,17 +251,36 @@ impl Logs {
     }
 
     pub(super) fn shadow(&mut self, id: u32) {
-        if self.segments.contains_key(&id) {
+        if self.segments.contains_key(&id) && !self.shadowed_blobs.contains_key(&id) {
             self.shadowed.insert(id);
         }
     }
 
-    /// Returns the segment range for a tombstone of a blob whose records lie in `oldest..=newest`.
-    pub(super) fn tombstone_range(&self, oldest: u32, newest: u32) -> (u32, u32) {
-        match (self.shadowed.first(), self.shadowed.last()) {
-            (Some(&first), Some(&last)) => (oldest.min(first), newest.max(last)),
-            _ => (oldest, newest),
+    /// Limits the shadow of a sealed segment to `blobs`, which must be all blobs that have a record in it.
+    pub(super) fn limit_shadow(&mut self, id: u32, mut blobs: Vec<DataId>) {
+        if self.shadowed.remove(&id) {
+            blobs.sort_unstable();
+            self.shadowed_blobs.insert(id, blobs);
         }
+    }
+
+    /// Returns the segment range for a tombstone of a blob whose records lie in `oldest..=newest`.
+    pub(super) fn tombstone_range(&self, blob: DataId, oldest: u32, newest: u32) -> (u32, u32) {
+        let for_all_blobs = self
+            .shadowed
+            .first()
+            .into_iter()
+            .chain(self.shadowed.last());
+        let for_this_blob = self
+            .shadowed_blobs
+            .iter()
+            .filter(|(_, blobs)| blobs.binary_search(&blob).is_ok())
+            .map(|(id, _)| id);
+        for_all_blobs
+            .chain(for_this_blob)
+            .fold((oldest, newest), |(oldest, newest), id| {
+                (oldest.min(*id), newest.max(*id))
+            })
     }
 
     /// Counts a tombstone in segment `id`. The earlier segments must have been added.
@@ -361,16 +404,31 @@ mod tests {
     #[test]
     fn a_segment_being_rewritten_extends_the_range_of_new_tombstones() {
         let mut logs = logs(&[1, 2, 3, 4]);
-        assert_eq!(logs.tombstone_range(3, 3), (3, 3));
+        let blob = DataId([1; 16]);
+        assert_eq!(logs.tombstone_range(blob, 3, 3), (3, 3));
         logs.shadow(2);
-        assert_eq!(logs.tombstone_range(3, 3), (2, 3));
-        assert_eq!(logs.tombstone_range(1, 1), (1, 2));
+        assert_eq!(logs.tombstone_range(blob, 3, 3), (2, 3));
+        assert_eq!(logs.tombstone_range(blob, 1, 1), (1, 2));
         logs.remove(2);
-        assert_eq!(logs.tombstone_range(3, 3), (3, 3));
+        assert_eq!(logs.tombstone_range(blob, 3, 3), (3, 3));
     }
 
     #[test]
-    fn the_emptiest_segment_below_half_is_rewritten_first_and_a_damaged_one_never_is() {
+    fn a_limited_shadow_extends_only_the_ranges_of_its_blobs() {
+        let mut logs = logs(&[1, 2, 3]);
+        let [inside, outside] = [1, 2].map(|byte| DataId([byte; 16]));
+        logs.shadow(1);
+        logs.limit_shadow(1, vec![DataId([9; 16]), DataId([8; 16]), inside]);
+        // Each further compaction shadows the segment again.
+        logs.shadow(1);
+        assert_eq!(logs.tombstone_range(inside, 3, 3), (1, 3));
+        assert_eq!(logs.tombstone_range(outside, 3, 3), (3, 3));
+        logs.remove(1);
+        assert_eq!(logs.tombstone_range(inside, 3, 3), (3, 3));
+    }
+
+    #[test]
+    fn the_emptiest_segment_below_half_is_rewritten_first_and_a_damaged_one_is_not_ranked() {
         let mut logs = logs(&[1, 2, 3, 4]);
         for (id, live) in [(1, 50), (2, 40), (3, 10), (4, 0)] {
             logs.add_used(id, 100);

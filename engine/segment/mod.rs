@@ -21,6 +21,7 @@
 
 mod batch;
 mod compact;
+mod damaged;
 mod extent;
 mod file_cache;
 mod identity;

@@ -13,7 +13,7 @@
 //! | S8  | `log-` with a footer                                 | sealed                                                | replayed from the footer                        |
 //! | S9  | ... whose trailer does not verify                    | sealing was interrupted, or harmless corruption       | replayed from its batches, sealed again         |
 //! | S10 | ... whose entries do not verify, all batches intact  | as S9                                                 | as S9                                           |
-//! | S11 | ... and batches are missing                          | damage                                                | replayed from its batches, reported, left alone |
+//! | S11 | ... and batches are missing                          | damage                                                | replayed from its batches, reported, withheld   |
 //! | S12 | `log-` without a footer, the last with a batch       | the active segment                                    | replayed from its batches, appended to          |
 //! | S13 | ... not the last with a batch                        | abandoned after a failed write, or not fully sealed   | replayed from its batches, sealed now           |
 //! | S14 | ... the last unsealed, but later segments are sealed | as S13; new batches must come after those segments    | sealed now, a new segment is started            |
@@ -28,7 +28,7 @@
 //! | S23 | publish records that overlap                         | the earlier was never acknowledged, or is deleted     | the later record wins                           |
 //! | S24 | some extents of a blob, but not the last             | publishing was interrupted                            | reads fail; deleted as an orphan                |
 //! | S25 | bytes of an earlier use after the last batch         | the file was recycled                                 | treated as the end of the log                   |
-//! | S26 | `log-` whose first and last pages do not verify      | damage in two places                                  | as S6                                           |
+//! | S26 | `log-` whose first and last pages do not verify      | damage in two places                                  | reported, withheld                              |
 //! | S27 | `log-` with batches, and no salt in its last page    | written by version 0.3, or damage                     | a copy of its header is written there           |
 //! | S28 | `log-` with the footer of a clean shutdown, the last | the active segment                                    | as S8; appended to if its batches verify        |
 //! | S29 | ... not the last                                     | a start has not continued it, as version 0.3 does not | as S8                                           |
@@ -37,7 +37,8 @@
 //!
 //! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
 //! may be able to read it. So after any damage the space of S19 is withheld from reuse until all referenced blobs have
-//! been found ([`Store::end_withholding`](super::Store::end_withholding)). For batches see [`super::recovery`].
+//! been found ([`Store::end_withholding`](super::Store::end_withholding)). For batches see [`super::recovery`],
+//! and for the logs that are withheld [`super::damaged`].
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -46,7 +47,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::extent::Extents;
-use super::identity::{Identity, identify, salt_at_end};
+use super::identity::{Identity, MISPLACED, identify, salt_at_end};
 use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
 use super::names::{self, Role, Span, file_name};
@@ -380,6 +381,8 @@ impl Replay<'_> {
         self.state.logs.add(id, salt.generation, length, stage);
         if stage == Stage::Sealed {
             self.state.summaries.add_sealed(id);
+        } else if stage == Stage::Damaged {
+            self.state.damaged.withhold(id);
         }
         if loaded.tail > PAGE_BYTES as u64 || stage == Stage::Damaged {
             self.newest = id;
@@ -450,6 +453,10 @@ impl Replay<'_> {
             Err(Error::Corrupt(cause)) => {
                 self.report.add(damage(cause));
                 self.state.logs.add(id, 0, file_bytes, Stage::Damaged);
+                // A misplaced file may hold the shards of another drive, which no inventory of this drive would miss.
+                if cause != MISPLACED {
+                    self.state.damaged.withhold(id);
+                }
                 self.newest = id;
                 return Ok(None);
             }

@@ -411,6 +411,7 @@ impl SharedStore {
         // A file that has replaced the log may have any length, or be a hard link to an operator's copy.
         let mut keep = self.is_log_length(length)
             && !self.watch.has_vanished(id)
+            && !self.state.borrow().damaged.contains(id)
             && self.pool.len() < self.config.free_log_segments;
         let result = if keep {
             io::rename(&path, &free).await

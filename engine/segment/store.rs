@@ -500,18 +500,25 @@ impl Store {
             .collect()
     }
 
-    /// Whether free extent space is withheld from reuse, because damage may have hidden publish records.
+    /// Whether free extent space or a damaged log segment is withheld, because damage may have hidden records.
     pub fn withholds_space(&self) -> bool {
-        self.shared.state.borrow().extents.withholds_space()
+        let state = self.shared.state.borrow();
+        state.extents.withholds_space() || state.damaged.withholds_space()
     }
 
-    /// Releases the space that was withheld at start. Call it once every referenced extent has been found.
+    /// Lets compaction free the log segments that were damaged at startup. Call it once every referenced shard
+    /// has been found.
+    pub fn release_damaged_logs(&self) {
+        self.shared.state.borrow_mut().damaged.end_withholding();
+    }
+
+    /// Releases the extent space that was withheld at start. Call it once every referenced extent has been found.
     pub fn end_withholding(&self) {
         self.shared.state.borrow_mut().extents.end_withholding();
     }
 
     /// Marks a blob as referenced, for orphan garbage collection. Returns whether all of its extents are here, within
-    /// their files.
+    /// their files, and compaction has not found it damaged.
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared.state.borrow_mut();
         let is_complete = state.index.mark(data_id);
@@ -522,6 +529,7 @@ impl Store {
                     state.extents.in_file(slot.segment, end)
                 } else {
                     !self.shared.watch.has_vanished(slot.segment)
+                        && state.damaged.attempts(slot.segment) == 0
                 }
             })
     }

@@ -277,7 +277,7 @@ impl SharedStore {
         match self.stage_of(id) {
             Some(Stage::Active | Stage::Sealing | Stage::Compacting) => return Ok(()),
             Some(Stage::Sealed | Stage::Unsealed) => self.compact(id).await?,
-            // It is not retired, because the file in its place may be an intact copy.
+            // It is not retired while it is needed, because the file in its place may be an intact copy.
             Some(Stage::Damaged) => self.copy_intact_records(id).await?,
             Some(Stage::Dead) | None => {}
         }

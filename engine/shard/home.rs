@@ -196,9 +196,12 @@ impl Home {
             StoreRequest::TryWrite => store.try_write().await.map(|()| StoreReply::Done),
             StoreRequest::Unmarked => Ok(StoreReply::Blobs(store.unmarked().await)),
             StoreRequest::CountUnmarked => Ok(StoreReply::Count(store.count_unmarked().await)),
-            StoreRequest::Withhold { is_needed } => {
-                if !is_needed {
+            StoreRequest::Withhold(withheld) => {
+                if !withheld.extents {
                     store.end_withholding();
+                }
+                if !withheld.logs {
+                    store.release_damaged_logs();
                 }
                 Ok(StoreReply::Withholds(store.withholds_space()))
             }

@@ -60,6 +60,7 @@ pub use local::LocalDrive;
 pub use pin::Pins;
 pub use place::Place;
 pub use placement::Placement;
+pub use request::Withheld;
 use request::{MeshRequest, MeshResponse, StoreId};
 pub use server::serve;
 use smallvec::SmallVec;

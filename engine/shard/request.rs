@@ -24,6 +24,15 @@ pub struct WrittenExtent {
     pub length: u32,
 }
 
+/// Which space must stay withheld, because damage may hide a shard in it that is still needed.
+#[derive(Clone, Copy, Debug)]
+pub struct Withheld {
+    /// The free space of extent segments.
+    pub extents: bool,
+    /// The log segments that were damaged at startup.
+    pub logs: bool,
+}
+
 /// An operation at a home core.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "some fields need no more than their names")]
@@ -61,11 +70,8 @@ pub enum StoreRequest {
     Unmarked,
     /// Counts the shards that are not marked.
     CountUnmarked,
-    /// Keeps or releases the space that recovery withheld from reuse.
-    Withhold {
-        /// Whether the space must still be withheld.
-        is_needed: bool,
-    },
+    /// Releases the space that recovery withheld, except what must be kept.
+    Withhold(Withheld),
     /// Tests whether the store can be written.
     TryWrite,
     /// Looks for segment files that were removed or replaced.

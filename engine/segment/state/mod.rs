@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::batch::{Moved, PendingEntry};
+use super::damaged::DamagedLogs;
 use super::extent::Extents;
 use super::index::{Index, IndexSlot, Key};
 use super::log_usage::Logs;
@@ -23,6 +24,7 @@ const SEGMENT_MEMORY_BYTES: usize = 400;
 pub(super) struct StoreState {
     pub(super) index: Index,
     pub(super) logs: Logs,
+    pub(super) damaged: DamagedLogs,
     pub(super) extents: Extents,
     pub(super) summaries: Summaries,
     /// Number of copies of each blob that compactions have queued and that are not durable yet.
@@ -289,7 +291,7 @@ impl StoreState {
             }
         }
         if let Some((oldest, newest)) = deletion.range {
-            let (oldest, mut newest) = self.logs.tombstone_range(oldest, newest);
+            let (oldest, mut newest) = self.logs.tombstone_range(data_id, oldest, newest);
             // A queued copy lands before the tombstone, in a segment that is not known yet: use the widest range.
             if self.queued_copies.contains_key(&data_id) {
                 newest = u32::MAX;

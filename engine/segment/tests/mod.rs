@@ -735,6 +735,7 @@ fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
 }
 
 mod crash;
+mod damaged;
 mod growth;
 mod open_files;
 mod orphans;

@@ -14,7 +14,7 @@ pub(super) use pins::LocalPins;
 use super::deadline;
 use super::request::{
     DRIVE_MISSING, DRIVE_OPENING, MeshRequest, MeshResponse, StoreId, StoreReply, StoreRequest,
-    WrittenExtent,
+    Withheld, WrittenExtent,
 };
 use super::slots::DriveResources;
 use super::{Hold, Home, Lane, LocatedShard, ReservedSpace, ShardStore, SmallShard};
@@ -297,20 +297,13 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Lets the stores reuse the space that recovery withheld, except the stores of the `hidden` partitions, where damage
-    /// may hide the location of a large shard. Returns whether any space is still withheld.
-    pub async fn end_withholding(
-        &self,
-        hidden: impl Iterator<Item = Partition> + Clone,
-    ) -> Result<bool> {
+    /// Lets the stores reuse the space that recovery withheld, except what is `kept`. That applies to all
+    /// stores, because a missing shard may be hidden in any of them. Returns whether any space is still
+    /// withheld.
+    pub async fn end_withholding(&self, kept: Withheld) -> Result<bool> {
         let mut withholds = false;
         for store in self.stores() {
-            let is_needed = hidden
-                .clone()
-                .any(|partition| self.shared().store_of(partition) == usize::from(store));
-            let reply = self
-                .call(store, StoreRequest::Withhold { is_needed })
-                .await?;
+            let reply = self.call(store, StoreRequest::Withhold(kept)).await?;
             withholds |= matches!(reply, StoreReply::Withholds(true));
         }
         Ok(withholds)

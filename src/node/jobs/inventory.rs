@@ -15,7 +15,7 @@ use engine::ids::{DataId, Origin};
 use engine::io::{Instant, now};
 use engine::placement::group::BlobCount;
 use engine::placement::{PARTITIONS, Partition};
-use engine::shard::LocalDrive;
+use engine::shard::{LocalDrive, Withheld};
 use raft::metadata::IndexCursor;
 use raft::state::cluster::index::IndexEntry;
 
@@ -69,24 +69,26 @@ impl DriveInventory {
         };
         let (orphans, undecided): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
         let drive = self.drive.id();
-        let missing = findings.missing;
         let blobs = orphans.len() as u64;
         self.drive.delete_orphans(orphans).await?;
         progress.add(BlobCount { blobs, bytes: 0 });
-        self.withholds_space = self
-            .drive
-            .end_withholding(findings.hidden.iter().copied())
-            .await?;
+        let kept = Withheld {
+            // A shard also looks missing if it was deleted during the pass, but then it is not counted.
+            extents: findings.is_large_shard_missing && findings.missing > 0,
+            logs: findings.missing > 0 || self.keeps_orphans,
+        };
+        self.withholds_space = self.drive.end_withholding(kept).await?;
         self.undecided = undecided.into_iter().map(|(_, id)| id).collect();
-        if missing > 0 {
-            tracing::error!(%drive, shards = missing, "a drive lacks shards; repair rebuilds them where it can");
+        if findings.newly_missing > 0 {
+            let shards = findings.newly_missing;
+            tracing::error!(%drive, shards, "a drive lacks shards; repair rebuilds them where it can");
         }
         if blobs > 0 {
             tracing::info!(%drive, blobs, "orphan collection finished");
         }
         if self.withholds_space {
             engine::reach!("space-withheld-for-a-hidden-blob");
-            tracing::warn!(%drive, "a damaged segment hides a blob; free space near it is not reused");
+            tracing::warn!(%drive, "a damaged segment may hide a shard; space near it is not reused yet");
         }
         Ok(())
     }
@@ -129,9 +131,11 @@ impl DriveInventory {
 /// The findings of a pass on one drive.
 #[derive(Default)]
 struct Findings {
-    /// The partitions in which a large shard is missing.
-    hidden: BTreeSet<Partition>,
+    /// The number of named shards that the drive cannot provide, including those that were known to be damaged.
     missing: u64,
+    /// How many of those this pass has discovered.
+    newly_missing: u64,
+    is_large_shard_missing: bool,
     /// Why the pass was given up on this drive.
     error: Option<JobError>,
 }
@@ -204,7 +208,9 @@ impl Inventory {
     ) -> Result<(), JobError> {
         let suspects = mark_entries(drive, entries, findings).await?;
         for is_damaged in self.context.verify_all(&suspects).await {
-            findings.missing += u64::from(is_damaged?);
+            let count = u64::from(is_damaged?);
+            findings.missing += count;
+            findings.newly_missing += count;
         }
         Ok(())
     }
@@ -305,9 +311,8 @@ async fn mark_entries(
     let mut suspects = Vec::new();
     for (blob, is_small, shard) in shards {
         let is_missing = missing.contains(&shard.stored_as);
-        if is_missing && !is_small {
-            findings.hidden.insert(blob.partition);
-        }
+        findings.is_large_shard_missing |= is_missing && !is_small;
+        findings.missing += u64::from(is_missing && shard.is_damaged);
         let suspect = UnconfirmedShard {
             drive: drive.id(),
             partition: blob.partition,

@@ -169,7 +169,7 @@ fn a_record_of_a_later_version_refuses_the_start() {
 
 /// S26: neither end verifies.
 #[test]
-fn a_segment_that_has_lost_both_ends_is_reported_and_never_reused() {
+fn a_segment_that_has_lost_both_ends_is_reported_and_withheld() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..3).await;
@@ -184,6 +184,9 @@ fn a_segment_that_has_lost_both_ends_is_reported_and_never_reused() {
         fill(&store, 5..8).await;
         reclaim_all(&store).await;
         assert!(io::file_exists(&segment_path(data, 3, Class::Log, segment)));
+        store.release_damaged_logs();
+        reclaim_all(&store).await;
+        assert_eq!(stage(&store, segment), None);
         store.shutdown().await;
     });
 }
@@ -620,6 +623,9 @@ fn a_segment_of_another_core_or_name_is_not_taken() {
         overwrite(data, Class::Log, segment, 0, &header.encode()).await;
         let store = open(data).await;
         assert_eq!(store.report().damage[0].cause, Corrupt::Field("segment id"));
+        store.release_damaged_logs();
+        reclaim_all(&store).await;
+        assert!(io::file_exists(&segment_path(data, 3, Class::Log, segment)));
         store.shutdown().await;
     });
 }

@@ -1,0 +1,105 @@
+//! Decides when a damaged log segment is compacted again. No I/O.
+//!
+//! A damaged segment is freed by an ordinary compaction, once nothing that could still be read from it is
+//! needed. Until then the file stays as it is, so an error that passes costs nothing.
+//!
+//! | what is damaged             | what happens                            | the segment stays until        |
+//! |-----------------------------|-----------------------------------------|--------------------------------|
+//! | a dead record               | nothing                                 | –                              |
+//! | a publish record            | it is written again from memory         | –                              |
+//! | the header of a small shard | the same, if the shard's blocks verify  | otherwise as below             |
+//! | a small shard               | an inventory verifies it, for repair    | it is deleted, or can be read  |
+//! | a tombstone, and the footer | it is read up to [`MAX_ATTEMPTS`] times | it can be read, or is given up |
+//! | what startup could not load | an inventory looks for missing shards   | the drive is missing no shard  |
+//!
+//! The next startup would not load a tombstone that was given up either. It then finds the shard again, and
+//! deletes it as an orphan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::backoff::Backoff;
+use crate::io::Instant;
+
+/// The pause after a compaction of a damaged segment has failed. A disk may take minutes over each bad sector.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(4 * 3600));
+/// Tombstones are given up after this many compactions could not read them, which takes eight hours.
+pub(super) const MAX_ATTEMPTS: u32 = 10;
+
+/// The damaged log segments of a store, except those that belong to another store.
+#[derive(Default)]
+pub(super) struct DamagedLogs {
+    /// The segments that may hold needed records which are not in the index. They are not compacted.
+    withheld: BTreeSet<u32>,
+    /// The segments whose needed records are all known.
+    retries: BTreeMap<u32, Retry>,
+}
+
+#[derive(Default)]
+struct Retry {
+    /// The number of compactions that have found damage.
+    attempts: u32,
+    /// The number of compactions that have failed for any reason, such as a read that hung.
+    failures: u32,
+    due_at: Instant,
+}
+
+impl DamagedLogs {
+    /// Keeps a segment that startup could not load completely, until [`DamagedLogs::end_withholding`].
+    pub(super) fn withhold(&mut self, id: u32) {
+        self.withheld.insert(id);
+    }
+
+    pub(super) fn withholds_space(&self) -> bool {
+        !self.withheld.is_empty()
+    }
+
+    /// Lets the withheld segments be compacted, because no record that they may hide is needed.
+    pub(super) fn end_withholding(&mut self) {
+        for id in std::mem::take(&mut self.withheld) {
+            self.retries.entry(id).or_default();
+        }
+    }
+
+    /// Records that a compaction has found damage. Returns how many have.
+    pub(super) fn note_damage(&mut self, id: u32, now: Instant) -> u32 {
+        self.retries.entry(id).or_default().attempts += 1;
+        self.postpone(id, now);
+        self.attempts(id)
+    }
+
+    /// Postpones the next compaction of a segment, if it is damaged.
+    pub(super) fn postpone(&mut self, id: u32, now: Instant) {
+        if let Some(retry) = self.retries.get_mut(&id) {
+            retry.failures += 1;
+            retry.due_at = now + RETRY_BACKOFF.pause(retry.failures);
+        }
+    }
+
+    /// Returns how many compactions of a segment have found damage. After the first, only damaged shards are
+    /// left in it.
+    pub(super) fn attempts(&self, id: u32) -> u32 {
+        self.retries.get(&id).map_or(0, |retry| retry.attempts)
+    }
+
+    pub(super) fn contains(&self, id: u32) -> bool {
+        self.withheld.contains(&id) || self.retries.contains_key(&id)
+    }
+
+    /// Returns the segments that may be compacted, each with the end of its pause.
+    pub(super) fn candidates(&self) -> impl Iterator<Item = (u32, Instant)> {
+        self.retries.iter().map(|(id, retry)| (*id, retry.due_at))
+    }
+
+    /// Forgets a segment that was retired.
+    pub(super) fn forget(&mut self, id: u32) {
+        self.retries.remove(&id);
+    }
+
+    #[cfg(test)]
+    pub(super) fn end_pauses(&mut self) {
+        for retry in self.retries.values_mut() {
+            retry.due_at = Instant::default();
+        }
+    }
+}
