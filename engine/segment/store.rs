@@ -534,6 +534,11 @@ impl Store {
             })
     }
 
+    /// Whether the store holds any part of a blob, and that is marked.
+    pub fn is_marked(&self, data_id: DataId) -> bool {
+        self.shared.state.borrow().index.is_marked(data_id)
+    }
+
     /// Looks for segment files that were removed or replaced, which reads would not notice. This also runs in the background.
     ///
     /// # Errors

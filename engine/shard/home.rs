@@ -192,6 +192,14 @@ impl Home {
                 data_ids.retain(|data_id| !store.mark(*data_id));
                 Ok(StoreReply::Blobs(data_ids))
             }
+            StoreRequest::MarkStrays(mut data_ids) => {
+                data_ids.retain(|data_id| store.mark(*data_id) || store.is_marked(*data_id));
+                Ok(StoreReply::Blobs(data_ids))
+            }
+            StoreRequest::Marked(mut data_ids) => {
+                data_ids.retain(|data_id| store.is_marked(*data_id));
+                Ok(StoreReply::Blobs(data_ids))
+            }
             StoreRequest::CheckFiles => store.check_files().await.map(|()| StoreReply::Done),
             StoreRequest::TryWrite => store.try_write().await.map(|()| StoreReply::Done),
             StoreRequest::Unmarked => Ok(StoreReply::Blobs(store.unmarked().await)),

@@ -56,7 +56,7 @@ pub use home::Home;
 pub use in_flight::InFlightGuard;
 pub(crate) use in_flight::InFlightWrites;
 pub use lease::{Hold, LocatedShard, ReservedSpace};
-pub use local::LocalDrive;
+pub use local::{LocalDrive, Marked};
 pub use pin::Pins;
 pub use place::Place;
 pub use placement::Placement;

@@ -66,6 +66,10 @@ pub enum StoreRequest {
     Unmark,
     /// Marks shards as referenced, and finds the shards that the store lacks.
     Mark(Vec<DataId>),
+    /// Like `Mark`, but finds the shards of which the store holds any part.
+    MarkStrays(Vec<DataId>),
+    /// Finds those of these shards that are marked.
+    Marked(Vec<DataId>),
     /// Finds the shards that are not marked.
     Unmarked,
     /// Counts the shards that are not marked.

@@ -48,7 +48,7 @@ pub const OPENING_WAIT: Duration = Duration::from_millis(if cfg!(sim) { 20 } els
 pub const ORPHAN_GC_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 10 });
 /// The minimum time between two inventories of a drive after failed writes, each of which scans the placement index.
 pub const INVENTORY_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 60 });
-/// Delay before the next search for a shard that is hidden by damage. Space that it may occupy is withheld meanwhile.
+/// The longest time between two inventories of a drive that keeps space until its missing shards are repaired.
 pub const HIDDEN_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
 /// Interval between reports of the core's counters.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 1 });

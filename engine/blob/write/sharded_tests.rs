@@ -384,8 +384,8 @@ fn a_small_shard_takes_one_sync_and_is_rebuilt_into_a_log() {
             for store in &stores {
                 let stats = store.home().segments().stats();
                 assert_eq!((stats.batches, stats.extent_syncs), (1, 0));
-                let missing = store.first_drive().mark([(PARTITION, blob.data_id)]).await;
-                assert_eq!(missing, Ok(Vec::new()));
+                let marked = store.first_drive().mark([(PARTITION, blob.data_id)]).await;
+                assert_eq!(marked.expect("marked").missing, []);
             }
             let mut shards = holders(&stores);
             for index in 0..profile.shards() as u8 {

@@ -397,6 +397,11 @@ impl Index {
         expected_extents > 0 && expected_extents == positions.len()
     }
 
+    /// Whether any entry of a blob is marked.
+    pub fn is_marked(&self, data_id: DataId) -> bool {
+        self.table(hash(&data_id.0)).has_marked_entry(&data_id.0)
+    }
+
     /// Removes the marks in table number `table` (of [`Index::tables`]).
     pub fn unmark(&mut self, table: usize) {
         for entry in &mut self.tables[table].slots {

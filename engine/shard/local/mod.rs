@@ -4,7 +4,7 @@ mod open;
 mod pins;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,15 @@ pub struct LocalDrive {
     pub(super) shards: ShardStore,
     /// The drive's slot in [`NodeDrives`].
     pub(super) slot: usize,
+}
+
+/// The result of [`LocalDrive::mark`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Marked {
+    /// The shards that are missing from the stores of their partitions, wholly or in part.
+    pub missing: Vec<DataId>,
+    /// The number of *strays* among them: shards that lie in another store, where reads and deletes do not find them.
+    pub strays: u64,
 }
 
 impl ShardStore {
@@ -246,19 +255,71 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Marks shards as referenced. Returns the shards that the drive lacks, wholly or in part.
+    /// Marks shards as referenced. A shard that is missing from the store of its partition is marked in any
+    /// other store.
     pub async fn mark(
         &self,
         shards: impl IntoIterator<Item = (Partition, DataId)>,
-    ) -> Result<Vec<DataId>> {
-        let mut missing = Vec::new();
+    ) -> Result<Marked> {
+        let mut missing_by_store = Vec::new();
         for (store, data_ids) in self.by_store(shards) {
-            missing.extend(
-                self.call_for_ids(store, StoreRequest::Mark(data_ids))
-                    .await?,
-            );
+            let missing = self
+                .call_for_ids(store, StoreRequest::Mark(data_ids))
+                .await?;
+            missing_by_store.extend(missing.into_iter().map(|id| (store, id)));
         }
-        Ok(missing)
+
+        let strays = self
+            .ask_other_stores(&missing_by_store, StoreRequest::MarkStrays)
+            .await?;
+        Ok(Marked {
+            missing: missing_by_store.into_iter().map(|(_, id)| id).collect(),
+            strays: strays.len() as u64,
+        })
+    }
+
+    /// Ends the marking: marks the shards that are marked in another store, and returns their number.
+    /// [`LocalDrive::mark`] has passed them over, because it found their ids in the right store.
+    pub async fn mark_duplicates(&self) -> Result<u64> {
+        if self.shared().stores == 1 {
+            return Ok(0);
+        }
+        let unmarked = self.unmarked().await?;
+        let duplicates = BTreeSet::from_iter(
+            self.ask_other_stores(&unmarked, StoreRequest::Marked)
+                .await?,
+        );
+
+        let strays = unmarked
+            .into_iter()
+            .filter(|(_, id)| duplicates.contains(id));
+        let mut count = 0;
+        for (store, data_ids) in self.by_store(strays) {
+            count += self
+                .call_for_ids(store, StoreRequest::MarkStrays(data_ids))
+                .await?
+                .len() as u64;
+        }
+        Ok(count)
+    }
+
+    /// Asks about each shard in all stores but the one that it is listed with. Returns the ids in the replies.
+    async fn ask_other_stores(
+        &self,
+        shards: &[(Partition, DataId)],
+        request: fn(Vec<DataId>) -> StoreRequest,
+    ) -> Result<Vec<DataId>> {
+        let mut found = Vec::new();
+        for batch in shards.chunks(crate::limits::ORPHANS_PER_BATCH) {
+            for store in self.stores() {
+                let others = batch.iter().filter(|(listed, _)| *listed != store);
+                let data_ids: Vec<DataId> = others.map(|(_, id)| *id).collect();
+                if !data_ids.is_empty() {
+                    found.extend(self.call_for_ids(store, request(data_ids)).await?);
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the shards that are not marked, each with a partition of its store.

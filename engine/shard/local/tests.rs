@@ -136,12 +136,68 @@ fn the_shards_on_all_drives_are_found_with_any_number_of_cores() {
                 drive.unmark().await.expect("unmarked");
                 assert_eq!(
                     drive.mark(named.into_iter().chain([(1, unknown)])).await,
-                    Ok(vec![unknown])
+                    Ok(Marked {
+                        missing: vec![unknown],
+                        strays: 0
+                    })
                 );
                 assert_eq!(drive.unmarked().await, Ok(vec![(orphan.0 % 2, orphan.1)]));
             },
         );
     }
+}
+
+/// Regression: a drive that was opened with too many stores lost the shards that were not where their
+/// partitions pointed.
+#[test]
+fn a_named_shard_is_no_orphan_in_whichever_store_it_lies() {
+    let directory = directory();
+    on_node(drives_in(directory.path(), 3, 2, 1), 1, write_all);
+    on_node(drives_in(directory.path(), 3, 3, 2), 2, async |shards| {
+        let drive = shards.first_drive();
+        let mut named: Vec<_> = blobs().map(|blob| (blob.partition, blob.data_id)).collect();
+        let (orphan_partition, orphan) = named.swap_remove(9);
+        let is_stray = |(partition, _): &&(Partition, DataId)| partition % 2 != partition % 3;
+        let strays = named.iter().filter(is_stray).count();
+
+        let marked = drive.mark(named).await.expect("marked");
+        assert_eq!(
+            (marked.missing.len(), marked.strays),
+            (strays, strays as u64)
+        );
+        assert_eq!(drive.mark_duplicates().await, Ok(0));
+        assert_eq!(
+            drive.unmarked().await,
+            Ok(vec![(orphan_partition % 2, orphan)])
+        );
+    });
+}
+
+#[test]
+fn a_second_copy_of_a_named_shard_in_another_store_is_no_orphan() {
+    let directory = directory();
+    on_node(drives_in(directory.path(), 1, 2, 1), 1, async |shards| {
+        let drive = shards.first_drive();
+        let [named, unnamed] = [1, 2].map(|byte| DataId([byte; 16]));
+        for home in shards.homes() {
+            for data_id in [named, unnamed] {
+                let header = crate::format::BlobHeader {
+                    data_id,
+                    last: true,
+                    ..Default::default()
+                };
+                home.segments()
+                    .append_blob(header, &[&[7; 64]])
+                    .await
+                    .expect("stored");
+            }
+        }
+
+        drive.unmark().await.expect("unmarked");
+        assert_eq!(drive.mark([(0, named)]).await, Ok(Marked::default()));
+        assert_eq!(drive.mark_duplicates().await, Ok(1));
+        assert_eq!(drive.unmarked().await, Ok(vec![(0, unnamed), (1, unnamed)]));
+    });
 }
 
 #[test]

@@ -4,8 +4,12 @@
 //! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
 //! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`]. After a
 //! recovery such shards are kept until the operator confirms it: a better copy of the metadata may name them.
+//!
+//! A *stray* is a named shard in another store than its partition selects. It counts as missing, because reads
+//! do not find it, but it is kept for as long as it is named. Deletes do not find it either, so a later
+//! inventory sweeps it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +17,8 @@ use engine::drives::UnconfirmedShard;
 use engine::erasure::Layout;
 use engine::ids::{DataId, Origin};
 use engine::io::{Instant, now};
-use engine::placement::group::BlobCount;
-use engine::placement::{PARTITIONS, Partition};
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::{LocalDrive, Withheld};
 use raft::metadata::IndexCursor;
 use raft::state::cluster::index::IndexEntry;
@@ -29,6 +33,8 @@ pub struct Inventory {
     drives: Vec<DriveInventory>,
     /// When the writers of undecided shards were last asked.
     writers_asked_at: Instant,
+    /// When the progress of repair was last looked up.
+    repair_checked_at: Instant,
 }
 
 struct DriveInventory {
@@ -37,6 +43,13 @@ struct DriveInventory {
     /// the first.
     last: Option<(Instant, u64)>,
     withholds_space: bool,
+    /// The numbers of missing shards and of strays that the last inventory found.
+    missing: u64,
+    strays: u64,
+    /// Whether strays that are no longer named may still be marked.
+    has_stale_marks: bool,
+    /// Whether repair has got so far that another inventory would free space.
+    is_outdated: bool,
     /// The shards that no record named, and whose writes may still have been in flight.
     undecided: BTreeSet<DataId>,
     /// Whether the last inventory kept the orphans, because a recovery was not confirmed yet.
@@ -49,6 +62,45 @@ struct DriveInventory {
 impl DriveInventory {
     fn is_working(&self) -> bool {
         self.drive.shared().is_working()
+    }
+
+    /// Whether the drive keeps space that it can free once its missing shards are rebuilt or deleted.
+    fn waits_for_repair(&self) -> bool {
+        self.withholds_space || self.strays > 0
+    }
+
+    /// Notes that the records now list this many of the drive's shards as damaged. They include all that are
+    /// still missing.
+    fn note_repair_progress(&mut self, damaged: u64) {
+        self.is_outdated |= self.waits_for_repair() && self.missing > 0 && damaged == 0;
+    }
+
+    /// Begins a pass. Returns whether it has removed the marks.
+    async fn begin(&mut self) -> Result<bool, JobError> {
+        // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
+        // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
+        let has_events =
+            self.drive.disk().orphan_events() != self.last.map_or(0, |(_, events)| events);
+        if !has_events && !self.has_stale_marks {
+            return Ok(false);
+        }
+        self.drive.unmark().await?;
+        self.has_stale_marks = false;
+        Ok(true)
+    }
+
+    /// Ends the marking of a pass that has seen the whole index.
+    async fn conclude(&mut self, findings: &Findings) -> Result<(), JobError> {
+        let strays = findings.strays + self.drive.mark_duplicates().await?;
+        if strays > self.strays {
+            let drive = self.drive.id();
+            tracing::error!(%drive, shards = strays, "shards lie in the wrong store of a drive; they are kept");
+        }
+
+        self.has_stale_marks |= !findings.has_unmarked && strays < self.strays;
+        self.strays = strays;
+        self.missing = findings.missing;
+        Ok(())
     }
 
     /// Ends a pass: deletes the orphans, and releases the space that was withheld.
@@ -99,15 +151,16 @@ impl DriveInventory {
             return Some(Duration::ZERO);
         };
         let has_events = events != self.drive.disk().orphan_events();
-        let delay = if self.drive.shared().needs_inventory() {
-            Duration::ZERO
-        } else if has_events {
-            INVENTORY_INTERVAL
-        } else if self.withholds_space {
-            HIDDEN_RETRY_DELAY
-        } else {
-            return None;
-        };
+        let delay =
+            if self.drive.shared().needs_inventory() || self.is_outdated || self.has_stale_marks {
+                Duration::ZERO
+            } else if has_events {
+                INVENTORY_INTERVAL
+            } else if self.waits_for_repair() {
+                HIDDEN_RETRY_DELAY
+            } else {
+                return None;
+            };
         Some(delay.saturating_sub(started_at.elapsed()))
     }
 
@@ -136,6 +189,9 @@ struct Findings {
     /// How many of those this pass has discovered.
     newly_missing: u64,
     is_large_shard_missing: bool,
+    strays: u64,
+    /// Whether the pass began by removing the marks.
+    has_unmarked: bool,
     /// Why the pass was given up on this drive.
     error: Option<JobError>,
 }
@@ -147,6 +203,7 @@ impl Inventory {
             drives: Vec::new(),
             context,
             writers_asked_at: now(),
+            repair_checked_at: now(),
         }
     }
 
@@ -161,6 +218,10 @@ impl Inventory {
                     drive,
                     last: None,
                     withholds_space: false,
+                    missing: 0,
+                    strays: 0,
+                    has_stale_marks: false,
+                    is_outdated: false,
                     undecided: BTreeSet::new(),
                     keeps_orphans: false,
                     failures: 0,
@@ -168,6 +229,33 @@ impl Inventory {
                 });
             }
         }
+    }
+
+    /// Tells the drives that wait for repair how far it has got. It reads only the census, which is in memory.
+    async fn follow_repair(&mut self) {
+        let is_waiting = self.drives.iter().any(DriveInventory::waits_for_repair);
+        if !is_waiting || self.repair_checked_at.elapsed() < ORPHAN_GC_INTERVAL {
+            return;
+        }
+
+        let mut damaged = BTreeMap::<DriveId, u64>::new();
+        let add_group = |group: Group, count: BlobCount| {
+            for (index, drive) in group.drives.iter().enumerate() {
+                if group.damaged & (1 << index) != 0 {
+                    *damaged.entry(*drive).or_default() += count.blobs;
+                }
+            }
+        };
+        self.context
+            .metadata
+            .census()
+            .for_each(|_| true, add_group)
+            .await;
+
+        for state in &mut self.drives {
+            state.note_repair_progress(damaged.get(&state.drive.id()).copied().unwrap_or(0));
+        }
+        self.repair_checked_at = now();
     }
 
     /// Marks the shards that the index names on the `due` drives, and records which are damaged.
@@ -231,26 +319,31 @@ impl Inventory {
             .map(|index| (now(), self.drives[*index].drive.disk().orphan_events()))
             .collect();
         let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
-        for (state, findings) in due
-            .iter()
-            .map(|index| &self.drives[*index])
-            .zip(&mut findings)
-        {
-            // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
-            // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
-            if state.drive.disk().orphan_events() != state.last.map_or(0, |(_, events)| events) {
-                findings.error = state.drive.unmark().await.err().map(Into::into);
+        for (index, findings) in due.iter().zip(&mut findings) {
+            match self.drives[*index].begin().await {
+                Ok(has_unmarked) => findings.has_unmarked = has_unmarked,
+                Err(error) => findings.error = Some(error),
             }
         }
+
         let keeps_orphans = self.context.keeps_orphans();
         let failed_checks = self.context.metadata.failed_checks();
         let incarnations = self.context.metadata.incarnations().await?;
-        self.mark(due, &mut findings, progress).await?;
-        for ((index, findings), lost_files) in due.iter().zip(&findings).zip(lost_files) {
-            if findings.error.is_none() {
-                self.drives[*index].drive.shared().set_verified(lost_files);
+        let marked = self.mark(due, &mut findings, progress).await;
+        for ((index, findings), lost_files) in due.iter().zip(&mut findings).zip(lost_files) {
+            let state = &mut self.drives[*index];
+            if marked.is_ok() && findings.error.is_none() {
+                findings.error = state.conclude(findings).await.err();
+            }
+            if marked.is_ok() && findings.error.is_none() {
+                state.drive.shared().set_verified(lost_files);
+            } else {
+                // The next pass cannot tell whether the strays of this one are still named.
+                state.has_stale_marks |= findings.strays > 0;
             }
         }
+        marked?;
+
         // A core that lags may still hand out a record that names an unmarked shard.
         self.context.metadata.wait_for_cores().await?;
         // Rows that have failed a check during the pass may have hidden a shard, even if they are rebuilt by now.
@@ -271,6 +364,7 @@ impl Inventory {
                 Ok(()) => {
                     state.last = Some(began);
                     state.failures = 0;
+                    state.is_outdated = false;
                 }
                 Err(error) => {
                     state.failures += 1;
@@ -305,7 +399,10 @@ async fn mark_entries(
     let expected = shards
         .iter()
         .map(|(blob, _, shard)| (blob.partition, shard.stored_as));
-    let missing = BTreeSet::from_iter(drive.mark(expected).await?);
+    let marked = drive.mark(expected).await?;
+    findings.strays += marked.strays;
+    let missing = BTreeSet::from_iter(marked.missing);
+
     // A file that was put back under the running node still counts as missing.
     let has_changed_files = drive.disk().lost_files() > 0 && drive.shared().needs_inventory();
     let mut suspects = Vec::new();
@@ -336,6 +433,8 @@ impl Job for Inventory {
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
         self.update_drives();
+        self.follow_repair().await;
+
         let working: Vec<usize> = (0..self.drives.len())
             .filter(|index| self.drives[*index].is_working())
             .collect();
