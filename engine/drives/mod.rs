@@ -21,6 +21,7 @@ mod pending;
 mod recent_errors;
 mod space;
 mod status;
+mod sweep_hold;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -37,6 +38,7 @@ pub use pending::{Arrivals, Suspects, UnconfirmedShard};
 pub use recent_errors::RecentErrors;
 pub use space::{Claim, Disk, StoreUsage, reserve_for};
 pub use status::DriveStatus;
+pub use sweep_hold::{Mismatch, SweepHold};
 
 use crate::error::{Error, Result};
 use crate::io::{now, sleep, spawn};
@@ -83,6 +85,8 @@ pub struct NodeDrive {
     pub stores: usize,
     /// The drive's open segment files.
     pub open_files: Arc<OpenFiles>,
+    /// Whether the inventory keeps the drive's unnamed shards, because they look like a mistake.
+    pub sweep_hold: SweepHold,
     /// The total number of stores of the drives in earlier slots.
     first_store: usize,
     /// The disk's count of lost files when the last complete inventory began; `u64::MAX` before the first.
@@ -144,6 +148,11 @@ impl NodeDrive {
     /// `lost_files` is the value of [`Disk::lost_files`] from before the comparison.
     pub fn set_verified(&self, lost_files: u64) {
         self.verified_losses.store(lost_files, Ordering::Relaxed);
+    }
+
+    /// Returns why the drive's orphan sweep is held; `None` if it is not, or if the drive is gone.
+    pub fn held_sweep(&self) -> Option<Mismatch> {
+        self.sweep_hold.cause().filter(|_| !self.is_gone())
     }
 
     /// Whether the drive has not been verified since it was opened, or since it last lost a file.
@@ -229,6 +238,7 @@ impl NodeDrives {
             disk: config.disk,
             stores,
             open_files: Arc::default(),
+            sweep_hold: SweepHold::default(),
             first_store,
             verified_losses: AtomicU64::new(u64::MAX),
             is_current: AtomicBool::new(false),

@@ -147,7 +147,10 @@ Stop all surviving nodes, and run it on one of them. It explains what would be l
 It uses whatever is intact in the data directory and on the drives. With --drive or --from, the
 data directory may be empty. To test a backup, omit --drive.
 
-It also ends an inconsistency that no rebuild repairs, by keeping the objects that are left.",
+It also ends an inconsistency that no rebuild repairs, by keeping the objects that are left.
+
+If no recovery is waiting, --confirm releases the shards that the node keeps because a drive does
+not match the metadata (`sweep_held` in `hamster status`).",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
             "hamster recover --from hamster.backup --drive /mnt/d1 --drive /mnt/d2 --force",

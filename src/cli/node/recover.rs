@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use hamster_node::admin::api::{
-    ConfirmRecovery, ConfirmRequest, DeletionRequest, PreviewConfirmation,
+    ConfirmRecovery, ConfirmRequest, DeletionRequest, HeldDrive, PreviewConfirmation,
+    ReleaseRequest, ReleaseSweep,
 };
 use hamster_node::cluster::client::is_running;
 use hamster_node::data_dir::{DataDir, holds_data, user};
@@ -359,10 +360,34 @@ fn join_paths(paths: &[PathBuf]) -> String {
         .join(", ")
 }
 
+/// Lets the node delete the unnamed shards of the drives whose orphan sweep is held.
+fn release_sweep(flags: &Flags, drives: &[HeldDrive], out: Out<'_>) -> Result<()> {
+    for drive in drives {
+        print_line(out, format_args!("{}", drive.release_warning()))?;
+    }
+    if !flags.yes {
+        ask("Release the orphan sweep?")?;
+    }
+
+    let request = ReleaseRequest {
+        drives: drives.iter().map(|drive| drive.number).collect(),
+        confirmed: true,
+    };
+    flags.connection.call::<ReleaseSweep>(&request)?;
+    print_line(
+        out,
+        format_args!("the orphan sweep is released: the unnamed shards will be deleted"),
+    )
+}
+
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     let deletion = flags
         .connection
         .call::<PreviewConfirmation>(&DeletionRequest::default())?;
+    if !deletion.releasable.is_empty() {
+        return release_sweep(flags, &deletion.releasable, out);
+    }
+
     if deletion.needs_consent() {
         for line in deletion.consequences() {
             print_line(out, format_args!("{line}"))?;

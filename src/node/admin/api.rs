@@ -41,7 +41,9 @@ pub use super::minio::{
 };
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
-pub use super::recovery::{ConfirmRequest, Confirmed, Deletion, DeletionRequest};
+pub use super::recovery::{
+    ConfirmRequest, Confirmed, Deletion, DeletionRequest, HeldDrive, ReleaseRequest,
+};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
 pub use super::targets::DeclaredTarget;
@@ -386,6 +388,8 @@ operations! {
     StartRewind = 125: RewindRequest => HistoryReport, TIMEOUT, history::start, Operate;
     /// Stops the running rewind of a bucket.
     CancelRewind = 127: BucketRequest => HistoryReport, TIMEOUT, history::cancel, Operate;
+    /// Lets the node that is asked delete the unnamed shards of drives whose orphan sweep is held.
+    ReleaseSweep = 129: ReleaseRequest => Empty, TIMEOUT, recovery::release, Local;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {

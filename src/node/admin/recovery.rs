@@ -2,6 +2,9 @@
 //!
 //! Each drive's inventory marks the shards that the recovered metadata names, and keeps the others
 //! until the confirmation. Counting those takes no I/O.
+//!
+//! The confirmation does not release a [held sweep](engine::drives::SweepHold). That is an operation
+//! of its own, so that no repeated or concurrent confirmation can do it by accident.
 
 use engine::placement::group::BlobCount;
 use engine::shard::LocalDrive;
@@ -9,10 +12,11 @@ use raft::state::command::ChangeSettings;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::api::PreviewConfirmation;
+use super::api::{Empty, PreviewConfirmation};
 use super::peers::ask_peers;
 use super::{Admin, needs_consent};
-use crate::cluster::RpcResult;
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::health::report::HeldSweep;
 use crate::jobs::repair::is_awaited;
 use crate::text::{bytes, counted};
 
@@ -60,12 +64,68 @@ pub struct Deletion {
     /// The names of the members that were neither readmitted nor removed.
     #[prost(string, repeated, tag = "4")]
     pub detached: Vec<String>,
+    /// The drives whose unnamed shards the confirmation keeps, because their sweep is held. They are not
+    /// counted above.
+    #[prost(message, repeated, tag = "5")]
+    pub kept: Vec<HeldDrive>,
+    /// The drives of the node that is asked whose sweep `release-sweep` would release. Empty during a recovery.
+    #[prost(message, repeated, tag = "6")]
+    pub releasable: Vec<HeldDrive>,
+}
+
+/// A drive whose orphan sweep is held. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct HeldDrive {
+    /// The name of the drive's node.
+    #[prost(string, tag = "1")]
+    pub node: String,
+    /// The drive's number on that node.
+    #[prost(uint32, tag = "2")]
+    pub number: u32,
+    /// Why the sweep is held.
+    #[prost(message, required, tag = "3")]
+    pub findings: HeldSweep,
+}
+
+/// The request of [`super::api::ReleaseSweep`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReleaseRequest {
+    /// The numbers of the drives, of the node that is asked. Those whose sweep is not held are ignored.
+    #[prost(uint32, repeated, tag = "1")]
+    pub drives: Vec<u32>,
+    /// The operator has agreed to the deletion of their unnamed shards.
+    #[prost(bool, tag = "2")]
+    pub confirmed: bool,
+}
+
+impl HeldDrive {
+    /// Returns the statement that the operator must agree to before a release.
+    pub fn release_warning(&self) -> String {
+        format!(
+            "warning: {}. The release deletes those shards permanently. If the wrong disk is mounted or the \
+             metadata is outdated, they may be all that is left of some objects",
+            self.describe()
+        )
+    }
+
+    fn describe(&self) -> String {
+        format!(
+            "drive {} of {} {}",
+            self.number,
+            self.node,
+            self.findings.describe()
+        )
+    }
 }
 
 impl Deletion {
-    /// Whether the confirmation may delete anything.
+    /// Whether the confirmation may delete anything, now or when a hold ends by itself.
     pub fn needs_consent(&self) -> bool {
-        *self != Deletion::default()
+        self.shards > 0
+            || !self.uncounted.is_empty()
+            || !self.detached.is_empty()
+            || !self.kept.is_empty()
     }
 
     /// Returns the statements that the operator must agree to.
@@ -77,6 +137,13 @@ impl Deletion {
         )];
         for place in &self.uncounted {
             lines.push(format!("it may delete more on {place}"));
+        }
+        for drive in &self.kept {
+            lines.push(format!(
+                "{}. That looks like a mistake, so they are kept until the missing shards are rebuilt or their \
+                 objects deleted, or until you run `hamster recover --confirm` again on that node",
+                drive.describe()
+            ));
         }
         if !self.detached.is_empty() {
             lines.push(format!(
@@ -94,10 +161,17 @@ pub(super) async fn preview(admin: &Admin, request: DeletionRequest) -> RpcResul
     admin.metadata.read_barrier().await?;
     let mut deletion = Deletion::default();
     if !admin.metadata.settings().is_recovering {
+        deletion.releasable = own_drives(admin)
+            .filter_map(|drive| held_drive(admin, &drive))
+            .collect();
         return Ok(deletion);
     }
-    let drives: Vec<LocalDrive> = admin.peers.cluster.local().drives().collect();
-    for drive in drives {
+
+    for drive in own_drives(admin) {
+        if let Some(held) = held_drive(admin, &drive) {
+            deletion.kept.push(held);
+            continue;
+        }
         match count_orphans(&drive).await {
             Ok(count) => {
                 deletion.shards += count.blobs;
@@ -118,6 +192,7 @@ pub(super) async fn preview(admin: &Admin, request: DeletionRequest) -> RpcResul
         deletion.shards = deletion.shards.saturating_add(peer.shards);
         deletion.bytes = deletion.bytes.saturating_add(peer.bytes);
         deletion.uncounted.extend(peer.uncounted);
+        deletion.kept.extend(peer.kept);
     }
     deletion.uncounted.extend(peers.missing);
     deletion.detached = detached(admin);
@@ -145,6 +220,47 @@ pub(super) async fn confirm(admin: &Admin, request: ConfirmRequest) -> RpcResult
     Ok(Confirmed {
         was_recovering,
         detached: detached(admin),
+    })
+}
+
+pub(super) async fn release(admin: &Admin, request: ReleaseRequest) -> RpcResult<Empty> {
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    if admin.metadata.settings().is_recovering {
+        return Err(ErrorCode::FailedPrecondition.with(
+            "cannot release the orphan sweep during a recovery: confirm the recovery first",
+        ));
+    }
+
+    let drives: Vec<LocalDrive> = own_drives(admin)
+        .filter(|drive| request.drives.contains(&drive.id().number().into()))
+        .collect();
+    let warnings: Vec<String> = drives
+        .iter()
+        .filter_map(|drive| Some(held_drive(admin, drive)?.release_warning()))
+        .collect();
+    if !request.confirmed && !warnings.is_empty() {
+        return Err(needs_consent(&warnings.join("; ")));
+    }
+
+    if request.confirmed {
+        for drive in drives {
+            drive.shared().sweep_hold.release();
+        }
+    }
+    Ok(Empty {})
+}
+
+/// Returns the drives that this node has now. The list does not change while the caller waits.
+fn own_drives(admin: &Admin) -> std::vec::IntoIter<LocalDrive> {
+    Vec::from_iter(admin.peers.cluster.local().drives()).into_iter()
+}
+
+fn held_drive(admin: &Admin, drive: &LocalDrive) -> Option<HeldDrive> {
+    Some(HeldDrive {
+        node: admin.record.node_name.clone(),
+        number: drive.id().number().into(),
+        findings: drive.shared().held_sweep()?.into(),
     })
 }
 

@@ -39,6 +39,8 @@ pub enum CheckKind {
     Critical,
     /// A node's metadata has failed its check.
     MetadataInconsistent,
+    /// A drive's contents and the metadata may not belong together, so its unnamed shards are kept.
+    SweepHeld,
     /// Too few of a node's drives hold a current copy of its metadata.
     MetadataCopies,
     /// A node cannot write a checkpoint of its metadata.
@@ -172,6 +174,7 @@ impl CheckKind {
             | Self::Lost
             | Self::Unavailable
             | Self::MetadataInconsistent
+            | Self::SweepHeld
             | Self::Critical => Severity::Error,
             Self::Degraded
             | Self::MetadataCopies

@@ -8,12 +8,15 @@
 //! A *stray* is a named shard in another store than its partition selects. It counts as missing, because reads
 //! do not find it, but it is kept for as long as it is named. Deletes do not find it either, so a later
 //! inventory sweeps it.
+//!
+//! Nothing is swept from a drive whose findings look like a mistake ([`engine::drives::SweepHold`]). The
+//! inventory is repeated when repair has changed the findings enough, or when an operator releases the hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::UnconfirmedShard;
+use engine::drives::{Mismatch, UnconfirmedShard};
 use engine::erasure::Layout;
 use engine::ids::{DataId, Origin};
 use engine::io::{Instant, now};
@@ -48,10 +51,15 @@ struct DriveInventory {
     strays: u64,
     /// Whether strays that are no longer named may still be marked.
     has_stale_marks: bool,
-    /// Whether repair has got so far that another inventory would free space.
+    /// Whether the last inventory has failed, or repair has got so far that another would free space.
     is_outdated: bool,
     /// The shards that no record named, and whose writes may still have been in flight.
     undecided: BTreeSet<DataId>,
+    /// Whether the last inventory kept the orphans, because the sweep was held.
+    is_held: bool,
+    /// The held orphans whose writers still run, and have reported that the writes have ended. They are not
+    /// asked again.
+    abandoned: BTreeSet<DataId>,
     /// Whether the last inventory kept the orphans, because a recovery was not confirmed yet.
     keeps_orphans: bool,
     /// How often in a row its inventory has failed, and when to try again. Its failures hold up no other drive.
@@ -66,17 +74,25 @@ impl DriveInventory {
 
     /// Whether the drive keeps space that it can free once its missing shards are rebuilt or deleted.
     fn waits_for_repair(&self) -> bool {
-        self.withholds_space || self.strays > 0
+        self.withholds_space || self.strays > 0 || self.is_held
     }
 
     /// Notes that the records now list this many of the drive's shards as damaged. They include all that are
     /// still missing.
     fn note_repair_progress(&mut self, damaged: u64) {
-        self.is_outdated |= self.waits_for_repair() && self.missing > 0 && damaged == 0;
+        let is_repaired = self.missing > 0 && damaged == 0;
+        let would_end_hold = self.drive.shared().sweep_hold.cause().is_some_and(|cause| {
+            let missing = cause.missing.min(damaged);
+            !Mismatch { missing, ..cause }.looks_like_mistake()
+        });
+        self.is_outdated |= self.waits_for_repair() && (is_repaired || would_end_hold);
     }
 
     /// Begins a pass. Returns whether it has removed the marks.
     async fn begin(&mut self) -> Result<bool, JobError> {
+        // A pass that fails must be repeated, whatever made it due.
+        self.is_outdated = true;
+
         // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
         // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
         let has_events =
@@ -89,7 +105,7 @@ impl DriveInventory {
         Ok(true)
     }
 
-    /// Ends the marking of a pass that has seen the whole index.
+    /// Ends the marking of a pass that has seen the whole index, and decides whether the sweep is held.
     async fn conclude(&mut self, findings: &Findings) -> Result<(), JobError> {
         let strays = findings.strays + self.drive.mark_duplicates().await?;
         if strays > self.strays {
@@ -100,6 +116,16 @@ impl DriveInventory {
         self.has_stale_marks |= !findings.has_unmarked && strays < self.strays;
         self.strays = strays;
         self.missing = findings.missing;
+
+        // Counting scans the drive's index, and only a drive with missing shards can be held.
+        let unnamed = match self.missing {
+            0 => BlobCount::default(),
+            _ => self.drive.count_unmarked().await?,
+        };
+        self.drive.shared().sweep_hold.judge(Mismatch {
+            missing: self.missing,
+            unnamed,
+        });
         Ok(())
     }
 
@@ -114,16 +140,34 @@ impl DriveInventory {
         if let Some(error) = findings.error {
             return Err(error);
         }
+        let drive = self.drive.id();
+        let hold = self.drive.shared().sweep_hold.cause();
+        if let Some(Mismatch { missing, unnamed }) = hold
+            && !self.is_held
+        {
+            let unnamed = unnamed.blobs;
+            tracing::error!(%drive, missing, unnamed, "the orphan sweep is held; see `hamster status`");
+        }
+        self.is_held = hold.is_some();
+
         let unmarked = if self.keeps_orphans {
             Vec::new()
         } else {
             self.drive.unmarked().await?
         };
-        let (orphans, undecided): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
-        let drive = self.drive.id();
-        let blobs = orphans.len() as u64;
-        self.drive.delete_orphans(orphans).await?;
-        progress.add(BlobCount { blobs, bytes: 0 });
+        let (orphans, undecided): (Vec<_>, Vec<_>) = unmarked
+            .into_iter()
+            .partition(|shard| is_orphan(shard) || self.abandoned.contains(&shard.1));
+
+        if self.is_held {
+            let ids = orphans.into_iter().map(|(_, id)| id);
+            self.abandoned
+                .extend(ids.filter(|id| self.undecided.contains(id)));
+        } else if !self.keeps_orphans {
+            self.delete_orphans(orphans, undecided.len() as u64, progress)
+                .await?;
+        }
+
         let kept = Withheld {
             // A shard also looks missing if it was deleted during the pass, but then it is not counted.
             extents: findings.is_large_shard_missing && findings.missing > 0,
@@ -135,13 +179,35 @@ impl DriveInventory {
             let shards = findings.newly_missing;
             tracing::error!(%drive, shards, "a drive lacks shards; repair rebuilds them where it can");
         }
-        if blobs > 0 {
-            tracing::info!(%drive, blobs, "orphan collection finished");
-        }
         if self.withholds_space {
             engine::reach!("space-withheld-for-a-hidden-blob");
             tracing::warn!(%drive, "a damaged segment may hide a shard; space near it is not reused yet");
         }
+        Ok(())
+    }
+
+    /// Deletes orphans. `undecided` is the number of unnamed shards that stay for now.
+    async fn delete_orphans(
+        &mut self,
+        orphans: Vec<(Partition, DataId)>,
+        undecided: u64,
+        progress: &JobProgress,
+    ) -> Result<(), JobError> {
+        let blobs = orphans.len() as u64;
+        self.drive.delete_orphans(orphans).await?;
+        progress.add(BlobCount { blobs, bytes: 0 });
+        if blobs > 0 {
+            tracing::info!(drive = %self.drive.id(), blobs, "orphan collection finished");
+        }
+
+        self.abandoned.clear();
+        self.drive.shared().sweep_hold.note_swept(Mismatch {
+            missing: self.missing,
+            unnamed: BlobCount {
+                blobs: undecided,
+                bytes: 0,
+            },
+        });
         Ok(())
     }
 
@@ -170,7 +236,9 @@ impl DriveInventory {
             return false;
         }
         let may_delete_kept_orphans = self.keeps_orphans && !must_keep_orphans;
+        let is_released = self.is_held && self.drive.shared().sweep_hold.cause().is_none();
         self.due_in() == Some(Duration::ZERO)
+            || is_released
             || may_delete_kept_orphans
             || !self.undecided.is_disjoint(ended)
     }
@@ -223,6 +291,8 @@ impl Inventory {
                     has_stale_marks: false,
                     is_outdated: false,
                     undecided: BTreeSet::new(),
+                    is_held: false,
+                    abandoned: BTreeSet::new(),
                     keeps_orphans: false,
                     failures: 0,
                     retry_at: now(),

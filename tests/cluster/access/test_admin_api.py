@@ -158,6 +158,7 @@ LOCAL = [
     ("read-backup", {}),
     ("preview-confirmation", {}),
     ("confirm-recovery", {}),
+    ("release-sweep", {}),
     ("change-encryption", {}),
     ("purge-history", {}),
     ("change-history", {"bucket": BUCKET, "window_s": 0, "confirmed": True}),

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use engine::drives::Mismatch;
 use engine::placement::group::BlobCount;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::Tolerance;
@@ -425,6 +426,45 @@ pub struct Drive {
     /// reported it.
     #[prost(uint32, optional, tag = "31")]
     pub opened_percent: Option<u32>,
+    /// Why the drive's unnamed shards are not deleted; absent unless its node has reported that they are held.
+    #[prost(message, optional, tag = "32")]
+    pub held_sweep: Option<HeldSweep>,
+}
+
+/// The findings for which the orphan sweep of a drive is held. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct HeldSweep {
+    /// The number of shards that the metadata names, and that the drive cannot provide.
+    #[prost(uint64, tag = "1")]
+    pub missing_shards: u64,
+    /// The number of shards on the drive that the metadata does not name.
+    #[prost(uint64, tag = "2")]
+    pub unnamed_shards: u64,
+    /// Their size, bytes.
+    #[prost(uint64, tag = "3")]
+    pub unnamed_bytes: u64,
+}
+
+impl HeldSweep {
+    /// Describes the findings, as the rest of a sentence about the drive.
+    pub fn describe(&self) -> String {
+        format!(
+            "is missing {}, and holds {} ({}) that the metadata does not name",
+            counted(self.missing_shards, "shard"),
+            counted(self.unnamed_shards, "shard"),
+            bytes(self.unnamed_bytes)
+        )
+    }
+}
+
+impl From<Mismatch> for HeldSweep {
+    fn from(mismatch: Mismatch) -> HeldSweep {
+        HeldSweep {
+            missing_shards: mismatch.missing,
+            unnamed_shards: mismatch.unnamed.blobs,
+            unnamed_bytes: mismatch.unnamed.bytes,
+        }
+    }
 }
 
 /// How writes and syncs reach a drive. Numbers are frozen.

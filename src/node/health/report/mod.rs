@@ -9,8 +9,8 @@ mod targets;
 
 pub(crate) use data::eta_seconds;
 pub use data::{
-    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, History, Job, Pending, Tolerates,
-    WritePath,
+    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, HeldSweep, History, Job, Pending,
+    Tolerates, WritePath,
 };
 pub use metadata::MetadataStatus;
 use raft::Role;

@@ -5,7 +5,7 @@ use engine::limits::RESERVE_BYTES;
 use super::Observations;
 use crate::health::CheckKind;
 use crate::health::node::FREE_DATA_DIR;
-use crate::health::report::{DiskFault, Drive, DriveState, Member, MemberState, Status};
+use crate::health::report::{DiskFault, Drive, DriveState, HeldSweep, Member, MemberState, Status};
 use crate::text::{bytes, counted};
 
 /// A drive is almost full when less than one twentieth of the space for its shards is free.
@@ -15,7 +15,7 @@ const ALMOST_FULL_BYTES: u64 = 64 << 20;
 /// Such a drive is almost full when less than one quarter of the space for its shards is free.
 const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 
-/// Reports a drive's past corruption, and its most serious current problem.
+/// Reports a drive's past corruption, a hold on its sweep, and its most serious current problem.
 pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, drive: &Drive) {
     let name = drive_name(member, drive);
     let inspect = "check dmesg and its SMART data; if it is failing, run `hamster drain --node NODE \
@@ -32,6 +32,10 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
             format!("{name} has had {shards}"),
             inspect,
         );
+    }
+
+    if let Some(held) = &drive.held_sweep {
+        report_held_sweep(found, status, held, &name);
     }
 
     if drive.fault.is_some() {
@@ -108,6 +112,23 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         let message = format!("{name} is almost full: {} are free", bytes(free_bytes));
         found.add(CheckKind::DriveAlmostFull, message, make_room);
     }
+}
+
+fn report_held_sweep(found: &mut Observations, status: &Status, held: &HeldSweep, name: &str) {
+    let message = format!(
+        "{name} {}. That looks like a mistake, so they are kept",
+        held.describe()
+    );
+    let release = if status.is_recovering {
+        "confirm the recovery, and then run `hamster recover --confirm` again on the drive's node"
+    } else {
+        "run `hamster recover --confirm` on the drive's node"
+    };
+    let next_step = format!(
+        "check that the right disk is mounted, and that neither it nor the metadata is an old copy. This ends by \
+         itself once the missing shards are rebuilt. To delete the unnamed shards before that, {release}"
+    );
+    found.add(CheckKind::SweepHeld, message, next_step);
 }
 
 fn report_fault(found: &mut Observations, drive: &Drive, name: &str) {

@@ -1,7 +1,8 @@
 //! The health verdict: a pure function of a status report. `status`, the metrics and the event log
 //! all show its result.
 //!
-//! ERROR means that requests fail, or that one more failure loses data which should be redundant.
+//! ERROR means that requests fail, that one more failure loses data which should be redundant, or
+//! that the metadata may be wrong.
 //! WARN means that something is down, faulty or not fully redundant. A check with the status OK is
 //! a note, and needs no action.
 //!

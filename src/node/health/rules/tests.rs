@@ -4,7 +4,7 @@ use prost::Message;
 use super::*;
 use crate::health::Severity::{Error, Warn};
 use crate::health::report::examples::{cluster, kill, report};
-use crate::health::report::{Count, DiskFault, DriveState, Job, LinkFault, MemberState};
+use crate::health::report::{Count, DiskFault, DriveState, HeldSweep, Job, LinkFault, MemberState};
 use crate::health::{Finding, Need, Severity, Warning};
 
 const SOME: Count = Count {
@@ -48,6 +48,9 @@ fn each_error_has_a_named_check_with_a_next_step() {
         status.data.unavailable = SOME
     });
     assert_finds(Error, "critical", |status| status.data.critical = SOME);
+    assert_finds(Error, "sweep_held", |status| {
+        status.members[1].drives[0].held_sweep = Some(HeldSweep::default())
+    });
 }
 
 #[test]

@@ -35,6 +35,7 @@ const ERRORS = {
   writes_impossible: "New objects cannot be stored",
   metadata_inconsistent: "A node's metadata is damaged",
   critical: "Some objects have no redundancy left",
+  sweep_held: "A drive does not match the metadata",
 };
 const STATES = {
   healthy: "ok",

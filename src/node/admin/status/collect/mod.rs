@@ -400,7 +400,10 @@ fn drives(
         let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
         let stored_shards = redundancy.drives.get(&id).copied().unwrap_or_default();
         let owner_report = match admin.drives().get(id) {
-            Some(drive) => own_drive(&drive.disk, status),
+            Some(drive) => Drive {
+                held_sweep: drive.held_sweep().map(Into::into),
+                ..own_drive(&drive.disk, status)
+            },
             None => reported_drive(reports, id).cloned().unwrap_or_default(),
         };
         let state = match topology.layout.drive(id).map(|drive| drive.role) {

@@ -1,0 +1,140 @@
+//! Stops the orphan sweep of a drive whose inventory looks like a mistake. No I/O.
+//!
+//! Lost files leave a drive with missing shards, and abandoned writes leave it with unnamed ones. A similar
+//! number of both suggests that the drive and the metadata do not belong together, and that other metadata
+//! names those shards.
+//!
+//! The hold is not stored. Each inventory judges the drive before it deletes anything, including the first
+//! after startup.
+
+use parking_lot::Mutex;
+
+use crate::placement::group::BlobCount;
+
+/// Fewer missing or unnamed shards than this are ordinary after a crash on a drive with a bad sector.
+const MIN_SHARDS: u64 = 5;
+/// Two numbers are similar if neither is more than this many times the other.
+const MAX_RATIO: u64 = 4;
+
+/// How a drive's contents differ from the metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mismatch {
+    /// The number of shards that the metadata names, and that the drive cannot provide.
+    pub missing: u64,
+    /// The shards on the drive that the metadata does not name.
+    pub unnamed: BlobCount,
+}
+
+impl Mismatch {
+    /// Whether the drive is missing named shards, and has a similar number of unnamed ones.
+    pub fn looks_like_mistake(self) -> bool {
+        let fewer = self.missing.min(self.unnamed.blobs);
+        let more = self.missing.max(self.unnamed.blobs);
+        fewer >= MIN_SHARDS && more <= fewer.saturating_mul(MAX_RATIO)
+    }
+}
+
+/// Whether the sweep of a drive is held, for all cores.
+#[derive(Debug, Default)]
+pub struct SweepHold(Mutex<State>);
+
+#[derive(Clone, Copy, Debug, Default)]
+enum State {
+    #[default]
+    Free,
+    Held(Mismatch),
+    /// An operator has agreed to the sweep, which may take several inventories.
+    Released,
+}
+
+impl SweepHold {
+    /// Begins or ends the hold, given the current state of the drive. A release lasts until that no longer
+    /// looks like a mistake.
+    pub fn judge(&self, mismatch: Mismatch) {
+        let mut state = self.0.lock();
+        *state = match *state {
+            _ if !mismatch.looks_like_mistake() => State::Free,
+            State::Released => State::Released,
+            State::Free | State::Held(_) => State::Held(mismatch),
+        };
+    }
+
+    /// Returns why the sweep is held; `None` if it is not.
+    pub fn cause(&self) -> Option<Mismatch> {
+        match *self.0.lock() {
+            State::Held(mismatch) => Some(mismatch),
+            State::Free | State::Released => None,
+        }
+    }
+
+    /// Lets a sweep that is held go on. It has no effect on a later hold.
+    pub fn release(&self) {
+        let mut state = self.0.lock();
+        if matches!(*state, State::Held(_)) {
+            *state = State::Released;
+        }
+    }
+
+    /// Notes what a sweep has left. A release ends with the shards that it was given for.
+    pub fn note_swept(&self, left: Mismatch) {
+        let mut state = self.0.lock();
+        if matches!(*state, State::Released) && !left.looks_like_mistake() {
+            *state = State::Free;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mismatch(missing: u64, blobs: u64) -> Mismatch {
+        let unnamed = BlobCount { blobs, bytes: 0 };
+        Mismatch { missing, unnamed }
+    }
+
+    #[test]
+    fn only_similar_numbers_of_missing_and_unnamed_shards_look_like_a_mistake() {
+        for (one, other, expected) in [
+            (0, 0, false),
+            (0, 1000, false),
+            (4, 5, false),
+            (5, 5, true),
+            (5, 20, true),
+            (5, 21, false),
+            (u64::MAX, u64::MAX, true),
+        ] {
+            assert_eq!(
+                mismatch(one, other).looks_like_mistake(),
+                expected,
+                "{one}, {other}"
+            );
+            assert_eq!(
+                mismatch(other, one).looks_like_mistake(),
+                expected,
+                "{other}, {one}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_release_covers_one_hold_and_no_later_one() {
+        let hold = SweepHold::default();
+        hold.release();
+        hold.judge(mismatch(10, 10));
+        assert_eq!(hold.cause(), Some(mismatch(10, 10)));
+
+        // The first sweep leaves the shards whose writers have yet to be asked.
+        hold.release();
+        hold.note_swept(mismatch(10, 8));
+        hold.judge(mismatch(10, 8));
+        assert_eq!(hold.cause(), None);
+
+        hold.note_swept(mismatch(10, 0));
+        hold.judge(mismatch(10, 9));
+        assert_eq!(hold.cause(), Some(mismatch(10, 9)));
+
+        hold.judge(mismatch(2, 9));
+        assert_eq!(hold.cause(), None);
+    }
+}
