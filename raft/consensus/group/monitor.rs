@@ -57,7 +57,8 @@ impl fmt::Display for Unavailable {
         f.write_str(match self {
             Self::Unconfirmed => {
                 "a quorum of the other voters to confirm this new or copied data directory (start \
-                 the other members; if most have lost their logs, see `hamster help recover`)"
+                 the other members; if the log shows that they refuse this node's key, run \
+                 `hamster join --readmit`; if most have lost their logs, see `hamster help recover`)"
             }
             Self::NoQuorum => {
                 "a quorum (no leader with a majority of the voters responds, so start the \

@@ -151,6 +151,9 @@ impl DriveSurvey {
         }
 
         if let Some(further) = self.tips().find(|other| !tip.supersedes(other)) {
+            if further.last_index <= tip.last_index {
+                return Some(PossibleLoss::DivergentTimelines);
+            }
             return Some(PossibleLoss::LogTooShort {
                 last_index: tip.last_index,
                 reached_index: further.last_index,

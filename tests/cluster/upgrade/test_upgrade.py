@@ -3,12 +3,14 @@
 import hashlib
 import json
 import lzma
+import shutil
 import subprocess
 
 import pytest
 
 from support.clients.access import caller, key_command
 from support.clients.traffic import DataSet, Load
+from support.faults.mounts import holders, serve, unmounted
 from support.nodes import next_release
 from support.nodes.lab import BUCKET, until
 from support.nodes.server import ROOT, binary
@@ -84,10 +86,8 @@ def check_notification(node, target, key, signing_key):
     receiver.stop()
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("source", ["directory", "backup"])
-@pytest.mark.parametrize("fixture", sorted((ROOT / "tests/fixtures").glob("*.tar.xz")), ids=lambda path: path.name)
-def test_the_data_of_each_release_is_read(lab, fixture, source):
+def unpack(lab, fixture):
+    """Returns a stopped node with the files of a fixture."""
     node = lab.node(drives=0)
     root = node.data_dir.parent
     # A minimal Debian has no xz for tar to call.
@@ -97,6 +97,34 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
     )
     node.founded, node.drives = True, sorted(root.glob("drive-*"))
     node.serve_args += ["--master-key-file", root / "master.key"]
+    return node
+
+
+@pytest.mark.ci
+def test_a_server_of_version_0_4_gets_superblocks_and_a_further_copy_of_its_metadata(lab):
+    node = unpack(lab, ROOT / "tests/fixtures/0.4.0-generation-9.tar.xz")
+    (old_holder,) = {path.parents[2] for path in node.stored("metadata/*/*.wal")}
+    markers = [path.read_bytes() for path in node.stored("drive")]
+    node.start()
+
+    assert len(node.stored("superblock")) == len(node.drives)
+    assert [path.read_bytes() for path in node.stored("drive")] == markers, "version 0.4 needs them for a rollback"
+    assert len(holders(node)) == 2
+
+    keys = [entry["Key"] for entry in node.boto3().list_objects_v2(Bucket=BUCKET)["Contents"]]
+    node.stop()
+    shutil.rmtree(node.data_dir)
+    with unmounted(old_holder):
+        serve(node)
+        assert [entry["Key"] for entry in node.boto3().list_objects_v2(Bucket=BUCKET)["Contents"]] == keys
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("source", ["directory", "backup"])
+@pytest.mark.parametrize("fixture", sorted((ROOT / "tests/fixtures").glob("*.tar.xz")), ids=lambda path: path.name)
+def test_the_data_of_each_release_is_read(lab, fixture, source):
+    node = unpack(lab, fixture)
+    root = node.data_dir.parent
     if source == "backup":
         node.does("recover", "--force", "--from", root / "metadata.backup")
     node.start()

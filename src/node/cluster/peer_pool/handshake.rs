@@ -40,7 +40,8 @@ const RAFT_LINK_INTERVAL: Duration = Duration::from_millis(5);
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A guest that is still unknown this long after this node has caught up is disconnected.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const OTHER_KEY: &str = "the certificate's key is not the key that this member joined with";
+const OTHER_KEY: &str = "the certificate's key is not the key that this member joined with. If the \
+    member was readmitted with another data directory, run `hamster join --readmit` on it again";
 const UNKNOWN: &str = "the cluster has no member with this id";
 
 /// The error of a dial whose peer is connected to another process of this node.
