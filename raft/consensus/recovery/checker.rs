@@ -1,6 +1,6 @@
 //! Checks the rows, and writes the checkpoints. One pass over the rows does both.
 //!
-//! A check is due when the log has outgrown the last checkpoint, when that is too old, and when a scrub was requested.
+//! A check is due when the log has outgrown the last checkpoint, when that checkpoint is too old, and for a scrub.
 //! The node then asks all members to check their rows at one entry. Without a quorum it checks only its own.
 //!
 //! | result | first time | after a rebuild |
@@ -38,9 +38,9 @@ use crate::{Error, Result};
 
 /// An empty file beside the log, which exists while the rows have failed their last check.
 const SUSPECT_FILE: &str = "suspect";
-/// A follower leaves it to the leader to begin a check for this long, so that they do not begin one each.
+/// A follower waits this long for the leader to begin a check, so that the members do not each begin their own.
 const FOLLOWER_DELAY: Duration = DURABILITY_INTERVAL.saturating_mul(4);
-/// Interval between looks for the beginning of a check, and for the other members' results.
+/// How often to poll for the beginning of a check, and for the other members' results.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// During an upgrade, this many segments of the log are kept for the store of the earlier version.
 const ROLLBACK_SEGMENTS: usize = 16;
@@ -66,7 +66,7 @@ pub struct CheckerState {
     due_since: Cell<Option<Instant>>,
     /// Until then, only a scrub begins a check.
     retry_at: Cell<Instant>,
-    /// Until then, doubts begin no check.
+    /// Until then, a suspicion of damage (`wants_check`) begins no check.
     rested_at: Cell<Instant>,
     /// Whether a rebuild was tried since the rows last passed a check.
     has_tried_rebuild: Cell<bool>,
@@ -88,7 +88,7 @@ struct Pass {
     file: io::Result<Spool>,
 }
 
-/// Returns how far the rows can be believed at a start.
+/// Returns how far the rows can be trusted at startup.
 pub async fn initial_trust(wal: &Wal) -> io::Result<Trust> {
     let paths = checkpoint::list_files(&wal.config().directory).await?;
     let mut indexes = paths.iter().filter_map(|path| checkpoint::index_of(path));
@@ -159,6 +159,7 @@ impl Checker {
             tracing::error!(%error, "cannot list the checkpoints of the metadata");
         }
         self.state.loaded_at.set(Some(now()));
+
         while self.raft.is_running() {
             let began = now();
             match self.step().await {
@@ -194,6 +195,7 @@ impl Checker {
                 }
             }
         }
+
         if let Some(newest) = self.newest() {
             self.drives.set_checkpoint_bytes(newest.bytes);
             let mut stats = self.state.stats.borrow_mut();
@@ -210,9 +212,11 @@ impl Checker {
         if settings.scrub_request > stats.scrub_request && !settings.is_scrub_cancelled {
             return true;
         }
+
         if now() < self.state.retry_at.get() {
             return false;
         }
+
         let interval = settings.backup_interval();
         let is_old = match (stats.checked_ms, self.state.loaded_at.get()) {
             (Some(ms), _) => Duration::from_millis(unix_ms().abs_diff(ms)) >= interval,
@@ -220,6 +224,7 @@ impl Checker {
                 loaded_at.is_some_and(|at| at.elapsed() >= interval.min(CHECK_RETRY_DELAY))
             }
         };
+
         let is_doubted = shared.wants_check && now() >= self.state.rested_at.get();
         is_old
             || is_doubted
@@ -236,16 +241,19 @@ impl Checker {
             .map_or((0, 0), |newest| (newest.last.index, newest.bytes));
         let log_bytes = wal.bytes_after(index);
         let entries = self.rebuilder.progress.applied().saturating_sub(index);
+
         let log = wal.stats();
         if log.disk_full && log.segments > 1 {
             engine::reach!("early-snapshot");
             return entries > 0;
         }
+
         let is_long =
             log_bytes >= wal.config().max_segment_bytes() || entries >= self.entries_between;
         is_long && log_bytes >= bytes && entries > 0
     }
 
+    /// Joins a check that another member has begun, or begins one if it is due.
     async fn step(&self) -> Result<()> {
         let mut pinned = self.signals().lock().pinned.take();
         if pinned.is_none() {
@@ -253,6 +261,8 @@ impl Checker {
                 self.state.due_since.set(None);
                 return Ok(());
             }
+
+            // Give the leader time to begin the check.
             let due_since = self.state.due_since.get().unwrap_or_else(now);
             self.state.due_since.set(Some(due_since));
             if self.raft.leader() != Some(self.raft.id) && due_since.elapsed() < FOLLOWER_DELAY {
@@ -260,6 +270,7 @@ impl Checker {
             }
             pinned = self.begin_on_all_members().await;
         }
+
         self.state.due_since.set(None);
         match pinned {
             Some(rows) => self.check(rows, Participants::AllMembers).await,
@@ -286,12 +297,13 @@ impl Checker {
 
     /// Asks all members to check their rows, and returns this node's at that entry.
     async fn begin_on_all_members(&self) -> Option<Snapshot> {
-        // On a full disk every entry makes a check due, so the check must not write one. But only the other members
-        // can clear rows that have failed.
+        // On a full disk, every new entry makes a check due, so the check must not write an entry itself. The
+        // exception is rows that have failed a check, because only the other members can clear them.
         let must_not_write = self.raft.wal.stats().disk_full && !self.signals().has_failed_check();
         if must_not_write || !self.can_compare() || !self.propose(None).await {
             return None;
         }
+
         let began = now();
         while self.signals().lock().pinned.is_none() && began.elapsed() < COMMAND_TIMEOUT {
             sleep(POLL_INTERVAL).await;
@@ -309,10 +321,13 @@ impl Checker {
             .collect()
     }
 
+    /// Checks the `rows`, and acts on the result by the table at the top of this module.
     async fn check(&self, rows: Snapshot, participants: Participants) -> Result<()> {
         let began = now();
         self.signals().lock().wants_check = false;
         engine::reach!("checkpoint-begun");
+
+        // Recount and hash the rows, and compare the hash with those of the other members.
         let pass = self.export(rows).await?;
         let index = pass.exported.applied.last_index();
         let hash = pass.exported.hash.as_ref().ok().copied();
@@ -322,6 +337,8 @@ impl Checker {
             Participants::ThisNode => Agreement::Confirmed,
         };
         self.state.rested_at.set(after_a_rest(began));
+
+        // Decide whether the rows have failed.
         let trust = self.signals().lock().trust.clone();
         let failure = match (pass.exported.hash, agreement, &trust) {
             (Err(Error::Inconsistent(why)), ..) => Some(why),
@@ -335,10 +352,13 @@ impl Checker {
             }
             _ => None,
         };
+
         if let Some(why) = failure {
             self.signals().set_trust(Trust::Suspect(why.clone()));
             self.signals().lock().failed_checks += 1;
             self.remember_failure().await;
+
+            // After the first failure, rebuild the store and check again at once.
             let cause = Error::Inconsistent(why.clone());
             let is_first = !self.state.has_tried_rebuild.replace(true);
             if is_first && find_base(&self.raft.wal, &cause).await.is_ok() {
@@ -346,6 +366,8 @@ impl Checker {
                 self.rebuilder.applier.close(cause).await?;
                 return self.rebuilder.heal().await.map(drop);
             }
+
+            // A rebuild has not helped, or is not possible.
             if agreement == Agreement::Outvoted {
                 (self.rebuilder.on_lost)(&cause.to_string());
             }
@@ -360,6 +382,8 @@ impl Checker {
                 Err(error) => self.note_failure(&error, began),
             }
         }
+
+        // A scrub also reads the store's files.
         let answered_request = self.state.stats.borrow().scrub_request;
         if pass.scrub_request > answered_request {
             self.rebuilder.scrub().await?;
@@ -368,7 +392,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Keeps a restart from deleting shards before it has checked the rows again.
+    /// Records on disk that the rows have failed, so that a restarted node deletes no shard before it checks them
+    /// again.
     async fn remember_failure(&self) {
         let created = async {
             File::create(&self.suspect_file()).await?.close().await?;
@@ -390,6 +415,7 @@ impl Checker {
             .last()
             .map_or(0, |newest| newest.bytes);
         let needed = bytes + bytes.min(self.drives.system.metadata_store_reserve_bytes());
+
         if self.drives.system.measure().await < needed {
             // The older checkpoint is only a spare.
             kept.drain(..kept.len().saturating_sub(1));
@@ -399,6 +425,7 @@ impl Checker {
                 return Err(io::ErrorKind::StorageFull.into());
             }
         }
+
         Spool::create(self.directory()).await
     }
 
@@ -410,6 +437,7 @@ impl Checker {
             cluster_name: self.provenance.cluster_name.clone(),
             taken_ms: unix_ms(),
         };
+
         let pass = on_thread("checkpoint", async move || {
             let written = file.and_then(|file| {
                 let exported =
@@ -442,6 +470,7 @@ impl Checker {
         if let Some(hash) = hash {
             self.propose(Some(CheckRecord { index, hash })).await;
         }
+
         let deadline = now() + 2 * (COMMAND_TIMEOUT + duration);
         loop {
             let members = self.other_members();
@@ -450,6 +479,7 @@ impl Checker {
                 members.into_iter().map(latest).collect::<Result<Vec<_>>>()
             });
             let (_, records) = read.await?;
+
             let at_index = |record: &Option<CheckRecord>| {
                 record
                     .filter(|record| record.index == index)
@@ -475,12 +505,16 @@ impl Checker {
             self.signals().set_trust(Trust::Sound);
             checkpoint::remove_if_present(&self.suspect_file()).await?;
         }
+
         // A follower applies entries before they are durable in its own log.
         wal.flush().await?;
+
         let _no_rebuild = self.rebuilder.lock.acquire(1).await;
         let new = Checkpoint::save(&file?, self.directory(), index).await?;
         engine::reach!("checkpoint-written");
         self.drives.set_checkpoint_bytes(new.bytes);
+
+        // Keep the new checkpoint, and the newest older one that the log continues.
         let old = self.checkpoints.take();
         let older = old
             .into_iter()
@@ -488,12 +522,14 @@ impl Checker {
         let kept = Vec::from_iter(older.into_iter().chain([new]));
         self.checkpoints.replace(kept.clone());
         checkpoint::retain(self.directory(), &kept).await?;
+
+        // Let Raft take a snapshot, after which it can purge the log.
         let persisting = self.raft.group.trigger().snapshot().await;
         persisting.map_err(io::Error::other)
     }
 }
 
-/// Returns the end of the pause after work that `began` then, so that repeating it takes a tenth of the time at most.
+/// Returns when work that `began` at that time may be repeated, so that it takes at most a tenth of the time.
 fn after_a_rest(began: Instant) -> Instant {
     now() + CHECK_RETRY_DELAY.max(10 * began.elapsed())
 }

@@ -113,10 +113,13 @@ impl Checkpoint {
         let draft = directory.join(DRAFT_NAME);
         remove_if_present(&draft).await?;
         file.save(&draft).await?;
+
+        // Read the draft back before it gets its name, so that every named checkpoint was once intact.
         let verified = Checkpoint::verify(&draft).await;
         if verified.is_err() {
             remove_if_present(&draft).await?;
         }
+
         let saved = Checkpoint {
             path: path(directory, index),
             ..verified?

@@ -1,7 +1,7 @@
 //! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
 //! The [`freshness`](crate::consensus::recovery::freshness) table decides whether the directory can be
-//! trusted. If the directory is stale, the process ends, and every later start is refused.
+//! trusted. If the directory is stale, the process ends, and the node refuses to start again.
 //!
 //! A new or copied directory is *unconfirmed*: it may be stale, although nothing proves it. The
 //! node takes no part in Raft until it has heard from enough voters to intersect every quorum that
@@ -78,6 +78,7 @@ impl Fence {
         if let Verdict::Stale(cause) = verdict {
             return Err(Error::stale(cause));
         }
+
         let mut incarnations = stored_history.unwrap_or_default();
         incarnations.unconfirmed = verdict == Verdict::Unconfirmed;
         let knows_starts = !resyncs || incarnations.has_served();
@@ -168,7 +169,7 @@ impl Fence {
         (self.knows_starts || self.is_confirmed()).then(|| self.incarnations.borrow().clone())
     }
 
-    /// Durably records a start that is about to be proposed. Returns the nonces of all recorded starts.
+    /// Durably records an incarnation whose start is about to be proposed. Returns the nonces of all recorded ones.
     pub async fn record_start(&self, nonce: u64) -> Result<Vec<u64>> {
         self.incarnations.borrow_mut().record(nonce, 0);
         self.save().await?;
@@ -236,6 +237,7 @@ fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
         .iter()
         .filter(|(_, state)| !state.is_catching_up)
         .collect();
+
     let latest = states
         .values()
         .max_by_key(|state| state.last.map(LogId::from))?;
@@ -247,6 +249,7 @@ fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
     if latest.voters.is_empty() || !have_enough_responded {
         return None;
     }
+
     // An entry that only learners hold was never committed, and it is possible that no candidate has it.
     let voters = latest
         .voters

@@ -1,7 +1,7 @@
 //! The mirror manifest: a file on every working drive that says which drives hold current mirrors of the metadata.
 //!
-//! A mirror cannot tell that it was left behind, because its drive hung or was missing at the time. The manifests of the
-//! other drives can: the [newest] one counts.
+//! A mirror cannot tell that it was left behind while its drive hung or was missing. The manifests on the other
+//! drives show that, and the [newest] manifest counts.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,8 @@ pub struct MirrorManifest {
     /// The numbers of the working drives, to all of which the manifest was sent.
     #[prost(uint32, repeated, tag = "5")]
     pub drives: Vec<u32>,
-    /// Whether the node is the only voter. Each of `copies` then has every acknowledged write; otherwise it may trail.
+    /// Whether the node is the only voter. Each mirror in `copies` then has every acknowledged write. The mirrors of
+    /// a cluster's member may trail its log.
     #[prost(bool, tag = "6")]
     pub is_only_voter: bool,
     /// See [`super::Provenance::node`].
@@ -43,10 +44,11 @@ pub struct MirrorManifest {
     /// The node had applied its log up to this index.
     #[prost(uint64, tag = "8")]
     pub applied_index: u64,
-    /// The numbers of the drives with a further mirror of the only voter, which may lack the writes of the last second.
+    /// The numbers of the drives with a trailing mirror of the only voter. Commits do not wait for these mirrors, so
+    /// the writes of the last second may be missing from them.
     #[prost(uint32, repeated, tag = "9")]
     pub trailing: Vec<u32>,
-    /// The history of the node's log; `None` if version 0.4 wrote the manifest.
+    /// The timeline history of the node's log; `None` if version 0.4 wrote the manifest.
     #[prost(message, optional, tag = "10")]
     pub history: Option<TimelineHistory>,
 }
@@ -79,7 +81,7 @@ impl MirrorManifest {
         self.copies.contains(&drive) || self.trailing.contains(&drive)
     }
 
-    /// Returns how far the node's log had reached, at least.
+    /// Returns a tip that the node's log had reached when the manifest was written. The log may have gone further.
     pub fn tip(&self) -> LogTip {
         let history = self.history.clone();
         let history = history.unwrap_or_else(|| TimelineHistory::of_timeline(self.timeline));
@@ -90,7 +92,8 @@ impl MirrorManifest {
     }
 }
 
-/// Returns the manifest that was written last: that of the longest log which no operator has abandoned.
+/// Returns the newest manifest: the one with the highest applied index among those that no operator has abandoned.
+/// The manifest's number only breaks ties, because it follows the clock.
 pub fn newest<'a>(
     manifests: impl Iterator<Item = &'a MirrorManifest> + Clone,
 ) -> Option<&'a MirrorManifest> {

@@ -1,17 +1,24 @@
 //! Keeps the metadata as safe as the objects, and brings it back after damage.
 //!
-//! The truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of those, and
-//! any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata ([checker]). The drives
-//! hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are current.
+//! The source of truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of
+//! those, and any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata
+//! ([checker]). The drives hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are
+//! current.
 //!
-//! At startup, [reconcile] compares the log with the store, [timeline] compares it with the drives, and [freshness]
-//! with the other members; the [fence] keeps a doubtful node out of Raft. For a stopped node, [survey] reads the drives,
-//! [salvage] builds a store from what is left, and [offline] founds the group again. The node's own module `recovery`
-//! decides when to do what, and has the table of all detectors.
+//! At startup, [reconcile] compares the log with the store, [timeline] compares the log with the drives, and
+//! [freshness] compares it with the other members. The [fence] keeps a node out of Raft while its log may be stale.
+//! For a stopped node, [survey] reads the drives, [salvage] builds a store from what is left, and [offline] founds
+//! the group again. The node crate's module `recovery` decides when to do what, and has the table of all detectors.
+//!
+//! Terms:
+//! - The *rows* are the key-value pairs in the metadata store.
+//! - The *only voter* is a node that is a quorum on its own, such as a single server.
+//! - The *tip* of a log is its last entry, together with the timeline history that led to it.
+//! - A log *continues* a checkpoint if it can be replayed from the checkpoint's last entry without a gap.
 //!
 //! Invariants:
 //! - The log is purged only up to the older of two verified checkpoints, unless its disk is full.
-//! - Rows that fail a check displace no checkpoint, and no shard is deleted on their word.
+//! - Rows that fail a check never replace a checkpoint, and never cause a shard to be deleted.
 //! - The only voter applies an entry only when it is in every mirror that the manifest lists as current.
 //! - A shard is deleted only when the entry that released it is in every mirror that the manifest lists.
 
@@ -49,7 +56,7 @@ pub struct Provenance {
     pub cluster: Vec<u8>,
     /// The cluster's name.
     pub cluster_name: String,
-    /// The number that the last recovery drew, or 0. Each timeline has its own copies.
+    /// The random number that the last recovery drew, or 0. Each timeline has its own mirrors.
     pub timeline: u64,
     /// The node's description of itself, without secrets; at most 1 KiB.
     pub node: Vec<u8>,
@@ -60,11 +67,11 @@ pub struct Provenance {
 pub struct DurabilityStats {
     /// Whether the log and the checkpoints of the data directory suffice for a rebuild.
     pub can_rebuild: bool,
-    /// The numbers of the drives that hold a current copy.
+    /// The numbers of the drives that hold a healthy mirror, current or trailing.
     pub copies: Vec<u16>,
-    /// How many drives should hold one.
+    /// How many drives should hold a mirror.
     pub wanted_copies: usize,
-    /// On how many different disks the data directory and the copies are.
+    /// The number of different disks that hold the data directory and the mirrors.
     pub disks: usize,
     /// When the rows last passed a check, milliseconds since 1970.
     pub checked_ms: Option<u64>,
@@ -78,7 +85,7 @@ pub struct DurabilityStats {
     pub rebuilds: u64,
 }
 
-/// What the rebuilder and the copies need to know about the Raft instance, which is itself built on them.
+/// What the rebuilder and the mirrors need to know about the Raft instance, which is itself built on them.
 pub trait RaftStatus {
     /// Returns whether the local Raft instance is still running.
     fn is_running(&self) -> bool;
@@ -87,7 +94,7 @@ pub trait RaftStatus {
     fn is_only_voter(&self) -> bool;
 }
 
-/// Whether the rows can be believed.
+/// Whether the rows can be trusted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Trust {
     /// They came from another node or version, and have not been checked here.
@@ -107,7 +114,7 @@ pub(crate) struct Signals {
     shared: Mutex<Shared>,
     /// Follows [`Shared::trust`], so that requests take no lock.
     has_failed_check: AtomicBool,
-    /// The last log index that is in all current copies.
+    /// The last log index that is in every mirror which a manifest may list, current or trailing.
     pub copied: Watermark,
     /// Notified when someone waits for `copied`.
     pub copy_now: Notify,
@@ -120,7 +127,7 @@ pub(crate) struct Shared {
     pub failed_checks: u64,
     /// The rows at the latest entry that began a check, until the checker takes them.
     pub pinned: Option<Snapshot>,
-    /// Whether something has cast doubt on the rows, the log or a checkpoint.
+    /// Whether an error suggests that the rows, the log or a checkpoint may be damaged.
     pub wants_check: bool,
     pub is_rebuilding: bool,
     pub members: Arc<Vec<Member>>,
@@ -167,7 +174,7 @@ pub(crate) fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + 'stat
     }
 }
 
-/// Whether the disk has lost what was to be read.
+/// Whether the error means that the data on the disk is damaged, as opposed to being inaccessible.
 fn is_unreadable(error: &io::Error) -> bool {
     /// `EIO`, and `EBADMSG` and `EUCLEAN`, with which file systems report their own corruption.
     const DAMAGE: [i32; 3] = [5, 74, 117];

@@ -1,5 +1,5 @@
-//! Examines and rewrites the log and the metadata store of a stopped node. Used to rebuild the store
-//! before a start, and to recover a cluster that has permanently lost its quorum.
+//! Examines and rewrites the log and the metadata store of a stopped node. Used to rebuild the store at startup, and
+//! to recover a cluster that has permanently lost its quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,8 +42,9 @@ pub fn has_checkpoint(directory: &std::path::Path) -> bool {
     })
 }
 
-/// Brings the store of node `id` up to the committed entries of its log, with a rebuild if need be. It repairs a torn last
-/// write, as a start does. Returns the index of the log's last entry; `None` if the node has neither log nor store.
+/// Brings the store of node `id` up to the committed entries of its log, with a rebuild if need be. Opening the log
+/// repairs a torn last write. Returns the index of the log's last entry; `None` if the node has neither log nor
+/// store.
 ///
 /// # Errors
 /// [`Error::Lost`] if the log is damaged, or no rebuild is possible. Other errors do not indicate damage.
@@ -70,6 +71,7 @@ pub async fn is_log_damaged(config: &WalConfig) -> bool {
     }
 }
 
+/// Replays or rebuilds, as [`reconcile::decide`] says. Returns false if the node has neither log nor store.
 async fn prepare_with<K: Kv>(wal: &Wal, kv: &Arc<K>, id: u64) -> Result<bool> {
     let store = StoreContents::of(&**kv)?;
     // The last commit marker may not have been written.
@@ -78,6 +80,7 @@ async fn prepare_with<K: Kv>(wal: &Wal, kv: &Arc<K>, id: u64) -> Result<bool> {
         .last
         .filter(|id| wal.continues(Some(*id)));
     let target = wal.committed().max(once_applied);
+
     let cause = match reconcile::decide(&LogContents::of(wal, &store), &store, id)? {
         StartAction::New => return Ok(false),
         StartAction::Rebuild(cause) => cause,
@@ -124,6 +127,7 @@ pub async fn refound<K: Kv>(
         terms,
     )?;
 
+    // Make the store look as if it had applied one more entry, in a new term, that leaves a single voter.
     let vote = Vote::new(term + 1, id);
     let last = log_id(term + 1, id, index + 1);
     let nodes = BTreeMap::from([(
@@ -142,6 +146,7 @@ pub async fn refound<K: Kv>(
     kv.write(batch)?;
     kv.persist()?;
 
+    // The new log is empty, and begins after that entry.
     let write_log = async {
         let wal = Wal::open(config.clone(), |_| ()).await?;
         history.write(&config.directory).await?;

@@ -34,6 +34,7 @@ pub async fn replay(
 ) -> Result<()> {
     let (sender, receiver) = mailbox(2);
     let replayed = store.replay(receiver);
+
     let mut next = next_index(last);
     let end = next_index(target);
     while next < end {
@@ -43,6 +44,7 @@ pub async fn replay(
             break;
         }
     }
+
     drop(sender);
     replayed.await
 }
@@ -68,6 +70,7 @@ pub async fn find_base(wal: &Wal, cause: &Error) -> Result<Option<Checkpoint>> {
             Err(error) => tracing::error!(%error, "cannot use {}", path.display()),
         }
     }
+
     let last = base.as_ref().map(|base| base.last);
     if !wal.continues(last) {
         return Err(Error::Lost(format!(
@@ -75,6 +78,8 @@ pub async fn find_base(wal: &Wal, cause: &Error) -> Result<Option<Checkpoint>> {
             directory.display()
         )));
     }
+
+    // Read the committed entries now, so that a damaged log is found before the store is replaced.
     let mut next = next_index(last);
     let end = next_index(wal.committed());
     while next < end {
@@ -97,13 +102,16 @@ pub async fn rebuild(
     let began = now();
     let base = find_base(wal, cause).await?;
     tracing::warn!("{cause}: rebuilding it from the checkpoint and the log");
+
     let source: Option<Source> = match &base {
         Some(base) => Some(Box::new(Spool::open(&base.path).await.map_err(log_error)?)),
         None => None,
     };
     store.clone().restore(source).await?;
+
     let last = base.map(|base| base.last);
     replay(wal, store, last, target).await?;
+
     let seconds = began.elapsed().as_secs_f64();
     tracing::info!("rebuilt the metadata store in {seconds:.1} s");
     Ok(())
@@ -117,7 +125,7 @@ pub struct Rebuilder {
     /// See [`crate::GroupConfig::on_lost`].
     pub on_lost: OnFatal,
     pub on_fatal: OnFatal,
-    /// Has one unit, which whoever replaces the rows or the checkpoints holds.
+    /// A mutex that is held while the rows or the checkpoints are replaced.
     pub lock: Semaphore,
     pub rebuilds: Cell<u64>,
 }
@@ -138,6 +146,7 @@ impl Rebuilder {
         let Some(cause) = self.applier.damage() else {
             return Ok(permit);
         };
+
         self.progress.durability.lock().is_rebuilding = true;
         let rebuilt = async {
             let applied = self.applier.close(cause.clone()).await?;
@@ -151,12 +160,13 @@ impl Rebuilder {
             }
             return Err(error);
         }
+
         self.rebuilds.update(|count| count + 1);
         self.progress.durability.lock().is_rebuilding = false;
         Ok(permit)
     }
 
-    /// Heals the damage that caches hide from reads.
+    /// Reads the store's files from the disk, to find damage that the caches hide, and rebuilds the store if needed.
     pub async fn scrub(&self) -> Result<()> {
         match self.applier.store().scrub_files().await {
             Err(cause @ Error::StoreDamaged(_)) => {
@@ -167,7 +177,7 @@ impl Rebuilder {
         }
     }
 
-    /// Heals the damage that reads find, until Raft stops.
+    /// Rebuilds the store whenever a read finds damage, until Raft stops.
     pub async fn watch(self: Rc<Self>, raft: impl RaftStatus) {
         while raft.is_running() && self.heal().await.is_ok() {
             sleep(DURABILITY_INTERVAL).await;

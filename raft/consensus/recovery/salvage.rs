@@ -1,4 +1,4 @@
-//! Puts together the latest metadata that the remains of a stopped node allow, for a recovery.
+//! Builds the latest possible metadata from what is left on the disks of a stopped node, for a recovery.
 //!
 //! Any intact store, checkpoint or backup can be the base. The intact parts of all logs continue it, so one log can bridge
 //! a bad sector in another. One of the logs must [contain](super::timeline::LogTip::contains) all others, because only then
@@ -51,13 +51,13 @@ pub struct Findings {
     /// The commands that were applied although they were not known to be committed. Their clients may have received an
     /// error.
     pub revived: Vec<CommandKind>,
-    /// The directories whose logs have nothing, and have lost nothing, that the result lacks.
+    /// The directories whose logs are intact at their end, and have no entry beyond the result.
     pub exhausted: Vec<PathBuf>,
     /// Those of the `exhausted` directories whose logs end exactly where the result does.
     pub complete: Vec<PathBuf>,
     /// The description in one of the checkpoints, which names the cluster.
     pub description: Option<BackupRecord>,
-    /// What was wrong with the rows before their index was made anew. Objects may then be missing.
+    /// What was wrong with the rows before their index was rebuilt. Objects may then be missing.
     pub inconsistency: Option<String>,
 }
 
@@ -106,6 +106,8 @@ type Link<'a> = (&'a SalvagedLog, &'a [(LogId, RecordLocation)]);
 /// The store fails, a backup that must be used is damaged, or an entry cannot be applied.
 pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Findings> {
     let mut findings = Findings::default();
+
+    // Read the intact parts of every log.
     let mut logs = Vec::new();
     let mut files = Vec::new();
     for directory in &sources.directories {
@@ -121,12 +123,14 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
                 .push(format!("cannot read {}: {error}", directory.display())),
         }
     }
+
+    // Collect the bases, which are the rows that the logs might continue.
     let bases = match sources.backup {
         Some(mut backup) => {
             let rows = snapshot::summary(&mut backup)?.snapshot();
             let epochs = epochs(&sources.stores, &logs, &files).await;
             if !epochs.is_empty() && !epochs.contains(&read::settings(&rows)?.epoch) {
-                // A recovery lies between them, so equal entry ids prove nothing.
+                // A recovery lies between the backup and the logs, so equal entry ids do not mean equal entries.
                 logs.clear();
             }
             vec![Base {
@@ -137,7 +141,9 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         }
         None => find_bases(sources.stores, &files, &mut findings).await?,
     };
-    // Of two bases that lead equally far, a checkpoint is better, because it has passed a check against the other members.
+
+    // Start from the base that the logs take furthest. Among equals, a checkpoint is better than a store, because it
+    // has passed a check against the other members.
     let rank = |base: &Base| {
         let (_, end) = chain(&logs, base.last);
         let is_store = matches!(base.rows, BaseRows::Store(_));
@@ -151,11 +157,15 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         BaseRows::Store(rows) => copy_rows(&rows, &**target)?,
         BaseRows::Stream(mut source) => snapshot::restore(&**target, &mut source)?,
     }
+
+    // Apply every entry that continues the base, whether or not it is known to be committed.
     let (links, end) = chain(&logs, base.last);
     findings.last_index = end.map_or(0, |end| end.index);
     let committed = logs.iter().filter_map(|log| log.committed).max();
     let committed = committed.max(sources.applied.last);
     findings.revived = replay(links, committed, target).await?;
+
+    // Note which logs were used to their end, and what is known to be lost.
     for log in &logs {
         findings.note_end(log, end);
     }
@@ -167,6 +177,8 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         findings.exhausted.clear();
         findings.complete.clear();
     }
+
+    // Recount the result, and rebuild its index if the two disagree.
     match recount::check(&target.long_snapshot()) {
         Ok(_) => {}
         Err(Error::Inconsistent(why)) => {
@@ -175,6 +187,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         }
         Err(error) => return Err(error),
     }
+
     target.persist()?;
     Ok(findings)
 }
@@ -185,6 +198,7 @@ async fn epochs(stores: &[Snapshot], logs: &[SalvagedLog], files: &[PathBuf]) ->
     let runs = logs.iter().flat_map(|log| &log.runs);
     let log_end = runs.filter_map(Run::last).max();
     let is_current = |last| last >= log_end || chain(logs, last).1 > last;
+
     let mut epochs = Vec::new();
     for rows in stores {
         if AppliedState::read(rows)
@@ -193,6 +207,7 @@ async fn epochs(stores: &[Snapshot], logs: &[SalvagedLog], files: &[PathBuf]) ->
             epochs.extend(read::settings(rows).map(|settings| settings.epoch));
         }
     }
+
     for path in files {
         if checkpoint::index_of(path).is_some() {
             epochs.extend(Checkpoint::verify(path).await.map(|found| found.epoch));
@@ -212,6 +227,7 @@ async fn find_bases(
         is_consistent: true,
         rows: BaseRows::Empty,
     }];
+
     for rows in stores {
         match (AppliedState::read(&rows), recount::check(&rows)) {
             (Ok(applied), checked @ (Ok(_) | Err(Error::Inconsistent(_)))) => bases.push(Base {
@@ -222,6 +238,7 @@ async fn find_bases(
             (Err(error), _) | (_, Err(error)) => findings.damage.push(error.to_string()),
         }
     }
+
     for path in files
         .iter()
         .filter(|path| checkpoint::index_of(path).is_some())
@@ -243,7 +260,7 @@ async fn find_bases(
     Ok(bases)
 }
 
-/// Returns the entries that continue rows which end at `last`, and the last of all.
+/// Chains the longest runs of entries that continue rows which end at `last`. Returns the runs, and where they end.
 fn chain(logs: &[SalvagedLog], mut last: Option<LogId>) -> (Vec<Link<'_>>, Option<LogId>) {
     let mut links = Vec::new();
     loop {

@@ -52,7 +52,7 @@ impl DriveMetadata {
         })
     }
 
-    /// Returns the tips of all logs that the drive has or knows of.
+    /// Returns the tips of the drive's mirrors, and the tip that its manifest records.
     pub fn tips(&self) -> impl Iterator<Item = LogTip> {
         let of_mirrors = self.mirrors.iter().map(|mirror| mirror.tip.clone());
         of_mirrors.chain(self.manifest.as_ref().map(MirrorManifest::tip))
@@ -114,7 +114,7 @@ impl DriveSurvey {
         self.drives.iter().flat_map(|drive| &drive.mirrors)
     }
 
-    /// Returns the tips of all logs that the drives have or know of.
+    /// Returns the tips of all mirrors, and the tips that the manifests record.
     pub fn tips(&self) -> impl Iterator<Item = LogTip> {
         self.drives.iter().flat_map(DriveMetadata::tips)
     }
@@ -126,7 +126,8 @@ impl DriveSurvey {
             return Some(PossibleLoss::NoManifest);
         };
 
-        // A newer manifest would have reached more than half of the drives that worked then.
+        // Require more than half of the manifest's drives, because a newer manifest would have been written to more
+        // than half of the drives that worked at that time.
         let witnesses = self.drives.iter().filter(|drive| drive.manifest.is_some());
         let witnesses: BTreeSet<u32> = witnesses.map(|drive| drive.number).collect();
         let total = manifest.drives.len();
@@ -136,6 +137,7 @@ impl DriveSurvey {
             return Some(PossibleLoss::TooFewDrives { present, total });
         }
 
+        // Only a current mirror is known to have every acknowledged write.
         if self
             .intact_mirror(&manifest.copies, manifest, findings)
             .is_none()
@@ -150,6 +152,7 @@ impl DriveSurvey {
             });
         }
 
+        // No mirror or manifest may know of entries that the salvaged store is missing.
         if let Some(further) = self.tips().find(|other| !tip.supersedes(other)) {
             if further.last_index <= tip.last_index {
                 return Some(PossibleLoss::DivergentTimelines);
@@ -165,7 +168,8 @@ impl DriveSurvey {
             .map(PossibleLoss::Inconsistent)
     }
 
-    /// Returns one of the drives with these `numbers` whose mirror of the manifest's timeline was salvaged to its end.
+    /// Returns one of the drives with these `numbers` whose mirror of the manifest's timeline was salvaged to its
+    /// end.
     fn intact_mirror(
         &self,
         numbers: &[u32],

@@ -20,7 +20,8 @@ pub trait TwinPageRecord: Message + Default {
     const MAGIC: &'static [u8; 8];
 }
 
-/// Reads the first intact page, which is never the older one. Returns `None` if the file is missing or has no intact page.
+/// Reads the first intact page. That page is written first, so it is never older than the second. Returns `None` if
+/// the file is missing or has no intact page.
 pub async fn read<R: TwinPageRecord>(path: &Path) -> Option<R> {
     for offset in PAGE_OFFSETS {
         let page = async { File::open(path).await?.read_at(offset, ALIGNMENT).await };

@@ -1,8 +1,8 @@
 //! Detects a replica whose applied entries have diverged from the leader's.
 //!
 //! Every replica keeps a running hash of the stamped entries that it applies. The leader puts its latest hash into each
-//! entry's stamp, and apply compares it before it executes the entry. Every node start commits an entry, so a diverged
-//! replica stops at every start.
+//! entry's stamp, and apply compares it before it executes the entry. Every startup commits an entry, so a diverged
+//! replica stops at every startup.
 
 use std::collections::VecDeque;
 
@@ -49,6 +49,7 @@ impl Digests {
         {
             return Err(Error::stale(cause));
         }
+
         let previous_hash = digests.back().map_or(0, |last| last.hash);
         if digests.len() == MAX_DIGESTS {
             digests.pop_front();

@@ -1,4 +1,4 @@
-//! Records the incarnations (node starts) that ran on a data directory, to detect a directory that was emptied or
+//! Records the incarnations (runs of the node) that used a data directory, to detect a directory that was emptied or
 //! copied.
 //!
 //! Each incarnation draws a nonce, records it in the incarnation log file, and then commits it through Raft. A directory that
@@ -8,7 +8,8 @@
 //! The file stores its own file system identity, which a copy does not share. Every write creates a new file, so a copy
 //! that is written back over the directory is detected too, provided that the file was written after the copy was made.
 //!
-//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`IncarnationLog`] as protobuf, zeros.
+//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), an [`IncarnationLog`] as protobuf,
+//! zeros.
 //! Version 1 had a count and that many nonces instead of length and message. Numbers are little-endian.
 
 use std::io;
@@ -26,15 +27,15 @@ pub const FILE_NAME: &str = "processes";
 /// The first bytes of the file; the last digit is the version of the format.
 const MAGIC: &[u8; 8] = b"HAMPROC2";
 const MAGIC_1: &[u8; 8] = b"HAMPROC1";
-/// Maximum number of recorded starts.
+/// Maximum number of recorded incarnations.
 const MAX_STARTS: usize = 128;
 
-/// A start of this node. Field numbers are frozen.
+/// One incarnation of this node. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct Start {
     #[prost(fixed64, tag = "1")]
     nonce: u64,
-    /// 0 until this node has seen the start committed.
+    /// 0 until this node has seen the incarnation committed.
     #[prost(uint32, tag = "2")]
     incarnation: u32,
 }
@@ -72,6 +73,7 @@ impl IncarnationLog {
                 format!("{} is damaged", path.display()),
             ));
         };
+
         let identity = Bytes16::from(file_identity(&path)?.to_be_bytes());
         incarnations.unconfirmed |= incarnations.file.is_some_and(|file| file != identity);
         Ok(Some(incarnations))
@@ -86,39 +88,42 @@ impl IncarnationLog {
         let path = dir.join(FILE_NAME);
         let file = File::create(&temp).await?;
         self.file = Some(file_identity(&temp)?.to_be_bytes().into());
+
         let message = self.encode_to_vec();
         let mut bytes = Buf::with_capacity(ALIGNMENT);
         bytes.extend_from_slice(&encode_page(MAGIC, message.len(), &message));
         file.write_at(bytes, 0).await?;
         file.sync_data().await?;
         file.close().await?;
+
         rename(&temp, &path).await?;
         sync_dir(dir).await
     }
 
-    /// Returns the nonces of all recorded starts.
+    /// Returns the nonces of all recorded incarnations.
     pub fn nonces(&self) -> Vec<u64> {
         self.starts.iter().map(|start| start.nonce).collect()
     }
 
-    /// Whether a start was committed.
+    /// Whether an incarnation was committed.
     pub fn has_served(&self) -> bool {
         self.starts.iter().any(|start| start.incarnation > 0)
     }
 
-    /// Records a start; `incarnation` is 0 until the start is committed.
+    /// Records an incarnation. Its number, `incarnation`, is 0 until it is committed.
     pub fn record(&mut self, nonce: u64, incarnation: u32) {
         self.starts.retain(|start| start.nonce != nonce);
         self.starts.push(Start { nonce, incarnation });
         while self.starts.len() > MAX_STARTS {
-            // The latest committed start stays, however many starts fail after it.
+            // The latest committed incarnation stays, however many startups fail after it.
             let committed = self.starts.iter().rposition(|start| start.incarnation > 0);
             let evicted = if committed == Some(0) { 1 } else { 0 };
             self.starts.remove(evicted);
         }
     }
 
-    /// Returns whether this committed start ran on another directory. False for a start older than all recorded starts.
+    /// Returns whether this committed incarnation ran on another directory. False if it is older than all recorded
+    /// ones.
     pub fn lacks(&self, nonce: u64, incarnation: u32) -> bool {
         let committed = self
             .starts
@@ -131,6 +136,7 @@ impl IncarnationLog {
             // Version 1 recorded no incarnations.
             None => return false,
         };
+
         incarnation >= oldest && self.starts.iter().all(|start| start.nonce != nonce)
     }
 }
@@ -151,6 +157,7 @@ fn parse(page: &[u8]) -> Option<IncarnationLog> {
     if u32::from_le_bytes(*crc) != crc32c(rest) {
         return None;
     }
+
     let (length, body) = rest.split_first_chunk()?;
     let length = u32::from_le_bytes(*length) as usize;
     match magic {

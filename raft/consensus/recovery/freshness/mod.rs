@@ -9,12 +9,12 @@
 //! |-----|-----------------|-----------------------------------------------------------------|-------------|
 //! | F1  | no log          | the founder, neither just initialised nor resynchronising       | stale       |
 //! | F2  | no log          | any other node                                                  | unconfirmed |
-//! | F3  | start           | the incarnation log says that the directory is stale                    | stale       |
-//! | F4  | start           | there is no incarnation log                                             | unconfirmed |
-//! | F5  | start           | the incarnation log is a copy, or has not been confirmed since          | unconfirmed |
-//! | F6  | start           | the node resynchronises                                         | unconfirmed |
-//! | F7  | start           | none of these                                                   | fresh       |
-//! | F8  | peer connects   | it knows a committed start that the incarnation log lacks               | stale       |
+//! | F3  | startup         | the incarnation log says that the directory is stale            | stale       |
+//! | F4  | startup         | there is no incarnation log                                     | unconfirmed |
+//! | F5  | startup         | the incarnation log is a copy, or has not been confirmed since  | unconfirmed |
+//! | F6  | startup         | the node resynchronises                                         | unconfirmed |
+//! | F7  | startup         | none of these                                                   | fresh       |
+//! | F8  | peer connects   | it knows a committed incarnation that the incarnation log lacks | stale       |
 //! | F9  | peer connects   | it knows an acknowledged entry that the log lacks               | stale       |
 //! | F10 | peer connects   | it knows a later membership, and this node is the only voter    | stale       |
 //! | F11 | peer connects   | F8 or F9 from an unknown peer, while members may still answer   | disputed    |
@@ -22,12 +22,13 @@
 //! | F13 | peer connects   | none of these                                                   | fresh       |
 //! | F14 | leader appends  | its log contradicts an entry that this node knows as committed  | stale       |
 //! | F15 | entry applied   | the leader's digest of the log differs from this node's         | stale       |
-//! | F16 | start committed | apply refused it, because the incarnation log lacks the previous start  | stale       |
+//! | F16 | start committed | apply refused it: the previous incarnation is not recorded      | stale       |
 //! | F17 | start committed | apply accepted it                                               | fresh       |
 //!
-//! [`reconcile`](super::reconcile) checks that the log and the store belong to each other, and the
-//! cluster port refuses a peer from another timeline. Two more checks need no Raft state, and are in
-//! the binary: that no drive is newer than the directory, and that no copy of the node is running.
+//! An *incarnation* is one run of the node. Each incarnation commits a *start* entry through Raft.
+//!
+//! [`reconcile`](super::reconcile) checks that the log and the store belong to each other. The node crate's module
+//! `recovery` lists the other detectors.
 
 pub(crate) mod digest;
 pub(crate) mod incarnations;
@@ -44,7 +45,7 @@ pub enum Evidence<'a> {
     /// The node has found neither a log nor a store.
     NoLog {
         is_founder: bool,
-        /// `hamster init` ran in this very directory, and no start has completed since.
+        /// `hamster init` ran in this very directory, and no startup has completed since.
         founds: bool,
         resyncs: bool,
     },
@@ -75,9 +76,9 @@ pub enum Evidence<'a> {
 pub struct PeerClaim {
     /// Whether this node knows the peer as a member.
     pub is_member: bool,
-    /// The number of this node's latest committed start.
+    /// The number of this node's latest committed incarnation.
     pub incarnation: u32,
-    /// The nonce of that start.
+    /// The nonce of that incarnation.
     pub nonce: u64,
     /// The last committed log index that this node has acknowledged.
     pub acknowledged: u64,
@@ -88,7 +89,7 @@ pub struct PeerClaim {
 /// The state against which a [`PeerClaim`] is checked.
 #[derive(Clone, Copy)]
 pub struct OwnState<'a> {
-    /// `None` if the incarnation log was lost with the log, and no start has been committed since.
+    /// `None` if the incarnation log was lost with the log, and no incarnation has been committed since.
     pub incarnations: Option<&'a IncarnationLog>,
     /// The index at which the log ends.
     pub log_index: u64,
@@ -114,7 +115,7 @@ pub enum Verdict {
     Unconfirmed,
     /// A peer claims that the directory is stale. This node rejects the claim and refuses the peer.
     Disputed(Dispute),
-    /// The process ends, and later starts are refused.
+    /// The process ends, and the node refuses to start again.
     Stale(Cause),
 }
 
@@ -122,7 +123,7 @@ pub enum Verdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
     FounderWithoutLog,
-    /// The text that an earlier start has recorded.
+    /// The text that an earlier incarnation has recorded.
     Recorded(String),
     /// This incarnation ran on another directory.
     RanElsewhere(u32),
@@ -193,14 +194,17 @@ fn judge_claim(claim: PeerClaim, own: OwnState<'_>) -> Verdict {
     let Some(cause) = contradiction(claim, own) else {
         return Verdict::Fresh;
     };
+
     if own.is_only_voter {
         return Verdict::Stale(cause);
     }
+
     // The peer may have joined after a backup from which all members were restored. If the peer is
     // right, known members will make the same claim.
     if !claim.is_member && own.may_hear_members {
         return Verdict::Disputed(Dispute::UnknownPeer);
     }
+
     // One faulty peer must not stop the cluster.
     if own.is_confirmed_by_quorum {
         return Verdict::Disputed(Dispute::QuorumDisagrees);
@@ -215,6 +219,7 @@ fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
     {
         return Some(Cause::RanElsewhere(claim.incarnation));
     }
+
     // An incarnation that has applied its own start holds every entry committed before that start.
     // A resynchronising node has discarded its log on purpose.
     if own.log_index < claim.acknowledged && !own.has_started && !own.resyncs {
@@ -223,6 +228,7 @@ fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
             acknowledged: claim.acknowledged,
         });
     }
+
     // No membership is committed without the only voter.
     if own.is_only_voter && own.membership < Some(claim.membership) {
         return Some(Cause::ClusterGrew);

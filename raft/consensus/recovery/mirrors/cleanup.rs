@@ -68,6 +68,8 @@ pub async fn remove_mirror(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes the obsolete mirrors from one drive. The only voter keeps a mirror of another timeline until its own log
+/// supersedes that mirror.
 async fn remove_unlisted(number: u16, drive: &Path, manifest: &MirrorManifest) -> io::Result<()> {
     for timeline in manifest::timelines(drive).await? {
         let directory = manifest::mirror_directory(drive, timeline);
@@ -77,7 +79,7 @@ async fn remove_unlisted(number: u16, drive: &Path, manifest: &MirrorManifest) -
             let tip = LogTip::read(&directory, timeline).await?;
             tip.is_none_or(|tip| manifest.tip().supersedes(&tip))
         } else {
-            // A member changes its timeline only when an operator readmits it, which compares the two.
+            // A member changes its timeline only when an operator readmits it, and that compares the two timelines.
             true
         };
 

@@ -1,8 +1,8 @@
-//! One mirror of the metadata on a drive: a log of its own, which follows that of the data directory as a Raft follower
-//! would, and the newest checkpoint.
+//! One mirror of the metadata on a drive. It consists of the newest checkpoint, and a log that follows the data
+//! directory's log as a Raft follower would.
 //!
-//! A mirror counts only while nothing is known to be wrong with it. Its checkpoint is read back when it is written, and
-//! the whole mirror at startup, after each new checkpoint, and for each scrub.
+//! A mirror counts only while nothing is known to be wrong with it. Its checkpoint is read back when it is written.
+//! The whole mirror is read back at startup, after each new checkpoint, and for each scrub.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -38,7 +38,7 @@ pub struct Mirror {
     pub durable: Cell<Option<LogId>>,
     /// Whether it has the checkpoint that its log continues, or needs none.
     has_base: Cell<bool>,
-    /// Whether its last write brought it level with the data directory's log as of the beginning of that write.
+    /// Whether it has caught up with the data directory's log, and has not stalled since.
     pub keeps_up: Cell<bool>,
     /// Whether a manifest may list the mirror, so that deletes of shards must wait for it.
     pub is_required: Cell<bool>,
@@ -54,7 +54,7 @@ pub struct Mirror {
     log: RefCell<Option<Wal>>,
 }
 
-/// Appends about a megabyte of the entries that `target` lacks, and makes them durable.
+/// Appends about a megabyte of the entries that are missing from `target`, and makes them durable.
 pub async fn copy_entries(source: &Wal, target: &Wal) -> io::Result<()> {
     let last = target.last();
     let entries = source.read_some(next_index(last), u64::MAX).await?;
@@ -126,6 +126,7 @@ impl Mirror {
                 mirrors.note_failure(&self);
             }
         };
+
         match self.open_or_reset(&mirrors).await {
             Ok(log) => {
                 self.log.replace(Some(log.clone()));
@@ -141,6 +142,7 @@ impl Mirror {
             }
             Err(error) => fail(error),
         }
+
         self.has_ended.set(true);
     }
 
@@ -158,12 +160,17 @@ impl Mirror {
                 tracing::warn!("replacing a damaged copy of the metadata: {cause}");
             }
         }
+
+        // The old files are of no use, so begin again with an empty directory.
         remove_mirror(&config.directory).await?;
         self.open(&config).await
     }
 
+    /// Copies the vote and the entries of the data directory's log, until the mirror is stopped.
     async fn follow_log(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
         let primary = &mirrors.source.log;
+
+        // Write the timeline history first, so that no entry is attributed to an earlier branch.
         let history = mirrors.source.history.borrow().clone();
         history.write(&log.config().directory).await?;
 
@@ -176,6 +183,7 @@ impl Mirror {
             if log.last().is_none()
                 && let Some(newest) = mirrors.source.newest_checkpoint()
             {
+                // An empty mirror begins at the newest checkpoint.
                 log.purge(newest.last).await?;
             } else if primary.continues(log.last()) {
                 if log.last() != goal {
@@ -184,14 +192,17 @@ impl Mirror {
                         .inspect_err(|error| mirrors.source.request_check(error))?;
                 }
             } else if log.last().is_none() {
+                // The log's first entries are purged, so wait for a checkpoint to begin at.
                 sleep(DURABILITY_INTERVAL).await;
                 continue;
             } else {
+                // The logs have diverged, or the entries that the mirror needs are purged.
                 let too_old = || io::Error::other("it has fallen too far behind");
                 let common = last_in_common(primary, log).ok_or_else(too_old)?;
                 log.truncate_after(Some(common)).await?;
             }
 
+            // Report the progress, and wait only if the mirror has caught up.
             self.durable.set(log.last());
             if log.continues(None) {
                 self.has_base.set(true);
@@ -207,6 +218,8 @@ impl Mirror {
         Ok(())
     }
 
+    /// Copies each new checkpoint, answers scrubs, and checks that the files still exist, until the mirror is
+    /// stopped.
     async fn follow_checkpoints(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
         let directory = &log.config().directory;
         let indexes = checkpoint::list(directory).await?;
@@ -218,6 +231,7 @@ impl Mirror {
         let mut held: Option<Checkpoint> = None;
         let mut files_checked_at = engine::io::now();
         while !self.is_stopped.get() {
+            // For a scrub, read the mirror back. A damaged checkpoint is replaced in the next step.
             let scrub_request = mirrors.source.settings().scrub_request;
             if scrub_request > self.scrub_request.get() {
                 mirrors.catch_up().await;
@@ -231,6 +245,7 @@ impl Mirror {
                 self.scrub_request.set(scrub_request);
             }
 
+            // Purge the log and remove the old checkpoint only after the new checkpoint is verified.
             if let Some(newer) = self.next_checkpoint(mirrors, log, held.as_ref()) {
                 let copy = self.obtain(&newer, mirrors, directory).await?;
                 log.purge(copy.last).await?;
@@ -279,6 +294,7 @@ impl Mirror {
                 self.has_base.set(false);
             }
         }
+
         let claim = self
             .disk
             .claim(original.bytes, self.disk.metadata_reserve_bytes())
@@ -290,7 +306,8 @@ impl Mirror {
     }
 }
 
-/// Reads a mirror's checkpoint back from its drive. Fails if the error says nothing about the file.
+/// Reads a mirror's checkpoint back from its drive, and returns whether it is intact. Fails on errors that are not
+/// damage, such as a lack of file descriptors.
 async fn is_intact(checkpoint: &Checkpoint) -> io::Result<bool> {
     match Checkpoint::verify(&checkpoint.path).await {
         Ok(found) => Ok(found.last == checkpoint.last),

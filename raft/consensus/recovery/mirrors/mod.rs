@@ -1,13 +1,15 @@
 //! Keeps mirrors of the checkpoint and the log on the drives, so that the drives alone can bring a node back. The
 //! documentation and `status` call them copies of the metadata.
 //!
-//! The only voter writes some mirrors in parallel with its own log, and applies an entry once they all have it. Its
-//! further mirrors, and all those of a cluster's member, trail by up to [`DURABILITY_INTERVAL`].
+//! The only voter writes its *current*, or *synchronous*, mirrors in parallel with its own log, and applies an entry
+//! once they all have it. Its other mirrors are *trailing*: they catch up every [`DURABILITY_INTERVAL`]. All mirrors
+//! of a cluster's member catch up at that interval too.
 //!
 //! Invariants:
 //! - Commits wait for every mirror that the only voter's manifest lists as current, and deletes of shards wait for every
 //!   mirror that a manifest lists. Start waiting before adding a mirror, and stop only after its removal is durable.
-//! - A mirror that stalls is left out until it has caught up. One whose drive fails, hangs or fills up moves to another.
+//! - A mirror that stalls is left out of the manifest until it has caught up. If a drive fails, hangs or fills up,
+//!   its mirror moves to another drive.
 //! - A mirror of another timeline stays until this log contains it, or an operator has confirmed its loss.
 
 mod cleanup;
@@ -60,7 +62,7 @@ pub struct Mirrors {
     selection: RefCell<Selection>,
     failed_at: RefCell<BTreeMap<u16, Instant>>,
     publisher: Publisher,
-    /// Has one unit, which whoever decides on a manifest holds until it is written.
+    /// A mutex that is held from choosing the contents of a manifest until the manifest is written.
     publishing: Semaphore,
     cleanup: Cleanup,
     wakeups: Wakeups,
@@ -77,6 +79,7 @@ struct Source {
     progress: Arc<Progress>,
 }
 
+/// How the manager, the mirrors' tasks and the waiting commits wake each other.
 #[derive(Default)]
 struct Wakeups {
     /// Counts the rounds in which trailing mirrors catch up.
@@ -85,6 +88,7 @@ struct Wakeups {
     work: WaitQueue,
     /// Woken when a mirror has advanced, or is no longer required.
     advanced: WaitQueue,
+    /// Notified when a mirror has become fit or has failed, so that the manifest may have to change.
     manager: Event,
 }
 
@@ -125,8 +129,9 @@ impl Mirrors {
         })
     }
 
-    /// Reads the manifests before Raft starts. The only voter then takes over the entries that only its mirrors have,
-    /// because it cannot tell a crash during their write from a log that has gone back in time by one batch.
+    /// Reads the manifests before Raft starts. The only voter then takes over the entries that only its mirrors have.
+    /// A crash may have kept those entries from its log, but the log may also have lost a batch that was
+    /// acknowledged. The two cases look the same.
     ///
     /// # Errors
     /// [`Error::Lost`] if a manifest shows that the data directory is older than the drives.
@@ -141,6 +146,7 @@ impl Mirrors {
         let manifests = self.publisher.load().await;
         let newest = self.publisher.manifest.borrow().clone();
         if newest.is_only_voter && !resyncs && source.log.last().is_some() {
+            // Take over entries only from a branch in this log's own history, however far that branch goes.
             let unbounded = source.tip_at(u64::MAX);
             if newest.timeline == timeline && unbounded.contains(&newest.tip()) {
                 self.take_over_entries(&newest).await?;
@@ -156,8 +162,8 @@ impl Mirrors {
         Ok(())
     }
 
-    /// Starts keeping the mirrors, for the process with this `nonce`. For the only voter, returns once the manifests are
-    /// true.
+    /// Starts keeping the mirrors, for the process with this `nonce`, and publishes the first manifest. The only
+    /// voter first waits up to [`START_TIMEOUT`] for its mirrors to catch up.
     pub async fn start(self: &Rc<Self>, raft: impl RaftStatus + 'static, nonce: u64) {
         let branch_nonce = if raft.is_only_voter() { nonce } else { 0 };
         self.source.begin_branch(branch_nonce).await;
@@ -220,7 +226,7 @@ impl Mirrors {
         }
     }
 
-    /// Returns the index after which some mirror needs the log.
+    /// Returns the last index that all running mirrors have. They still need the entries after it.
     pub fn needed_after(&self) -> Option<u64> {
         let mirrors = self.mirrors.borrow();
         let running = mirrors.iter().filter(|mirror| !mirror.is_stopped.get());
@@ -285,6 +291,7 @@ impl Mirrors {
         Ok(())
     }
 
+    /// Reassigns the mirrors, publishes the manifest and removes old mirrors, until Raft stops.
     async fn manage(self: Rc<Self>, raft: impl RaftStatus, mut topology: Topology) {
         while raft.is_running() {
             let wakeup = future::or(
@@ -312,7 +319,8 @@ impl Mirrors {
         }
     }
 
-    /// Starts mirrors on the best drives, and stops the others once those are ready.
+    /// Starts mirrors on the best drives. Stops the other mirrors once the new ones are fit, or at once if they are
+    /// unfit themselves.
     fn assign(self: &Rc<Self>, topology: &mut Topology) {
         topology.refresh(&self.source.progress);
         self.stop_failed_mirrors();
@@ -337,6 +345,7 @@ impl Mirrors {
         self.selection.replace(selection);
     }
 
+    /// Forgets the mirrors that have ended, and stops those whose drive has failed or is full.
     fn stop_failed_mirrors(&self) {
         let is_in_use = |mirror: &Rc<Mirror>| mirror.is_required.get() || !mirror.has_ended.get();
         self.mirrors.borrow_mut().retain(is_in_use);
@@ -452,6 +461,8 @@ impl Mirrors {
     /// Lets the mirrors catch up, and writes a new manifest if the last one no longer describes them.
     async fn publish(&self, raft: &impl RaftStatus) {
         let is_only_voter = raft.is_only_voter();
+
+        // Put the mirrors in the order of the selection, because commits wait for the first ones.
         let selection = self.selection.borrow().clone();
         let mut mirrors = self.mirrors.borrow().clone();
         mirrors.sort_by_key(|mirror| {
@@ -521,7 +532,7 @@ impl Mirrors {
         }
     }
 
-    /// Brings trailing mirrors up to date. One that stalls no longer counts as fit.
+    /// Brings the trailing mirrors up to date. A mirror that stalls no longer counts as fit.
     async fn catch_up(&self) {
         self.wakeups.round.update(|round| round + 1);
         self.wakeups.work.wake_all();
@@ -569,6 +580,7 @@ impl Mirrors {
         }
     }
 
+    /// Publishes the index that all required mirrors have, and wakes the commits and deletes that wait for it.
     fn note_progress(&self) {
         let mirrors = self.mirrors.borrow();
         let required = mirrors.iter().filter(|mirror| mirror.is_required.get());
@@ -618,7 +630,7 @@ impl Source {
 
         if let Err(error) = history.write(directory).await {
             tracing::warn!(%error, "cannot record this start in {}", directory.display());
-            // The drives must not name a branch that the data directory may not know.
+            // The drives must not name a branch that the data directory may not know, so fall back to the nonce 0.
             history = self.history.borrow().clone();
             history.begin_branch(0, self.index_at_startup.get());
         }
@@ -669,7 +681,7 @@ fn working_drives(drives: &NodeDrives) -> impl Iterator<Item = &NodeDrive> {
     separate_drives(drives).filter(|drive| !drive.is_gone() && drive.disk.fault().is_none())
 }
 
-/// Runs work on a drive, and gives it up if the drive's monitor finds a fault.
+/// Runs work on a drive; `None` if the drive's monitor finds a fault before the work ends.
 async fn unless_faulty<T>(disk: &Disk, work: impl Future<Output = T>) -> Option<T> {
     let mut work = std::pin::pin!(work);
     while disk.fault().is_none() {

@@ -44,8 +44,8 @@ impl Publisher {
         found
     }
 
-    /// Writes `next` if it lists other mirrors or drives than the last manifest. From time to time, also records a new
-    /// `applied_index`, and retries the drives that failed.
+    /// Writes `next` if it differs from the last manifest in more than its `applied_index`. Otherwise, once per
+    /// [`RETRY_DELAY`], records the new `applied_index`, or retries the drives that failed.
     pub async fn publish(&self, next: MirrorManifest) {
         let last = self.manifest.borrow().clone();
         let only_advances = last
@@ -70,8 +70,8 @@ impl Publisher {
     pub async fn replace(&self, mut next: MirrorManifest) {
         let last = self.manifest.borrow().clone();
 
-        // Version 0.4 believes the highest number. So the number exceeds those on drives that have just returned, and
-        // follows the clock to exceed those on absent drives too.
+        // Version 0.4 trusts the manifest with the highest number. So the number must exceed those on drives that
+        // have just returned. It follows the clock to exceed those on absent drives too.
         next.number = unix_ms().max(last.number + 1);
         let has_new_drive = next.drives.iter().any(|drive| !last.drives.contains(drive));
         if has_new_drive || self.written_at.get().is_none() {
@@ -101,8 +101,8 @@ impl Publisher {
         found
     }
 
-    /// Writes a manifest to the working drives that lack it. Returns once more than half of them have it, or all have
-    /// answered.
+    /// Writes a manifest to the working drives that do not have it yet. Returns once all have answered, or soon after
+    /// more than half of them have it. Also returns, without a majority, if no write succeeds for [`DISK_TIMEOUT`].
     async fn write(&self, manifest: &MirrorManifest) {
         self.written_at.set(Some(now()));
 

@@ -40,7 +40,8 @@ pub struct Candidate {
     /// The numbers of the drives that share a disk with this one.
     pub disk_sharers: Vec<u16>,
     pub shares_system_disk: bool,
-    /// Volumes of a container may share a disk, and still be lost one at a time. Directories side by side are not.
+    /// Whether the drive is under the data directory's parent. A container's volumes may share a disk and still be
+    /// lost one at a time, whereas directories side by side are lost together.
     pub is_beside_data_dir: bool,
     /// Whether a new mirror would take space that is kept for repair.
     pub takes_room_of_repair: bool,
@@ -79,7 +80,7 @@ impl Candidate {
 /// The drives that should hold the mirrors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// Their numbers. Commits wait for the first `synchronous` of them that keep up.
+    /// The drives' numbers. Commits wait for the first `synchronous` of them that keep up.
     pub drives: Vec<u16>,
     pub synchronous: usize,
     /// The number of mirrors that the node should have. It exceeds that of `drives` if there are too few candidates.
@@ -90,11 +91,13 @@ pub struct Selection {
 pub fn select(demand: &Demand, mut candidates: Vec<Candidate>) -> Selection {
     let mut chosen = Vec::new();
 
-    // The classes have no say here, so that no commit waits for a hard drive while there is an SSD.
+    // Choose the synchronous mirrors regardless of the classes, so that no commit waits for a hard drive while there
+    // is an SSD.
     for _ in 0..demand.synchronous() {
         take_best(&mut candidates, &mut chosen, |_| true);
     }
 
+    // Give each class a mirror, unless it has one already.
     let mut unserved_classes = 0;
     for class in &demand.classes {
         let is_of_class = |drive: &Candidate| drive.class == Some(*class) && !drive.is_leaving;
@@ -104,6 +107,7 @@ pub fn select(demand: &Demand, mut candidates: Vec<Candidate>) -> Selection {
         }
     }
 
+    // Fill up to the number that the profile needs.
     for _ in chosen.len()..demand.total() {
         take_best(&mut candidates, &mut chosen, |_| true);
     }

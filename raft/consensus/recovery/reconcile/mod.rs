@@ -1,4 +1,4 @@
-//! Checks at start-up that the Raft log and the metadata store are consistent, and decides how to recover. Pure.
+//! Checks at startup that the Raft log and the metadata store are consistent, and decides how to recover. Pure.
 //!
 //! The store is only a cache, and is rebuilt if it is damaged or too old. It is also a witness: a single node applies an
 //! entry only once it is durable in the log. If the log lacks the store's last applied entry (A below), the two come from
@@ -12,7 +12,7 @@
 //! | T4  | has A, or is purged up to it   | has A             | the usual case                                      | apply the rest                          |
 //! | T5  | purged beyond A                | empty, or has A   | the store is missing, or an older copy              | rebuild                                 |
 //! | T6  | any other                      | damaged           | a bad sector, or a missing file                     | rebuild                                 |
-//! | T7  | a different entry at A         | has A             | log and store of different nodes or histories       | refuse                                  |
+//! | T7  | a different entry at A         | has A             | log and store of different nodes or timelines       | refuse                                  |
 //! | T8  | ends before A, one voter       | has or once had A | an older copy of the log                            | refuse                                  |
 //! | T9  | ends before A, several voters  | has A             | a snapshot was installed, the log not yet truncated | continue from the snapshot              |
 //!
@@ -24,7 +24,7 @@ use crate::consensus::wal::Wal;
 use crate::state::kv::{Kv, Reader};
 use crate::{Error, Result};
 
-/// A summary of the log at start-up.
+/// A summary of the log at startup.
 #[derive(Clone, Debug, Default)]
 pub struct LogContents {
     /// A vote was saved.
@@ -52,7 +52,7 @@ impl LogContents {
     }
 }
 
-/// A summary of the store at start-up.
+/// A summary of the store at startup.
 #[derive(Clone, Debug, Default)]
 pub struct StoreContents {
     /// The applied state; the default if the store has none.
@@ -78,6 +78,8 @@ impl StoreContents {
             }
             Err(error) => return Err(error),
         }
+
+        // The store may have applied more than it has persisted.
         let written = store
             .last_written()
             .and_then(|row| AppliedState::from_row(&row).ok());
@@ -87,7 +89,7 @@ impl StoreContents {
     }
 }
 
-/// Reads the applied state, and tries the other rows that a start needs before it can rebuild the store.
+/// Reads the applied state. Also tests the other rows that startup must read before it can rebuild the store.
 fn read_applied(rows: &impl Reader) -> Result<AppliedState> {
     let applied = AppliedState::read(rows)?;
     if applied.last.is_none() {
@@ -99,7 +101,7 @@ fn read_applied(rows: &impl Reader) -> Result<AppliedState> {
     Ok(applied)
 }
 
-/// The action to take at start-up.
+/// The action to take at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartAction {
     /// Log and store are both empty: the group may be founded.
@@ -122,6 +124,8 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
             "the metadata store ends at entry {index}, but the log {what}"
         ))
     };
+
+    // Without a log, the node must be new.
     if !log.voted && log.last.is_none() {
         if witness.last.is_some() || store.damage.is_some() {
             return Err(lost("is missing"));
@@ -129,12 +133,17 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
         engine::reach!("start-founds-the-group");
         return Ok(StartAction::New);
     }
+
+    // The only voter applies only durable entries, so a shorter log has lost some. Check this before a rebuild erases
+    // the evidence.
     let index_of = |id: Option<LogId>| id.map(|id| id.index);
     let end = index_of(log.last);
     if end < index_of(witness.last) && witness.membership.membership().voter_ids().eq([id]) {
         engine::reach!("log-ends-before-the-store");
         return Err(lost(&format!("ends at entry {}", end.unwrap_or(0))));
     }
+
+    // Rebuild a store that is damaged, or that the log does not continue.
     if let Some(damage) = &store.damage {
         return Ok(StartAction::Rebuild(damage.clone()));
     }
@@ -142,6 +151,8 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
         let cause = "it is missing, or older than the log".to_owned();
         return Ok(StartAction::Rebuild(Error::StoreDamaged(cause)));
     }
+
+    // Otherwise the log must agree with the store about the last applied entry.
     let Some(applied) = store.applied.last else {
         engine::reach!("start-applies-all-of-the-log");
         return Ok(StartAction::Apply);
@@ -152,6 +163,7 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
             "the metadata store and the log differ at entry {applied_index}"
         )));
     }
+
     engine::reach!(
         "start-with-the-log-purged-to-the-mark",
         log.purged == Some(applied)

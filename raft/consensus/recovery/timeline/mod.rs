@@ -1,17 +1,19 @@
-//! Tells whether one log has every write of another, even if the two ran apart. No clock takes part.
+//! Tells whether one log has every write of another, even if the two were written independently. Uses no clock.
 //!
 //! Raft cannot tell that by itself. If a single node runs first on one set of disks and then on an older copy of them,
 //! both logs have entries with the same terms and indexes, but with different contents. So each log records the path
 //! that led to it, much as PostgreSQL's timeline history files do:
 //!
 //! - Each recovery begins a *timeline*, which has a random number. The cluster's first timeline is 0.
-//! - Each start of the only voter begins a *branch* of its timeline, which has a random nonce.
+//! - Each startup of the only voter begins a *branch* of its timeline, which has a random nonce.
 //! - A [`TimelineHistory`] lists the earlier branches, each with the last entry that this log took over from it.
 //!
-//! A branch with the nonce 0 stands for any branch of its timeline. A cluster needs no nonces, because its quorum keeps
-//! the timeline from forking. Version 0.4 wrote none, and a long history forgets those of its oldest branches.
+//! A branch with the nonce 0 stands for any branch of its timeline. A cluster needs no nonces, because its quorum
+//! keeps the timeline from forking. Version 0.4 wrote no nonces, and a long history forgets those of its oldest
+//! branches.
 //!
-//! Invariant: a log directory has its history before it has an entry of a new branch that another disk has too.
+//! Invariant: a new branch is recorded in the history of a log directory before any other disk gets an entry of that
+//! branch.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +22,7 @@ use super::checkpoint;
 use super::twin_page::{self, TwinPageRecord};
 use crate::consensus::wal::salvage::SalvagedLog;
 
-/// The name of the history in the directory of a log.
+/// The name of the timeline history's file in the directory of a log.
 const FILE_NAME: &str = "timeline";
 /// The most ancestors, and the most abandoned branches, in a history. With more, a manifest would not fit in its page.
 const BRANCHES_MAX: usize = 32;
@@ -32,7 +34,7 @@ struct Branch {
     timeline: u64,
     #[prost(fixed64, tag = "2")]
     nonce: u64,
-    /// The index of the last entry that is meant.
+    /// The last entry of the branch that the log has taken over, or that the operator has abandoned.
     #[prost(uint64, tag = "3")]
     last_index: u64,
     /// For an abandoned branch: whether the operator saw only a manifest of it, and so could not have chosen it.
@@ -55,8 +57,8 @@ pub struct TimelineHistory {
     /// The branches that an operator saw in `hamster recover`, and did not choose.
     #[prost(message, repeated, tag = "4")]
     abandoned: Vec<Branch>,
-    /// The last entry that the log took over from timelines which are not listed, because version 0.4 or another member
-    /// made the recovery.
+    /// The last entry that the log took over from timelines that are not listed. They are not listed if version 0.4
+    /// or another member ran the recovery.
     #[prost(uint64, tag = "5")]
     pub unlisted_index: u64,
 }
@@ -123,14 +125,15 @@ impl TimelineHistory {
         self.nonce = 0;
     }
 
-    /// Records that an operator has chosen this log over `other`, which no longer stops a start.
+    /// Records that an operator has chosen this log over `other`, so that `other` no longer prevents startup.
     fn abandon(&mut self, other: &LogTip) {
         let as_seen = |branch: &Branch| Branch {
             is_from_manifest: other.is_from_manifest,
             ..*branch
         };
 
-        // A full list forgets its first branches. The tip matters most, because the disk that has it is present.
+        // A full list drops its first branches. So put the ancestors first, and the tip last: the tip matters most,
+        // because the disk that has it is present.
         for branch in other.history.ancestors.iter().rev() {
             if !self.ancestors.contains(branch) && !self.abandoned.contains(&as_seen(branch)) {
                 self.abandoned.insert(0, as_seen(branch));
@@ -191,7 +194,8 @@ pub struct LogTip {
 }
 
 impl LogTip {
-    /// Returns the tip of a log. A mirror gets its history before its entries, so branches without an entry are left out.
+    /// Returns the tip of a log. A mirror gets its history before its entries, so the history may name branches that
+    /// the log has not reached. Those branches are left out.
     pub fn new(mut history: TimelineHistory, last_index: u64, committed_index: u64) -> LogTip {
         while let Some(parent) = history.ancestors.last()
             && parent.timeline == history.timeline
@@ -245,8 +249,8 @@ impl LogTip {
         }
     }
 
-    /// Returns the history of a recovery from this log, which begins `timeline`. It abandons whatever else the recovery has
-    /// `seen` and does not keep.
+    /// Returns the history with which a recovery from this log begins `timeline`. Each tip that the recovery has
+    /// `seen`, and whose entries it does not keep, is recorded as abandoned.
     pub fn history_after_recovery(&self, timeline: u64, seen: &[LogTip]) -> TimelineHistory {
         let mut history = self.history.clone();
         history.begin_timeline(timeline, self.last_index);
@@ -266,9 +270,12 @@ impl LogTip {
         let branches = self.history.branches(self.last_index).rev();
         let same_timeline = branches.filter(|branch| branch.timeline == wanted.timeline);
 
+        // If the history does not list the other log's timeline, only `unlisted_index` can cover that log.
         let Some(newest) = same_timeline.clone().next() else {
             return wanted.nonce == 0 && wanted.last_index <= self.history.unlisted_index;
         };
+
+        // Find the branch on which the other log ends. The nonce 0 on either side matches any branch.
         let with_nonce = |nonce| same_timeline.clone().find(|branch| branch.nonce == nonce);
         let shared = match wanted.nonce {
             0 => Some(newest),
@@ -278,8 +285,9 @@ impl LogTip {
             return false;
         };
 
-        // After a crash, a mirror may have a last batch that the data directory never got, so that nobody acknowledged it.
-        // But a recovery has not seen that data directory, so there every entry counts.
+        // After a crash, a mirror may have a last batch that never reached the data directory. Nobody acknowledged
+        // that batch, so normally only committed entries count. But a recovery has not seen the data directory, so
+        // every entry counts on a branch that a recovery ended.
         let was_left_by_recovery = shared == newest && shared.timeline != self.history.timeline;
         if was_left_by_recovery {
             other.last_index <= shared.last_index
@@ -299,7 +307,8 @@ impl LogTip {
         })
     }
 
-    /// Whether a node with this log may use a disk that holds `other`: it contains `other`, or has abandoned it.
+    /// Whether a node with this log may use a disk that holds `other`, because it contains `other` or has abandoned
+    /// it.
     pub fn supersedes(&self, other: &LogTip) -> bool {
         self.contains(other) || self.has_abandoned(other)
     }

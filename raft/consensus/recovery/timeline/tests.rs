@@ -1,7 +1,7 @@
 use super::*;
 use crate::consensus::recovery::manifest::MirrorManifest;
 
-/// Returns the tip after a start with this nonce has extended the log of `parent` up to `last_index`.
+/// Returns the tip after a process with this nonce has extended the log of `parent` up to `last_index`.
 fn restarted(parent: &LogTip, nonce: u64, last_index: u64) -> LogTip {
     let mut history = parent.history.clone();
     history.begin_branch(nonce, parent.last_index);
