@@ -56,6 +56,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     if flags.confirm {
         return confirm(flags, out);
     }
+
     if flags.connection.endpoint.is_some() {
         return Err(Error::usage(
             "a recovery runs on the survivor's machine: --endpoint works only with --confirm",
@@ -65,6 +66,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         // Taking the lock would create the directory.
         identity::load(&flags.connection.data_dir)?;
     }
+
     // The backup may be readable only by root.
     let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
     user::become_owner(&flags.connection.data_dir, &flags.drive)?;
@@ -77,9 +79,12 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         node: flags.node.as_deref(),
     };
     let recovery = Recovery::plan(&data, &options)?;
+
     for line in explain(&recovery) {
         print_line(out, format_args!("{line}"))?;
     }
+
+    // Refuse while another member runs, because the recovery could then create a second cluster.
     let running: Vec<String> = recovery
         .others()
         .into_iter()
@@ -94,11 +99,13 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
             running.join(", ")
         )));
     }
+
     if !flags.force {
         return Err(Error::usage(
             "nothing was changed: to run this recovery, pass --force",
         ));
     }
+
     let result = recovery.run(Confirmation::Required)?;
     let contents = describe_contents(&result);
     let start = how_to_start(&flags.connection.data_dir);
@@ -127,6 +134,7 @@ fn describe_contents(summary: &Summary) -> String {
     )
 }
 
+/// Returns the lines that tell the operator what the recovery would keep and lose.
 fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     let node = &recovery.node;
     let position = recovery.summary.position();
@@ -134,6 +142,8 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         "This makes {} the only voter of the cluster {}.",
         node.node_name, node.cluster_name
     )];
+
+    // Say where the metadata comes from, and how far it reaches.
     let is_complete = recovery.possible_data_loss(false).is_none()
         && recovery.others().is_empty()
         && !position.is_unconfirmed();
@@ -182,8 +192,10 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         }
         Source::Local => lines.extend(explain_position(&position)),
     }
+
     lines.extend(explain_findings(recovery));
     lines.extend(explain_drives(recovery));
+
     let others: Vec<String> = recovery
         .others()
         .into_iter()
@@ -199,6 +211,8 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
+
+    // These consequences follow from every recovery.
     lines.push(
         "- Keys, policies and lifecycle rules are rolled back too: repeat every later revocation \
          and change."
@@ -209,17 +223,21 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     lines
 }
 
+/// Returns the warnings about damage, other timelines, and requests that take effect after all.
 fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     let findings = &recovery.findings;
     let mut lines = Vec::new();
     for damage in &findings.damage {
         lines.push(format!("- Only the intact part of it is used: {damage}."));
     }
+
+    // Warn of writes that may be lost.
     if matches!(recovery.source, Source::Local)
         && let Some(loss) = recovery.possible_data_loss_on_drives()
     {
         lines.push(format!("- WARNING: writes may be lost, because {loss}."));
     }
+
     if let Some(own_position) = &recovery.own_position
         && own_position.recoveries != recovery.summary.recoveries
         && recovery.summary.position().lacks_entries_of(own_position)
@@ -230,6 +248,7 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     for other in &recovery.divergent_timelines {
         lines.push(format!(
             "- WARNING: the disks hold another timeline too. It has {}; this one has {}.",
@@ -241,6 +260,7 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
             other.id
         ));
     }
+
     if let Some(why) = &findings.inconsistency {
         lines.push(format!("- WARNING: the metadata is inconsistent: {why}."));
         lines.push(
@@ -248,6 +268,8 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
+
+    // List the requests that were not known to be committed, and that the recovery applies.
     if recovery.was_interrupted {
         lines.push(
             "- An earlier recovery was interrupted. Any requests that it listed take effect, even \
@@ -285,6 +307,8 @@ fn explain_position(position: &Position) -> Vec<String> {
          entry."
             .to_owned(),
     ];
+
+    // After an earlier recovery, the last entry alone is misleading, so say which entries to compare.
     let Some(fork) = position.fork else {
         return lines;
     };
@@ -307,6 +331,7 @@ fn explain_position(position: &Position) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     lines.push(
         "  If those entries are equal, the first line that differs in this list decides:"
             .to_owned(),
@@ -320,6 +345,7 @@ fn explain_position(position: &Position) -> Vec<String> {
     lines
 }
 
+/// Says which drives the recovered node takes over, and which it leaves untouched.
 fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     let claimed = recovery.claimed_drives();
@@ -337,6 +363,7 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
+
     let unclaimed = recovery.unclaimed_drives();
     if !unclaimed.is_empty() {
         lines.push(format!(
@@ -380,6 +407,7 @@ fn release_sweep(flags: &Flags, drives: &[HeldDrive], out: Out<'_>) -> Result<()
     )
 }
 
+/// Runs `recover --confirm`, which releases a held orphan sweep if there is one, and otherwise confirms the recovery.
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     let deletion = flags
         .connection
@@ -396,6 +424,7 @@ fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
             ask("Confirm the recovery?")?;
         }
     }
+
     let request = ConfirmRequest {
         confirmed: flags.yes || deletion.needs_consent(),
     };
@@ -406,6 +435,7 @@ fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
         "no recovery is waiting for confirmation"
     };
     print_line(out, format_args!("{result}"))?;
+
     if confirmed.detached.is_empty() {
         return Ok(());
     }

@@ -25,7 +25,7 @@ use crate::text::counted;
 pub fn restore_if_lost(config: &Config) -> Result<()> {
     refuse_drive(&config.data_dir)?;
 
-    // The start itself explains a directory that cannot be read.
+    // An unreadable directory is left to the rest of startup, which reports the cause.
     let contents = if matches!(Phase::read(&config.data_dir), Ok(Phase::Restoring)) {
         Contents::InterruptedRestore
     } else if identity::is_absent(&config.data_dir) {
@@ -33,6 +33,7 @@ pub fn restore_if_lost(config: &Config) -> Result<()> {
     } else {
         return Ok(());
     };
+
     let node = drives::owner(&config.drives)?;
     if node.is_none() && contents == Contents::NoNode {
         return Ok(());
@@ -69,19 +70,23 @@ pub(super) fn restore(data: &DataDir, paths: &[PathBuf], reason: &Reason) -> Res
         Recovery::plan(data, &options).map_err(|error| Error::refused(format!("{reason}; {error}")))
     };
 
+    // The metadata may name more drives than the flags do, but that is known only after a first plan.
     let recovery = plan(paths)?;
     let added = added_drives(&recovery)?;
     if added.is_empty() {
         return run_if_lossless(recovery, reason);
     }
 
+    // The first plan holds the locks of the drives and the scratch directory, which the second plan needs.
     drop(recovery);
     let all_paths = [paths, &added].concat();
     run_if_lossless(plan(&all_paths)?, reason)
 }
 
-/// Returns the drives that the metadata names and the flags do not, as after `hamster drive add`. Returns none if a drive
-/// in the flags has another path than before: it may be a copy, and the others may still be the original node's.
+/// Returns the drives that the metadata names and the flags do not, as after `hamster drive add`.
+///
+/// Returns none if a drive in the flags is not at its recorded path. That drive may be a clone, and the original node
+/// may still use the drives at the recorded paths.
 fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
     let node = &recovery.node.node;
     let recorded = recovery.survivor()?.record.drives;
@@ -99,8 +104,10 @@ fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
     Ok(added.into_values().collect())
 }
 
+/// Runs the recovery if it loses no acknowledged write. Otherwise returns an error that names the operator's next
+/// step.
 fn run_if_lossless(recovery: Recovery<'_>, reason: &Reason) -> Result<()> {
-    // Other damage may mean that the log is an old one, or that of another node.
+    // With any other reason, the data directory's log may be outdated, or belong to another node.
     let may_trust_own_log = matches!(reason, Reason::DamagedLog(_) | Reason::InterruptedRestore);
 
     match recovery.possible_data_loss(may_trust_own_log) {

@@ -16,7 +16,7 @@
 //! | N12 | only its log is damaged | none          | no metadata                       | restore, from its own files     |
 //! | N13 | otherwise damaged       | none          | no metadata                       | refuse: recover                 |
 //!
-//! A restore goes ahead only if it can prove that no acknowledged write is lost.
+//! A restore goes ahead only if it can prove that no acknowledged write is lost. Otherwise the node refuses to start.
 
 use std::path::PathBuf;
 
@@ -30,15 +30,15 @@ use crate::error::Error;
 pub enum Contents {
     /// It holds no identity.
     NoNode,
-    /// The node had begun to restore itself.
+    /// The node began to restore itself, and did not finish.
     InterruptedRestore,
-    /// An operator's `hamster recover` had begun.
+    /// An operator's `hamster recover` began, and did not finish.
     InterruptedRecovery,
     /// The log and the store can be used. The log of a new node ends at index 0.
     Intact(LogTip),
     /// The log cannot be opened, for this reason.
     DamagedLog(String),
-    /// The log can be opened, but it and the other files do not make a store, for this reason.
+    /// The log can be opened, but no usable store can be built from the data directory, for this reason.
     Damaged(String),
 }
 
@@ -60,7 +60,7 @@ pub enum Decision {
     Start,
     /// Move the log and the store to `replaced/`, and get the metadata from the other members.
     Resync(Reason),
-    /// Build the metadata again from the node's own disks.
+    /// Rebuild the metadata from the node's own data directory and drives.
     Restore(Reason),
     /// Change nothing, and tell the operator what to do.
     Refuse(Reason, Cure),
@@ -103,7 +103,7 @@ pub enum Cure {
 }
 
 impl Cure {
-    /// Returns the error that gives a problem and this cure.
+    /// Returns the error that describes the `problem`, and tells the operator to apply this cure.
     pub fn refusal(self, problem: &dyn std::fmt::Display) -> Error {
         match self {
             Cure::RepeatRecovery => Error::refused(format!(
@@ -149,8 +149,9 @@ pub fn decide(facts: Facts<'_>) -> Decision {
     }
 }
 
-/// Decides for a single node whose intact log ends at `own`.
+/// Decides how a single node starts whose intact log ends at `own`.
 fn compare_with_drives(own: &LogTip, survey: &DriveSurvey) -> Decision {
+    // The node may start unless a drive knows of entries that its log neither contains nor has abandoned.
     let mut drives = survey.drives.iter();
     let Some(newer) = drives.find(|drive| drive.tips().any(|tip| !own.supersedes(&tip))) else {
         return Decision::Start;
@@ -165,6 +166,7 @@ fn compare_with_drives(own: &LogTip, survey: &DriveSurvey) -> Decision {
         return Decision::Refuse(Reason::OlderThanDrive(path), Cure::ReadmitOrRecover);
     }
 
+    // A restore is safe only if one tip on the drives covers both the node's log and every other tip.
     let supersedes_all = |tip: LogTip| {
         let mut others = survey.tips().filter(|other| !own.supersedes(other));
         tip.supersedes(own) && others.all(|other| tip.supersedes(&other))
@@ -182,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the tip of a log that one start has written up to entry 10, and the start with `nonce` up to `last_index`.
+    /// Returns the tip of a log with two branches: one up to entry 10, and one with `nonce` up to `last_index`.
     fn tip(nonce: u64, last_index: u64) -> LogTip {
         let mut history = TimelineHistory::default();
         history.begin_branch(1, 0);

@@ -22,7 +22,7 @@ const MIRRORS: usize = 2;
 enum Mistake {
     /// These drives are not mounted.
     Absent(&'static [usize]),
-    /// These drives are mounted only after the next start.
+    /// These drives are mounted only after the next startup.
     Late(&'static [usize]),
     Dead(usize),
     /// All disks are copied, the data directory too.

@@ -3,14 +3,18 @@
 //! The promise: recovery destroys nothing. After any sequence of mistakes short of erasing disks or confirming a deletion,
 //! mounting the right disks and running the command that Hamster names brings back every acknowledged object.
 //!
-//! [`store`] collects the facts at startup, and [`decision`] decides. A restore ([`automatic`]) and `hamster recover` both
-//! build a [`Recovery`] from the [`sources`], whose logs [`ranking`] puts in order. [`phase`] and [`replaced`] make
-//! each step safe to interrupt. The parts that work on logs and stores are in the `raft` crate's module `recovery`.
+//! At startup, [`store`] collects the facts, and [`decision`] decides. A *restore* ([`automatic`]) needs no operator,
+//! and runs only if no acknowledged write is lost. `hamster recover` may lose writes, so an operator must confirm it.
+//! Both build a [`Recovery`] from the logs that [`sources`] finds and [`ranking`] puts in order. [`phase`] and
+//! [`replaced`] make each step safe to interrupt.
+//!
+//! The code that works on logs and stores is in the `raft` crate's module `recovery`, which also defines the terms.
 //!
 //! # Detectors
 //!
-//! These find metadata that is old, copied or diverged. Each finds a fault that no other one finds. Before adding one, try
-//! to extend one of them. Test names that begin with `test_` are in `tests/cluster`.
+//! The detectors find metadata that is old, copied or diverged. Each finds a fault that no other detector finds, so
+//! try to extend one before you add another. Tests whose names begin with `test_` are in `tests/cluster`. A "row" is
+//! a row of the table at the top of the module in the second column.
 //!
 //! | detector | where | the fault that only it finds | test |
 //! |---|---|---|---|
@@ -18,8 +22,8 @@
 //! | timeline history | `timeline` in `raft` | a single node has run on two sets of disks, or its data directory is older than its drives | `test_two_runs_on_copies_of_all_disks_are_told_apart` |
 //! | mirror manifest | `manifest.rs` in `raft` | a mirror looks intact, but was left behind while its drive hung | `test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed` |
 //! | probe count | `data_dir/drives` | all members start from old data directories, so that only their drives know better | `a_data_directory_that_is_older_than_a_drive_is_refused` |
-//! | start nonces | `freshness` in `raft` | a member's data directory was emptied, or is a copy from before its last start | row F8 |
-//! | acknowledged index | `freshness` in `raft` | a member's data directory is a snapshot from during its last start | row F9 |
+//! | start nonces | `freshness` in `raft` | a member's data directory was emptied, or is a copy from before its last startup | row F8 |
+//! | acknowledged index | `freshness` in `raft` | a member's data directory is a disk snapshot from during its last run | row F9 |
 //! | process nonce | `cluster/peer_pool/handshake.rs` | a current copy of a member runs beside the original | `test_a_copy_of_a_running_node_is_refused_and_the_node_keeps_running` |
 //! | log digest | `freshness/digest.rs` in `raft` | two members have different entries with the same term and index | row F15 |
 //! | row hashes | `checker.rs` in `raft` | members have the same entries but different rows, as after a memory error | `test_rows_that_no_member_can_confirm_are_neither_served_nor_sent` |

@@ -1,8 +1,8 @@
-//! The phase of a data directory: what its next start must do about the Raft log and the store.
+//! The phase of a data directory: what the next startup must do about the Raft log and the store.
 //!
-//! A directory is in exactly one phase. It is stored as the name of one marker file, so that every
-//! version since 0.2 understands it, also when an upgrade is rolled back. Only this module knows
-//! those names.
+//! A directory is in exactly one phase. The phase is stored as a marker file, so that every version since 0.2
+//! understands it, even when an upgrade is rolled back. Phases that share a marker differ in its contents. Only this
+//! module knows the names of the markers.
 //!
 //! A change writes the new marker, and then removes the others. If a crash leaves two, the first of
 //! `MARKERS` counts, and the step that it stands for can be repeated.
@@ -21,8 +21,8 @@ use crate::identity::{self, NodeRecord};
 const RECOVERING: &str = "recovering";
 const RESYNC_REQUESTED: &str = "resync.begin";
 const RESYNCING: &str = "resync";
-/// This marker is outside `identity/`, so that a restored identity cannot create a second group. It
-/// holds its own file identity, so that a copy of the directory cannot either.
+/// This marker is outside `identity/`, so that restoring an identity cannot create a second Raft group. The marker
+/// holds its own file identity, so that copying the whole directory cannot create one either.
 const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
 /// The contents of [`RESYNC_REQUESTED`] for [`IncarnationLogFate::Keep`].
@@ -35,25 +35,24 @@ const AUTOMATIC: &[u8] = b"automatic\n";
 pub enum Phase {
     /// The node starts with its log and its store as they are.
     Normal,
-    /// `init` ran in this very directory, and the next start may create the Raft group.
+    /// `init` ran in this very directory, and the next startup may create the Raft group.
     Founding,
-    /// The next start moves the log and the store to `replaced/`.
+    /// The next startup moves the log and the store to `replaced/`.
     ResyncRequested(IncarnationLogFate),
     /// The log and the store have moved, and the node gets the metadata from the leader again.
     Resyncing,
     /// `recover` has begun and not finished. The node must not start.
     Recovering,
-    /// The node has begun to restore itself from its drives. The next start repeats that.
+    /// The node has begun to restore itself from its drives. The next startup repeats the restore.
     Restoring,
 }
 
-/// What a resynchronisation does with the history of starts, by which a node detects that its
-/// directory is stale.
+/// What a resynchronisation does with the incarnation log, by which a node detects that its directory is stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IncarnationLogFate {
-    /// The new log directory gets a copy.
+    /// The incarnation log is copied into the new log directory.
     Keep,
-    /// An operator has vouched for the directory.
+    /// The incarnation log is left behind, because an operator has vouched for the directory.
     Discard,
 }
 
@@ -67,15 +66,17 @@ impl Phase {
             }
             return Ok(Phase::Recovering);
         }
+
         let request = data_dir.join(RESYNC_REQUESTED);
         if request.exists() {
-            // Damage must not pass for an operator's consent.
+            // Only an empty marker means `Discard`, so that a damaged marker is not taken for an operator's consent.
             let history = match read_marker(&request)? {
                 Some(contents) if contents.is_empty() => IncarnationLogFate::Discard,
                 _ => IncarnationLogFate::Keep,
             };
             return Ok(Phase::ResyncRequested(history));
         }
+
         if data_dir.join(RESYNCING).exists() {
             return Ok(Phase::Resyncing);
         }
@@ -100,6 +101,7 @@ impl Phase {
                 write_own_identity(&path).map_err(|error| files::cannot("write", &path, &error))?;
             }
         }
+
         // Remove the marker with the highest precedence last, so that a crash never uncovers an
         // outdated one.
         for name in MARKERS.into_iter().rev() {
@@ -126,7 +128,7 @@ impl Phase {
     }
 }
 
-/// Creates a one-node cluster in a data directory, whose next start founds the Raft group. `record` is as for
+/// Creates a one-node cluster in a data directory. The next startup founds the Raft group. `record` is as for
 /// [`identity::prepare_founder`].
 ///
 /// # Errors
@@ -137,8 +139,8 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     identity::create(data, record)
 }
 
-/// Ends the founding or the resynchronisation once the node has joined its group. It runs on a
-/// core, and leaves alone a resynchronisation that damage has requested meanwhile.
+/// Ends the founding or the resynchronisation once the node has joined its group. Runs on a core. If damage has
+/// requested another resynchronisation meanwhile, that request stays.
 pub async fn complete_start(data_dir: &Path) -> Result<()> {
     for name in [FOUNDING, RESYNCING] {
         let marker = data_dir.join(name);

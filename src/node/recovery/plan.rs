@@ -1,8 +1,9 @@
-//! Founds a cluster anew on one stopped member, after its quorum is lost for good: from what is left in its data directory
-//! and on its drives, or from a backup. [`Recovery::plan`] builds the new store, and [`Recovery::run`] puts it in place.
+//! Founds a cluster again on one stopped node, after its quorum or its data directory is permanently lost. The
+//! metadata comes from what is left in the data directory and on the drives, or from a backup. [`Recovery::plan`]
+//! builds the new store, and [`Recovery::run`] puts it in place.
 //!
-//! The recovered cluster keeps its id, on which the master keys depend, and draws a new timeline. The former members do not know
-//! that timeline, so they and the recovered cluster refuse each other.
+//! The recovered cluster keeps its id, on which the master keys depend, and begins a new timeline. The former members
+//! are on another timeline, so they and the recovered cluster refuse each other.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -42,7 +43,7 @@ pub struct RecoveryOptions<'a> {
     pub from: Option<&'a BackupFile>,
     /// Whether to go back to the time of the backup, even if a log continues it.
     pub discards_log: bool,
-    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the one with the longest log.
+    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the longest log that was not abandoned.
     pub timeline: Option<u64>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
@@ -67,7 +68,7 @@ pub enum Confirmation {
     Unnecessary,
 }
 
-/// The summary of a copy of the metadata.
+/// The summary of a metadata store or a backup.
 #[derive(Default)]
 pub struct Summary {
     /// The term and the index of its last log entry; `None` if it is empty.
@@ -105,7 +106,7 @@ impl Summary {
         })
     }
 
-    /// Returns how far the copy reaches.
+    /// Returns how far the metadata reaches.
     pub fn position(&self) -> Position {
         let (term, index) = self.end.unwrap_or_default();
         Position {
@@ -129,17 +130,17 @@ pub struct Recovery<'a> {
     _drive_locks: Vec<File>,
     /// Where the entries of the new store end.
     tip: LogTip,
-    /// The tips of all logs that the disks have or know of.
+    /// The tips of all logs outside `replaced/`, and the tips that the manifests record.
     seen: Vec<LogTip>,
-    /// The timelines with entries that this one lacks, and whose loss nobody has confirmed.
+    /// The timelines with entries that are missing from the new store, and whose loss nobody has confirmed.
     pub divergent_timelines: Vec<OtherTimeline>,
-    /// What was found while that store was built.
+    /// What the salvage found while it built the new store.
     pub findings: Findings,
     /// The node's record.
     pub node: NodeRecord,
     /// The origin of the metadata.
     pub source: Source<'a>,
-    /// That metadata.
+    /// The summary of the new store.
     pub summary: Summary,
     /// With a backup: how far the node's own metadata reaches, if it has any.
     pub own_position: Option<Position>,
@@ -175,6 +176,7 @@ impl BackupFile {
             .snapshot();
         let settings = read::settings(&rows).map_err(failed)?;
         require_recent(settings.raised_generation).map_err(|error| self.unusable(&error))?;
+
         let backup = read::backup(&rows)
             .map_err(failed)?
             .ok_or_else(|| self.unusable(&"it does not name its cluster"))?;
@@ -229,6 +231,7 @@ fn node_id(identity: Option<&Identity>, drives: &[PathBuf]) -> Result<Option<Vec
 impl<'a> Recovery<'a> {
     /// Builds the metadata, and checks that the recovery is possible.
     pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
+        // With a backup, also read the node's own metadata, so that the operator can be warned if it is newer.
         let own_position = match options.from {
             Some(_) => local_position(data, options.drives)
                 .inspect_err(|error| note(format_args!("{error}")))
@@ -245,6 +248,7 @@ impl<'a> Recovery<'a> {
             return Err(recovery.needs_backup(cause.as_deref().unwrap_or("it holds no metadata")));
         }
 
+        // Find this node among the members. A lost node record is rebuilt from the backup or from a checkpoint.
         if let Source::Backup(_, backup, _) = &recovery.source {
             recovery.identify(&backup.clone(), options.node)?;
         } else if !recovery.node.is_valid() {
@@ -253,6 +257,8 @@ impl<'a> Recovery<'a> {
                 description.ok_or_else(|| recovery.needs_backup("it has no identity"))?;
             recovery.identify(&description, None)?;
         }
+
+        // Refuse now, before anything is changed, if the metadata does not list this node.
         recovery.survivor()?;
         Ok(recovery)
     }
@@ -268,6 +274,7 @@ impl<'a> Recovery<'a> {
         let id = node_id(identity.as_ref(), options.drives)?.unwrap_or_default();
         let survey = sources::survey(&paths, &id);
 
+        // If the identity is lost, the newest manifest still describes the node.
         let node = identity.as_ref().map(|identity| identity.record.clone());
         let node = node
             .or_else(|| sources::node_record(&survey))
@@ -308,8 +315,9 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Returns why the metadata may lack acknowledged writes; `None` if the drives prove that it has them all. With
-    /// `may_trust_own_log`, it is also proof that the data directory's log has survived from a checkpoint to its end.
+    /// Returns why acknowledged writes may be missing from the metadata; `None` if the drives prove that none is
+    /// missing. With `may_trust_own_log`, a log in the data directory that is intact from a checkpoint to its end is
+    /// proof too.
     pub fn possible_data_loss(&self, may_trust_own_log: bool) -> Option<PossibleLoss> {
         let has_metadata = |member: &MemberRecord| member.is_counted() && !member.is_detached;
         if self.others().iter().any(has_metadata) {
@@ -329,7 +337,8 @@ impl<'a> Recovery<'a> {
         self.survey.possible_data_loss(&self.tip, &self.findings)
     }
 
-    /// Returns why the drives of a single node do not vouch for the metadata.
+    /// Returns why the drives of a single node do not prove that the metadata is complete; `None` if they do, or if
+    /// they belong to a cluster's member.
     pub fn possible_data_loss_on_drives(&self) -> Option<PossibleLoss> {
         if !self.survey.is_of_only_voter() {
             return None;
@@ -337,7 +346,7 @@ impl<'a> Recovery<'a> {
         self.survey.possible_data_loss(&self.tip, &self.findings)
     }
 
-    /// Whether the new store has all that a start with an undamaged data directory would have had.
+    /// Whether the new store has every entry that the node would have had with an undamaged data directory.
     fn is_own_log_complete(&self) -> bool {
         let own_log = self.data.before_replacement(LOG_DIR);
         own_log.is_ok_and(|path| self.findings.complete.contains(&path))
@@ -354,7 +363,8 @@ impl<'a> Recovery<'a> {
         ))
     }
 
-    /// Finds this node among the members. If its record is lost, makes it anew for the cluster that `backup` names.
+    /// Finds this node among the members. If the node record is lost, rebuilds it for the cluster that `backup`
+    /// names.
     fn identify(&mut self, backup: &BackupRecord, name: Option<&str>) -> Result<()> {
         let id = self.node.is_valid().then(|| self.node.node.clone());
         let id = id.or(drives::owner(self.drives)?);
@@ -364,6 +374,7 @@ impl<'a> Recovery<'a> {
             (None, Some(name)) => member.record.name == name,
             (None, None) => members.len() == 1,
         });
+
         let Some(member) = member else {
             let names: Vec<&str> = members
                 .iter()
@@ -375,18 +386,21 @@ impl<'a> Recovery<'a> {
                 names.join(", ")
             )));
         };
+
         if name.is_some_and(|name| name != member.record.name) {
             return Err(Error::usage(format!(
                 "the data belongs to the node {}: correct or omit --node",
                 member.record.name
             )));
         }
+
         if !self.node.is_valid() {
             self.node = record_of(member, backup);
         }
         Ok(())
     }
 
+    /// Returns this node's entry among the members of the new store.
     pub(super) fn survivor(&self) -> Result<Member> {
         let mut members = self.summary.members.iter();
         let own = members.find(|member| member.number == self.node.number());
@@ -398,7 +412,8 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// The directories of the drives that the recovered node uses even without a `--drive`, except for the data directory.
+    /// The directories of the drives that the recovered node uses even without a `--drive`. The data directory is not
+    /// included.
     pub fn claimed_drives(&self) -> Vec<PathBuf> {
         let mut paths = self.data.drive_paths();
         for path in drives::of_node(self.drives, &self.node.node).into_values() {
@@ -409,7 +424,7 @@ impl<'a> Recovery<'a> {
         paths
     }
 
-    /// The directories of the node's further drives, which the recovered node does not use even with a `--drive`.
+    /// The directories of the node's other drives, which the recovered node does not use even with a `--drive`.
     pub fn unclaimed_drives(&self) -> Vec<PathBuf> {
         let mut known_numbers = drives::numbers(self.drives);
         known_numbers.extend(self.data.claimed_numbers());
@@ -440,6 +455,8 @@ impl<'a> Recovery<'a> {
         let mut survivor = self.survivor()?;
         let data = self.data;
         let is_lossless = confirmation == Confirmation::Unnecessary;
+
+        // From here until `end_recovery`, the phase keeps the node from serving half-replaced files.
         data.begin_recovery(if is_lossless {
             Phase::Restoring
         } else {
@@ -447,6 +464,7 @@ impl<'a> Recovery<'a> {
         })?;
         data.set_aside_both()?;
 
+        // Begin a new timeline, on which this node is the only member.
         let timeline = random_u64().max(1);
         let record = NodeRecord {
             timeline,
@@ -460,11 +478,13 @@ impl<'a> Recovery<'a> {
         survivor.record.public_key = identity::load(data.path())?.public_key()?;
         data.adopt_drives(&survivor.record, self.drives)?;
 
+        // Put the new store in place.
         let store = data.path().join(METADATA_DIR);
         files::rename(&self.store, &store)?;
         data.create_private_dirs()?;
         let kv = DiskKv::open(&store).map_err(failed)?;
 
+        // Create the Raft group again, with a new log.
         let manifests = self.survey.drives.iter().flat_map(|drive| &drive.manifest);
         let terms = Terms {
             is_lossless,

@@ -1,10 +1,9 @@
-//! Compares copies of the metadata, for `recover` and `join --readmit`. Does no I/O.
+//! Compares the metadata of survivors, for `recover` and `join --readmit`. Does no I/O.
 //!
-//! Within one history, the copy with the higher term, and then the higher index, has every
-//! acknowledged write of the other. A recovery forks the history and begins a new term, so the
-//! recovered copy looks newer even if another surviving copy has more of the writes from before the
-//! recovery. Such copies are therefore compared by the log entry at which their histories forked. A
-//! recovery that is in the history of both copies is ignored.
+//! On one timeline, the survivor with the higher term, and then the higher index, has every acknowledged write of the
+//! other. A recovery forks the timeline and begins a new term. So a recovered survivor looks newer even if another
+//! survivor has more of the writes from before the recovery. Such survivors are therefore compared by the log entry
+//! at which their timelines forked. A recovery that both survivors went through is ignored.
 
 use std::fmt;
 
@@ -35,7 +34,8 @@ impl fmt::Display for LogEntry {
     }
 }
 
-/// The last recovery in the history of a copy, or the first of several without a confirmation between them. Field numbers are frozen.
+/// The last recovery that the metadata went through. If several followed each other without a confirmation, it is the
+/// first of them. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Fork {
     /// The last entry that the recovery kept.
@@ -47,7 +47,7 @@ pub struct Fork {
 }
 
 impl Fork {
-    /// Returns the recovery that a copy's settings record; `None` if it has had none.
+    /// Returns the recovery that the settings record; `None` if there has been none.
     pub fn of(settings: &SettingsRecord) -> Option<Fork> {
         let kept = LogEntry {
             term: settings.recovered_term,
@@ -60,32 +60,32 @@ impl Fork {
     }
 }
 
-/// How far a copy of the metadata reaches.
+/// How far a survivor's metadata reaches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// Its last entry.
     pub end: LogEntry,
-    /// The recovery at which its history diverged from that of the other survivors.
+    /// The recovery at which its timeline forked from that of the other survivors.
     pub fork: Option<Fork>,
-    /// The copy's latest recoveries, oldest first. Recoveries before generation 8 are not listed.
+    /// Its latest recoveries, oldest first. Recoveries before generation 8 are not listed.
     pub recoveries: Vec<RecoveryRecord>,
 }
 
-/// The writes in a former member's copy that a recovered cluster does not have.
+/// The writes of a former member that are missing from a recovered cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lack {
-    /// Nothing.
+    /// No write is missing.
     Nothing,
-    /// The writes up to the end of that copy, which would have been the better one to recover from.
+    /// The writes up to the end of the member's log. The member would have been the better one to recover from.
     LaterWrites,
-    /// The writes up to this entry, which an unconfirmed recovery of that copy has kept.
+    /// The writes up to this entry, which an unconfirmed recovery of the member has kept.
     BetterRecovery(LogEntry),
-    /// At most the writes since a recovery of that copy, which has kept only the entries up to this one.
+    /// At most the writes since the member's own recovery, which kept only the entries up to this one.
     WritesSinceRecovery(LogEntry),
 }
 
 impl Position {
-    /// The last entry of the history that the copy shares with the other survivors.
+    /// The last entry before an unconfirmed recovery forked the timeline, or else the last entry of all.
     pub fn shared_end(&self) -> LogEntry {
         match self.fork {
             Some(fork) if !fork.is_confirmed => fork.kept,
@@ -93,24 +93,24 @@ impl Position {
         }
     }
 
-    /// The entries from which the copy was recovered again after its fork, oldest first.
+    /// The entries from which the metadata was recovered again after its fork, oldest first.
     pub fn later_forks(&self) -> Vec<LogEntry> {
         let kept = self.recoveries.iter().map(LogEntry::kept_by);
         kept.filter(|kept| self.fork.is_some_and(|fork| *kept > fork.kept))
             .collect()
     }
 
-    /// Whether this copy is the better one to recover from.
+    /// Whether this survivor is the better one to recover from.
     pub fn is_ahead_of(&self, other: &Position) -> bool {
         self.rank() > other.rank()
     }
 
-    /// Whether the copy comes from a recovery that may have lost writes, and that nobody has confirmed.
+    /// Whether the metadata comes from a recovery that may have lost writes, and that nobody has confirmed.
     pub fn is_unconfirmed(&self) -> bool {
         self.fork.is_some_and(|fork| !fork.is_confirmed)
     }
 
-    /// Whether `other` has entries that this copy lacks, although no operator has confirmed their loss.
+    /// Whether `other` has entries that are missing here, although no operator has confirmed their loss.
     pub fn has_overlooked(&self, other: &Position) -> bool {
         let forks = self.recoveries_since_parting(other);
         let was_chosen = forks.iter().any(|recovery| !recovery.is_automatic);
@@ -120,7 +120,7 @@ impl Position {
         self.lacks_entries_of(other)
     }
 
-    /// Whether `other` has entries that are not in this copy's history.
+    /// Whether `other` has entries that are missing from this survivor's metadata.
     pub fn lacks_entries_of(&self, other: &Position) -> bool {
         let forks = self.recoveries_since_parting(other);
         let has_own_fork = !other.recoveries_since_parting(self).is_empty();
@@ -135,7 +135,7 @@ impl Position {
         &self.recoveries[shared.map_or(0, |index| index + 1)..]
     }
 
-    /// The entries by which copies are compared, the most significant first.
+    /// The entries by which survivors are compared, the most significant first.
     fn rank(&self) -> Vec<LogEntry> {
         match self.fork {
             Some(fork) if !fork.is_confirmed => {
@@ -145,9 +145,9 @@ impl Position {
         }
     }
 
-    /// Compares this copy with a cluster that has been through these `recoveries`, and whose own fork has kept the entries up to
-    /// `last_kept`. Returns what the cluster lacks, and the entry from which it was recovered when
-    /// the two histories parted.
+    /// Compares this survivor with a cluster that went through these `recoveries`, and whose own fork kept the
+    /// entries up to `last_kept`. Returns which writes are missing from the cluster, and the entry at which the two
+    /// timelines forked.
     pub fn compare_with_cluster(
         &self,
         last_kept: LogEntry,
@@ -160,12 +160,15 @@ impl Position {
         else {
             return (self.compare_with_recovery(last_kept), last_kept);
         };
+
         let Some(last_kept) = next_fork(recoveries, shared_recovery) else {
-            // The cluster has continued the history that the copy was in.
+            // The cluster has not been recovered since, so only the survivor can have forked.
             let lack = next_fork(&self.recoveries, shared_recovery)
                 .map_or(Lack::Nothing, Lack::WritesSinceRecovery);
             return (lack, LogEntry::kept_by(shared_recovery));
         };
+
+        // The cluster has forked since the shared recovery. Compare that fork with the survivor's fork or end.
         let lack = match next_fork(&self.recoveries, shared_recovery) {
             Some(own_fork) if own_fork > last_kept => Lack::BetterRecovery(own_fork),
             Some(own_fork) => Lack::WritesSinceRecovery(own_fork),
@@ -175,13 +178,13 @@ impl Position {
         (lack, last_kept)
     }
 
-    /// Compares this copy with a cluster whose recovery has kept the entries up to `last_kept`, if
-    /// they share no known recovery.
+    /// Compares this survivor with a cluster whose recovery kept the entries up to `last_kept`, if the two share no
+    /// known recovery.
     fn compare_with_recovery(&self, last_kept: LogEntry) -> Lack {
         match self.fork {
             Some(fork) if fork.kept > last_kept && fork.is_confirmed => Lack::LaterWrites,
             Some(fork) if fork.kept > last_kept => Lack::BetterRecovery(fork.kept),
-            // Every entry after a fork has a higher term, so a cluster that has kept no such term has none of them.
+            // Every entry after a fork has a higher term. A cluster that kept no such term has none of those entries.
             Some(fork) if !fork.is_confirmed || last_kept.term == fork.kept.term => {
                 Lack::WritesSinceRecovery(fork.kept)
             }
@@ -261,7 +264,7 @@ mod tests {
         }
     }
 
-    /// A copy that has been through these recoveries, none of which is confirmed.
+    /// Returns the position of a survivor that went through these recoveries, none of which is confirmed.
     fn after(recoveries: &[RecoveryRecord], end: LogEntry) -> Position {
         Position {
             recoveries: recoveries.to_vec(),

@@ -1,7 +1,7 @@
 //! Sorts the logs on a node's disks into groups that can be combined, and puts the best group first. Does no I/O.
 //!
-//! Equal entry ids mean equal entries only in logs of which one contains the other. So each group has a *head*, and
-//! otherwise only logs of the same timeline that the head contains.
+//! Two logs can have different entries with the same id, unless one log contains the other. So each group has one log
+//! as its *head*, and its other members are the logs of the same timeline that the head contains.
 
 use std::cmp::Reverse;
 
@@ -12,7 +12,7 @@ use raft::offline::LogTip;
 pub struct Group {
     /// The tip of the log that goes furthest.
     pub head: LogTip,
-    /// The positions of all its logs in the list that was given.
+    /// The indexes of the group's logs in the argument of [`rank`].
     pub members: Vec<usize>,
 }
 

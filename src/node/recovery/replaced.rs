@@ -1,5 +1,6 @@
-//! Sets a node's Raft log and metadata store aside, for a resynchronisation or a recovery. They move to `replaced/`, which the next
-//! such event renames to `replaced.1/`, and so on. They may be the only copy of some writes, so only the operator deletes them.
+//! Moves a node's Raft log and metadata store to `replaced/`, for a resynchronisation or a recovery. The next such
+//! event renames that directory to `replaced.1/`, and so on. Some writes may exist nowhere else, so only the operator
+//! deletes these directories.
 //!
 //! The directory's [`Phase`] makes each step safe to interrupt:
 //!
@@ -9,7 +10,7 @@
 //! | R2 | `Resyncing`       | the node has not caught up with the cluster yet | go on; further damage leaves `replaced/` as it is |
 //! | R3 | either            | the other members never came                    | `recover` moves the log and the store back first  |
 //! | R4 | `Recovering`      | `recover` was interrupted                       | `serve` refuses; `recover` starts over            |
-//! | R5 | `Restoring`       | a restoration from the drives was interrupted   | `serve` starts it over                            |
+//! | R5 | `Restoring`       | a restore from the drives was interrupted       | `serve` starts it over                            |
 
 use std::path::{Path, PathBuf};
 
@@ -24,9 +25,9 @@ use crate::error::Result;
 /// The directory that holds the former log and store.
 pub const REPLACED_DIR: &str = "replaced";
 
-/// Makes the next start of the node in this data directory resynchronise.
+/// Makes the node in this data directory resynchronise at its next startup.
 pub fn request_resync(data_dir: &Path, incarnations: IncarnationLogFate) -> Result<()> {
-    // In any other phase, `replaced/` holds what was set aside for the event that is not over yet.
+    // In any other phase, `replaced/` belongs to a resynchronisation or a recovery that has not ended yet.
     if matches!(Phase::read(data_dir)?, Phase::Normal | Phase::Founding) {
         archive(data_dir)?;
     }
@@ -39,6 +40,7 @@ fn archive(data_dir: &Path) -> Result<()> {
     if !current.join(METADATA_DIR).exists() && !current.join(LOG_DIR).exists() {
         return Ok(());
     }
+
     let mut number = 1;
     loop {
         let archived = data_dir.join(format!("{REPLACED_DIR}.{number}"));
@@ -66,6 +68,8 @@ impl DataDir {
                 if incarnations == IncarnationLogFate::Keep {
                     self.copy_incarnations_back()?;
                 }
+
+                // Change the phase last, so that a crash repeats the steps above.
                 Phase::Resyncing.write(self.path())?;
                 Ok(Phase::Resyncing)
             }
@@ -73,13 +77,14 @@ impl DataDir {
         }
     }
 
-    /// Copies the incarnation log from the log that was set aside, unless it is damaged too.
+    /// Copies the incarnation log from `replaced/` into the new log directory, unless it is damaged too.
     fn copy_incarnations_back(&self) -> Result<()> {
         let old_log = self.path().join(REPLACED_DIR).join(LOG_DIR);
         let incarnations = old_log.join(INCARNATION_LOG_FILE);
         if !raft::offline::is_incarnation_log(&incarnations) {
             return Ok(());
         }
+
         let bytes = files::read(&incarnations, Secrecy::Public)?;
         files::replace_secret(
             &self.path().join(LOG_DIR).join(INCARNATION_LOG_FILE),
@@ -87,19 +92,21 @@ impl DataDir {
         )
     }
 
-    /// Moves the log's or the store's directory to `replaced/`. If an earlier step has done that, deletes the newer one.
+    /// Moves the log's or the store's directory to `replaced/`. If `replaced/` already has a directory of that name,
+    /// the current one was created after the move, and is deleted instead.
     pub fn set_aside(&self, name: &str) -> Result<()> {
         let current = self.path().join(name);
         let aside = self.path().join(REPLACED_DIR).join(name);
         if aside.exists() || !current.exists() {
             return files::remove(&current);
         }
+
         files::make_private_dir(&self.path().join(REPLACED_DIR))?;
         files::rename(&current, &aside)
     }
 
-    /// Moves the log and the store to `replaced/` for a recovery. An empty directory stands in for one that is missing, so
-    /// that after an interruption the new files are not taken for the old ones.
+    /// Moves the log and the store to `replaced/` for a recovery. If one is missing, an empty placeholder goes there,
+    /// so that a repeated recovery does not mistake the new files for the old ones.
     pub fn set_aside_both(&self) -> Result<()> {
         let replaced = self.path().join(REPLACED_DIR);
         files::make_private_dir(&replaced)?;
@@ -108,6 +115,7 @@ impl DataDir {
             self.set_aside(name)?;
             files::make_private_dir(&replaced.join(name))?;
         }
+
         files::sync_dir(&replaced)?;
         files::sync_dir(self.path())
     }
@@ -124,8 +132,8 @@ impl DataDir {
             .collect()
     }
 
-    /// Returns the log's or the store's directory from before a recovery or a resynchronisation that has not ended, or else
-    /// the current one.
+    /// Returns the log's or the store's directory as it was before an unfinished recovery or resynchronisation. If
+    /// none is unfinished, returns the current directory.
     pub fn before_replacement(&self, name: &str) -> Result<PathBuf> {
         let aside = self.path().join(REPLACED_DIR).join(name);
         if Phase::read(self.path())?.is_recovery() && aside.exists() {
@@ -134,7 +142,7 @@ impl DataDir {
         self.before_resync(name)
     }
 
-    /// Returns the log's or the store's directory from before a resynchronisation that has not ended, or else the current one.
+    /// Like [`DataDir::before_replacement`], but considers only a resynchronisation.
     fn before_resync(&self, name: &str) -> Result<PathBuf> {
         let aside = self.path().join(REPLACED_DIR).join(name);
         let phase = Phase::read(self.path())?;
@@ -148,6 +156,7 @@ impl DataDir {
 
     /// Undoes a resynchronisation that has not ended, and puts the directory into `phase` until [`DataDir::end_recovery`].
     pub fn begin_recovery(&self, phase: Phase) -> Result<()> {
+        // An unfinished resynchronisation may have only part of the metadata, so move the old files back.
         for name in [METADATA_DIR, LOG_DIR] {
             let before = self.before_resync(name)?;
             let current = self.path().join(name);
@@ -156,6 +165,8 @@ impl DataDir {
                 files::rename(&before, &current)?;
             }
         }
+
+        // When a recovery is repeated, `replaced/` already holds the files that it recovers from.
         if !Phase::read(self.path())?.is_recovery() {
             archive(self.path())?;
         }
@@ -166,7 +177,7 @@ impl DataDir {
     pub fn end_recovery(&self) -> Result<()> {
         Phase::Normal.write(self.path())?;
 
-        // Remove the stand-ins of `set_aside_both`.
+        // Remove the empty placeholders that `set_aside_both` has created.
         let replaced = self.path().join(REPLACED_DIR);
         for path in [
             replaced.join(METADATA_DIR),

@@ -21,7 +21,8 @@ use crate::identity::NodeRecord;
 /// The directory in which stores are built.
 const SCRATCH_DIR: &str = "recovery.tmp";
 
-/// Reads those of the directories that are drives of the node with this id. One that cannot be read counts as absent.
+/// Reads the metadata in those `paths` that hold a drive of the node with this id. An unreadable drive counts as
+/// absent.
 pub fn survey(paths: &[PathBuf], node: &[u8]) -> DriveSurvey {
     let mut distinct: Vec<PathBuf> = Vec::new();
     for path in paths {
@@ -47,8 +48,7 @@ pub fn survey(paths: &[PathBuf], node: &[u8]) -> DriveSurvey {
     survey
 }
 
-/// Reads the metadata on one drive. An executor cannot end while a read hangs, so call this on a thread that can be left
-/// behind.
+/// Reads the metadata on one drive. This blocks while the drive hangs, so call it on a thread that can be abandoned.
 pub fn read_drive(number: u32, path: &Path) -> std::result::Result<DriveMetadata, String> {
     let result = block_on(DriveMetadata::read(number, path)).flatten();
     result.map_err(|error| error.to_string())
@@ -88,7 +88,7 @@ impl Drop for Scratch {
 /// A store that was built from one group of logs.
 #[derive(Default)]
 pub struct Candidate {
-    /// The number by which an operator chooses it.
+    /// The value of `--timeline` that chooses this store.
     pub id: u64,
     /// Where the store's entries end.
     pub tip: LogTip,
@@ -98,13 +98,13 @@ pub struct Candidate {
     pub findings: Findings,
 }
 
-/// Metadata with entries that the chosen metadata lacks.
+/// A timeline with entries that are missing from the chosen metadata.
 pub struct OtherTimeline {
     /// The value of `--timeline` that chooses it.
     pub id: u64,
     /// What it holds.
     pub summary: Summary,
-    /// Whether an earlier recovery, which is not confirmed yet, has already chosen against it.
+    /// Whether an earlier recovery, which is not confirmed yet, has already abandoned this timeline.
     pub is_abandoned: bool,
 }
 
@@ -114,11 +114,11 @@ pub struct Choice {
     /// The chosen store, which is empty if nothing could be salvaged.
     pub best: Candidate,
     pub others: Vec<OtherTimeline>,
-    /// The tips of all logs that the disks have or know of, outside `replaced/`.
+    /// The tips of all logs outside `replaced/`, and the tips that the manifests record.
     pub seen: Vec<LogTip>,
 }
 
-/// A log, and the store that lies beside it.
+/// What is left of the metadata in one place: a log, and the store beside it if there is one.
 struct Remains {
     log: PathBuf,
     store: Option<PathBuf>,
@@ -133,7 +133,8 @@ struct Builder<'a> {
     damage: Vec<String>,
 }
 
-/// Builds the store that `options` ask for, or else the best one. The data directory's identity names `own_timeline`.
+/// Builds the store that `options` ask for, or else the best one. `own_timeline` is the timeline in the node's
+/// identity.
 pub fn choose(
     data: &DataDir,
     own_timeline: u64,
@@ -170,7 +171,7 @@ pub fn choose(
 }
 
 impl Builder<'_> {
-    /// Chooses the group that takes the backup furthest.
+    /// Continues the backup with each group of logs, and chooses the result that reaches furthest.
     fn continue_backup<'a>(
         &mut self,
         groups: impl Iterator<Item = (&'a LogTip, Vec<&'a Remains>)>,
@@ -184,7 +185,7 @@ impl Builder<'_> {
             }
         }
 
-        // A backup does not say which branch it was taken from.
+        // A backup does not say which branch it was taken from. A random timeline matches no log on the disks.
         let last_index = choice.best.tip.last_index;
         let unknown = TimelineHistory::of_timeline(engine::io::random_u64());
         choice.best.tip = LogTip::new(unknown, last_index, last_index);
@@ -198,6 +199,7 @@ impl Builder<'_> {
         archives: &'a [Remains],
         wanted: Option<u64>,
     ) -> Result<Choice> {
+        // An archive, which is a log in `replaced/`, can be chosen only by its id.
         let (chosen_archives, archives): (Vec<_>, Vec<_>) = archives
             .iter()
             .partition(|archive| Some(archive.tip.id()) == wanted);
@@ -224,13 +226,14 @@ impl Builder<'_> {
             }
         };
 
-        // What an operator has set aside is offered again only until the confirmation.
+        // Offer the archives that an earlier recovery has abandoned, but only until that recovery is confirmed.
         let abandoned = archives
             .into_iter()
             .filter(|archive| best.tip.has_abandoned(&archive.tip));
         groups.extend(abandoned.map(|archive| (&archive.tip, vec![archive])));
         let offers_abandoned = best.summary.position().is_unconfirmed();
 
+        // Build the other timelines too, so that the operator can see what each holds.
         let mut others = Vec::new();
         for (head, members) in &groups {
             let is_abandoned = best.tip.has_abandoned(head);
@@ -279,11 +282,12 @@ impl Builder<'_> {
             return Ok(None);
         }
 
-        // The history of a member, or of version 0.4, does not list the earlier timelines.
+        // The timeline history of a cluster's member, or of version 0.4, does not list the earlier timelines.
         let mut history = head.history.clone();
         if !history.has_nonce() {
             history.unlisted_index = summary.recoveries.last().map_or(0, |last| last.index);
         }
+
         Ok(Some(Candidate {
             id: head.id(),
             tip: LogTip::new(history, findings.last_index, findings.last_index),
@@ -313,12 +317,12 @@ fn find_remains(data: &DataDir, own_timeline: u64, survey: &DriveSurvey) -> Resu
     Ok(remains)
 }
 
-/// Returns what earlier recoveries have moved to `replaced/`, unless one of the `logs` has it too.
+/// Returns the logs in `replaced/`, `replaced.1/` and so on, except those that one of the `logs` contains.
 fn find_archives(data: &DataDir, logs: &[LogTip]) -> Result<Vec<Remains>> {
     let mut archives = Vec::new();
     for directory in data.replaced_directories() {
         let log = directory.join(LOG_DIR);
-        // Without a history, the timeline of the log is not known.
+        // Without a timeline history, the timeline of the log is not known.
         let Some(history) = offline_work(async { Ok(TimelineHistory::read(&log).await) })? else {
             continue;
         };
@@ -333,7 +337,7 @@ fn find_archives(data: &DataDir, logs: &[LogTip]) -> Result<Vec<Remains>> {
     Ok(archives)
 }
 
-/// Reads the tip of a log in the data directory. If that fails, the salvage of the log reports why.
+/// Reads the tip of a log in the data directory; `None` if it is empty or unreadable. The salvage reports the cause.
 fn read_tip(directory: &Path, timeline: u64) -> Result<Option<LogTip>> {
     offline_work(async { Ok(LogTip::read(directory, timeline).await.unwrap_or(None)) })
 }
@@ -344,7 +348,8 @@ fn if_not_empty(store: PathBuf) -> Option<PathBuf> {
     (store.exists() && !is_empty).then_some(store)
 }
 
-/// Adds the store at `path`. If one of version 0.3 is there too, adds a copy of that, which it writes to `converted`.
+/// Adds the store at `path` to `sources`. If a store of version 0.3 is there too, converts it into a new store at
+/// `converted`, and adds that as well.
 fn add_store(path: &Path, converted: &Path, sources: &mut Sources) -> raft::Result<()> {
     let kv = DiskKv::open(path)?;
     sources.stores.push(Box::new(kv.long_snapshot()));

@@ -29,7 +29,7 @@ pub struct OpenStore {
     pub kv: Arc<DiskKv>,
     /// The phase in which the node starts.
     pub phase: Phase,
-    /// Refuses a drive that was mounted only after the decision, if its metadata would have changed the decision.
+    /// Checks a drive that is mounted only after the decision, and refuses it if it would have changed the decision.
     pub drive_check: DriveCheck,
 }
 
@@ -54,6 +54,7 @@ pub fn open(
     flags: &[PathBuf],
     memory: StoreMemory,
 ) -> Result<OpenStore> {
+    // After a resynchronisation or a restore, examine the directory again. Only one such repair is tried.
     let mut record = record.clone();
     let mut has_repaired = false;
     loop {
@@ -79,6 +80,7 @@ pub fn open(
                 request_resync(data.path(), IncarnationLogFate::Keep)?;
             }
             Decision::Restore(reason) => {
+                // Close the store before the restore moves its files.
                 drop(found.opened);
                 automatic::restore(data, &found.flags, &reason)?;
                 record = identity::load(data.path())?.record;
@@ -88,14 +90,15 @@ pub fn open(
     }
 }
 
-/// Returns the check of a drive that a running node takes back. It refuses metadata that the node's log lacks.
+/// Returns the check for a drive that returns while the node runs. The check refuses a drive with entries that are
+/// missing from the node's log.
 pub fn check_while_running(data: &DataDir) -> DriveCheck {
     let directory = data.path().join(LOG_DIR);
     Arc::new(move |number, path| {
         let history = block_on(TimelineHistory::read(&directory));
         let history = history.map_err(|error| format!("it cannot be examined: {error}"))?;
 
-        // No disk can be further along the branch that this very process writes.
+        // No drive can be ahead on the branch that this process writes, so the log counts as endless.
         match history.filter(TimelineHistory::has_nonce) {
             Some(history) => check_drive(&LogTip::new(history, u64::MAX, u64::MAX), number, path),
             None => Ok(()),
@@ -103,6 +106,7 @@ pub fn check_while_running(data: &DataDir) -> DriveCheck {
     })
 }
 
+/// Fails unless the log that ends at `own` supersedes every tip on the drive.
 fn check_drive(own: &LogTip, number: u32, path: &Path) -> std::result::Result<(), String> {
     let drive = sources::read_drive(number, path);
     let drive = drive.map_err(|cause| format!("its metadata cannot be read: {cause}"))?;
@@ -117,6 +121,8 @@ fn check_drive(own: &LogTip, number: u32, path: &Path) -> std::result::Result<()
     )
 }
 
+/// Collects the facts for the decision. Also completes a requested move to `replaced/`, and brings the store up to
+/// date.
 fn examine(
     data: &DataDir,
     record: &NodeRecord,
@@ -140,8 +146,8 @@ fn examine(
         }
     };
 
-    // A drive that was absent during a restore is welcome back. But after `recover`, the directory may only be testing a
-    // backup, so a flag alone gives it no drive.
+    // After a restore, a flag may bring back a drive that was absent. After `recover`, a flag is not enough, because
+    // this directory may only be testing a backup while another directory uses the drive.
     let mut flags = flags.to_vec();
     let was_restored = opened
         .as_ref()
@@ -151,11 +157,12 @@ fn examine(
         flags = data.without_unclaimed(flags, &record.node);
     }
 
-    // The other members know better than a member's drives.
+    // A cluster's member is checked against the other members, so its drives need no survey.
     let mut survey = DriveSurvey::default();
     if !record.has_peers() {
         survey = sources::survey(&[&flags[..], &data.drive_paths()].concat(), &record.node);
     }
+
     Ok(Examination {
         contents,
         opened,
@@ -164,6 +171,7 @@ fn examine(
     })
 }
 
+/// Tells damage to the log itself from damage to the other files of the data directory.
 fn classify_damage(data: &DataDir, cause: String) -> Result<Contents> {
     let log = log_at(&data.path().join(LOG_DIR));
     if offline_work(async { Ok(offline::is_log_damaged(&log).await) })? {
@@ -173,20 +181,21 @@ fn classify_damage(data: &DataDir, cause: String) -> Result<Contents> {
     }
 }
 
-/// Whether the latest recovery was one that the node made by itself.
+/// Whether the latest recovery was a restore, which the node runs without an operator.
 fn was_restored(kv: &DiskKv) -> Result<bool> {
     let recoveries = read::recoveries(&kv.snapshot());
     let recoveries = recoveries.map_err(|error| Error::cannot_open_metadata(&error))?;
     Ok(recoveries.last().is_some_and(|last| last.is_automatic))
 }
 
-/// Prepares the start with an intact data directory.
+/// Completes the startup of a node whose data directory is intact.
 fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<OpenStore> {
     let (Contents::Intact(own), Some((kv, phase))) = (found.contents, found.opened) else {
         unreachable!("only an intact data directory with an identity starts");
     };
     remove_legacy_store(data, &kv)?;
 
+    // Claim the drives that were absent during a restore. The decision has just accepted their metadata.
     let examined: Vec<PathBuf> = found
         .survey
         .drives
@@ -204,6 +213,7 @@ fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<Ope
         }
     }
 
+    // A single node must still check any drive that the survey has not seen.
     let has_peers = record.has_peers();
     let drive_check: DriveCheck = Arc::new(move |number, path| {
         if has_peers || examined.iter().any(|examined| examined == path) {
@@ -282,8 +292,8 @@ fn remove_legacy_store(data: &DataDir, kv: &DiskKv) -> Result<()> {
     Ok(())
 }
 
-/// Returns the handler for a running node whose store cannot be rebuilt. It ends the process. `current_record`
-/// returns the node's record.
+/// Returns the handler for a running node whose store cannot be rebuilt. The handler ends the process, after it has
+/// requested a resynchronisation if the node has peers. `current_record` returns the node's record.
 pub fn on_lost(
     data: &DataDir,
     current_record: impl Fn() -> NodeRecord + Send + Sync + 'static,

@@ -1,7 +1,9 @@
-//! Gives a node's surviving drives to a data directory that is new or older, for `recover` and `join --readmit`.
+//! Lets a new or outdated data directory *claim* a node's surviving drives, for `recover` and `join --readmit`. A
+//! node uses only drives that its data directory has claimed, because another data directory may still use the
+//! others.
 //!
-//! The flags of `serve` do not count as consent, because they come from a service's environment. `serve` claims drives
-//! only after it has restored every acknowledged write from them.
+//! The flags of `serve` do not count as an operator's consent, because they come from a service's environment.
+//! `serve` claims drives only after it has restored every acknowledged write from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -37,6 +39,7 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
                 continue;
             }
         };
+
         let first_owner = owner.get_or_insert_with(|| marker.node.clone());
         if *first_owner != marker.node {
             return Err(Error::usage(format!(
@@ -45,6 +48,7 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
             )));
         }
     }
+
     match unreadable {
         Some(error) if owner.is_none() => Err(error),
         _ => Ok(owner),
@@ -66,7 +70,7 @@ pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
 /// Returns the number of the drive in a directory, if it belongs to the node with this id. Blocks while the drive hangs.
 ///
 /// # Errors
-/// Why the drive's marker cannot be read.
+/// The drive's marker cannot be read. The text gives the cause.
 pub fn number_at(path: &Path, node: &[u8]) -> std::result::Result<Option<u32>, String> {
     let marker = probe::read_marker(path)?;
     Ok(marker
@@ -98,12 +102,15 @@ pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<File>> {
         let metadata = directory.metadata().map_err(|error| error.to_string())?;
         Ok((directory, (metadata.dev(), metadata.ino())))
     };
+
     let mut inodes = BTreeSet::new();
     let mut locks = Vec::new();
     for (path, opened) in paths.iter().zip(probe::for_each(paths.to_vec(), open)) {
         let Ok((directory, inode)) = opened else {
             continue;
         };
+
+        // Two paths may lead to one directory, and a second lock on it would fail.
         if !inodes.insert(inode) {
             continue;
         }
@@ -128,8 +135,8 @@ pub(in crate::data_dir) fn marker_owners(paths: &[PathBuf]) -> Vec<Owner> {
 }
 
 impl DataDir {
-    /// The directories of the drives that a start uses without any `--drive`, except for the data directory; empty if the record
-    /// cannot be read.
+    /// The directories of the drives that the node uses without any `--drive`. The data directory is not included.
+    /// Empty if the record cannot be read.
     pub fn drive_paths(&self) -> Vec<PathBuf> {
         let entries = self
             .drive_entries()
@@ -151,7 +158,7 @@ impl DataDir {
         claimed.map(|entry| entry.number).collect()
     }
 
-    /// Removes those `paths` that hold a drive of the node with this id, which this directory has not claimed.
+    /// Returns `paths` without those that hold an unclaimed drive of the node with this id.
     pub fn without_unclaimed(&self, mut paths: Vec<PathBuf>, node: &[u8]) -> Vec<PathBuf> {
         let record = self.read_drives().ok().flatten().unwrap_or_default();
         if !record.is_rebuilt && !record.drives.iter().any(DriveEntry::is_unclaimed) {
@@ -179,10 +186,13 @@ impl DataDir {
             .into_iter()
     }
 
-    /// Accepts the drives of this `member` although they may be newer than this directory. If the list of drives is lost, rebuilds
-    /// it from the member's record. Of those drives it claims only the ones that are in the `given` directories, now or in a later
-    /// call: the paths in the record may lead to the drives of a node that is intact, while this directory only tests a backup.
+    /// Accepts the drives of this `member` although they may be newer than this directory. If the list of drives is
+    /// lost, rebuilds it from the member's record.
+    ///
+    /// Only the drives in the `given` directories are claimed; a later call can claim more. The paths in the member's
+    /// record are not enough: this directory may only be testing a backup, while an intact node uses those drives.
     pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
+        // Without a probe count, `check_age` accepts newer drives.
         files::remove(&self.path.join(engine::drives::PROBE_FILE))?;
         self.claim_drives(member, given)
     }
@@ -229,6 +239,7 @@ impl DataDir {
                 Err(cause) => note(format_args!("{} is not used: {cause}", path.display())),
             }
         }
+
         self.write_drives(&list)
     }
 }
@@ -256,6 +267,7 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
             is_default,
             is_retired: drive.is_retired,
             had_replace_flag: true,
+
             ..DriveEntry::default()
         });
     }
@@ -276,6 +288,7 @@ fn claim(
     {
         return Ok(());
     }
+
     let absolute =
         std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
     let path = absolute
@@ -283,7 +296,8 @@ fn claim(
         .collect::<PathBuf>()
         .display()
         .to_string();
-    // The drive itself says how many stores it has.
+
+    // The number of stores stays 0 until the drive is opened, and its superblock is read.
     let claimed = DriveEntry {
         number,
         path,
@@ -291,6 +305,7 @@ fn claim(
         had_replace_flag: true,
         ..DriveEntry::default()
     };
+
     match list.drives.iter_mut().find(|entry| entry.number == number) {
         Some(entry) if entry.is_unclaimed() => {
             *entry = DriveEntry {

@@ -1,8 +1,11 @@
-//! Finds this node's drives: at each start, and while it runs.
+//! Finds this node's drives, at startup and while the node runs.
 //!
 //! The file `drives` in the data directory lists the drives, and the file `drive` on each one identifies it. So a drive is
 //! recognised at any path, and is remembered when its flag is left out. Its `superblock` says how to read it. `probe`
 //! looks into the directories, and `matcher` decides what they are.
+//!
+//! The *probe count* is a counter in the data directory and on each drive, which rises while the node runs. A drive
+//! whose count is ahead shows that the data directory is an old copy.
 
 mod adopt;
 pub mod device;
@@ -60,7 +63,8 @@ pub(super) struct DrivesRecord {
     /// exist, and add drives of its own.
     #[prost(bool, tag = "3")]
     is_rebuilt: bool,
-    /// The paths from which a drive has moved. A flag that still names one would otherwise fill a bare mount point.
+    /// The paths from which a drive has moved away. Without this list, a flag that still names such a path would turn
+    /// the bare mount point into a new drive.
     #[prost(string, repeated, tag = "4")]
     vacated: Vec<String>,
 }
@@ -76,11 +80,12 @@ impl DrivesRecord {
         })
     }
 
-    /// Whether the drive of this node with this number, which is at `path`, may be in use by another data directory.
+    /// Whether another data directory may be using this node's drive `number`, which is at `path`.
     fn is_unclaimed(&self, number: u32, path: &Path) -> bool {
         match self.drives.iter().find(|entry| entry.number == number) {
             Some(entry) => entry.is_unclaimed(),
-            // A start records a new drive before it creates its stores, so a crash leaves none.
+            // A new drive is recorded before its stores are created. So if an unrecorded drive has stores, another
+            // data directory may have added it.
             None => {
                 self.is_rebuilt && !super::core_dirs(path).is_ok_and(|stores| stores.is_empty())
             }
@@ -93,7 +98,7 @@ impl DrivesRecord {
 struct DriveEntry {
     #[prost(uint32, tag = "1")]
     number: u32,
-    /// Its directory at the last start; empty for the data directory.
+    /// Its directory at the last startup; empty for the data directory.
     #[prost(string, tag = "2")]
     path: String,
     /// See [`Marker::nonce`]; 0 if this record was rebuilt, and the drive has not been claimed since.
@@ -107,13 +112,12 @@ struct DriveEntry {
     is_default: bool,
     #[prost(bool, tag = "6")]
     is_retired: bool,
-    /// If the drive was missing at a start and has not been seen since: the data directory's probe
-    /// count at the first such start. The count goes on rising without the drive, and would hide
-    /// that the drive is newer.
+    /// The data directory's probe count at the first startup at which the drive was missing; `None` once the drive is
+    /// back. The data directory's count goes on rising without the drive, and would hide that the drive is newer.
     #[prost(uint64, optional, tag = "7")]
     missing_at_count: Option<u64>,
-    /// Whether an earlier start had a `--replaces-drive` for the drive, or the record was rebuilt
-    /// and cannot tell. Such a flag may have been left in.
+    /// Whether an earlier startup had a `--replaces-drive` for the drive, or the record was rebuilt and cannot tell.
+    /// The operator may have forgotten to remove such a flag.
     #[prost(bool, tag = "8")]
     had_replace_flag: bool,
 }
@@ -146,7 +150,7 @@ pub struct DriveOptions<'a> {
     pub check: &'a DriveCheck,
 }
 
-/// A drive of this node at start-up.
+/// A drive of this node at startup.
 #[derive(Debug)]
 pub struct Drive {
     /// Its number.
@@ -229,8 +233,8 @@ impl ExaminedDirs {
         }
     }
 
-    /// Puts the directory that should be used first, if several hold the same drive, as after `cp -a` to a new disk. That
-    /// is the one which was used last, and among equals the one that is `given` with a flag.
+    /// If several directories hold the same drive, as after `cp -a` to a new disk, moves the one to use to the front.
+    /// That is the directory with the highest probe count, and among equals the one that is `given` with a flag.
     ///
     /// # Errors
     /// Only an older copy of a drive is given.
@@ -307,6 +311,7 @@ impl DataDir {
             mirrored::mend(DRIVES_RECORD, &self.path.join(DRIVES_FILE), record);
         }
         let old_record = stored.unwrap_or_default();
+
         let (given, names_data_dir) = self.given_paths(options.paths)?;
         let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
         let removed = options.removed;
@@ -320,6 +325,7 @@ impl DataDir {
             creates_in,
         };
 
+        // Find out what each directory holds, and match that with the record.
         let mut examined = ExaminedDirs::default();
         examined.examine(
             &paths_to_examine(&old_record, match_options),
@@ -329,6 +335,7 @@ impl DataDir {
         examined.prefer_newest_copies(&given)?;
         let mut matching = examined.match_with(&old_record, match_options, options.node)?;
 
+        // Check the age of the data directory before any drive gets a superblock.
         let probe_count = self.initial_probe_count(&mut matching, &examined)?;
         let mut all = Vec::new();
         for index in 0..matching.record.drives.len() {
@@ -382,6 +389,7 @@ impl DataDir {
                  --drive that names it",
             ));
         };
+
         if let Some(entry) = old_record
             .open_directories(in_use)
             .find(|entry| overlap(Path::new(path), Path::new(&entry.path)))
@@ -393,8 +401,10 @@ impl DataDir {
                 entry.number
             )));
         }
-        // The operator has named the path, so the drive that was removed from it does not hold it any more.
+
+        // The operator has named the path, so it may be used even if a drive has moved away from it.
         old_record.vacated.retain(|vacated| vacated != path);
+
         let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
         let removed = options.removed;
         let match_options = MatchOptions {
@@ -405,6 +415,8 @@ impl DataDir {
             origin,
             creates_in: &[],
         };
+
+        // The drives in use count as found without being examined, because this process holds their locks.
         let mut examined = ExaminedDirs::default();
         for entry in old_record.open_directories(in_use) {
             examined.findings.push((
@@ -417,6 +429,8 @@ impl DataDir {
         }
         examined.examine(&given, &old_record, options);
         let mut matching = examined.match_with(&old_record, match_options, options.node)?;
+
+        // Find the drive that the directory was matched with, or the reason why there is none.
         let mut entries = matching.record.drives.iter().zip(&matching.presence);
         let matched_index = entries
             .rposition(|(entry, presence)| entry.path == *path && *presence != Presence::Unmatched);
@@ -433,11 +447,13 @@ impl DataDir {
                 return Err(Error::refused(message.unwrap_or_default()));
             }
         };
+
         self.check_age(
             &mut matching,
             &examined,
             probe::read_probe_count(&self.path),
         )?;
+
         let drive = self.describe(&mut matching, index, &mut examined, options)?;
         let record = matching.record;
         self.write_drives(&record)?;
@@ -462,8 +478,8 @@ impl DataDir {
         self.write_drives(&record)
     }
 
-    /// Returns the directories in which a start creates a drive that does not exist: the data directory, and its parent if that
-    /// is on the same file system. Elsewhere, a typing error would fill the wrong file system.
+    /// Returns the directories in which startup creates a drive that does not exist: the data directory, and its
+    /// parent if that is on the same file system. Elsewhere, a typing error would fill the wrong file system.
     fn places_for_new_directories(&self) -> Vec<PathBuf> {
         let data_dir = std::path::absolute(&self.path).unwrap_or(self.path.clone());
         let parent = data_dir
@@ -473,7 +489,8 @@ impl DataDir {
         parent.into_iter().chain([data_dir]).collect()
     }
 
-    /// Returns the probe count from which a start goes on, and records it for the drives that are missing.
+    /// Returns the probe count from which this run continues, and records it for the drives that are missing. Fails
+    /// if the data directory is older than a drive.
     fn initial_probe_count(&self, matching: &mut Matching, examined: &ExaminedDirs) -> Result<u64> {
         probe::remove_unreadable_probe(&self.path);
         let data_dir_count = probe::read_probe_count(&self.path);
@@ -484,15 +501,17 @@ impl DataDir {
             }
         }
         self.check_age(matching, examined, data_dir_count)?;
+
         let highest_drive_count = examined
             .opened
             .values()
             .filter_map(|opened| opened.probe_count)
             .max();
-        // A probe count rises less than once a second, so the Unix time also exceeds the counts of
-        // missing drives.
+        // If the data directory has no count, begin above the counts of all drives. A count rises less than once a
+        // second, so the Unix time also exceeds the counts of missing drives.
         let count = data_dir_count
             .unwrap_or((engine::io::unix_ms() / 1000).max(highest_drive_count.unwrap_or(0)));
+
         for (entry, presence) in matching.record.drives.iter_mut().zip(&matching.presence) {
             if *presence != Presence::Present && !entry.path.is_empty() {
                 entry.missing_at_count.get_or_insert(count);
@@ -516,8 +535,9 @@ impl DataDir {
             let Some(opened) = examined.opened.get(&entry.path) else {
                 continue;
             };
+
             let expected_count = entry.missing_at_count.take().or(data_dir_count);
-            // A crash may have lost the last count, after a restart had read it.
+            // Tolerate a difference of 1: a crash may have lost the last count after a restart had read it.
             if let Some(expected_count) = expected_count
                 && let Some(count) = opened.probe_count
                 && count.saturating_sub(expected_count) > 1
@@ -555,6 +575,7 @@ impl DataDir {
             .max(1);
         let cores_per_drive = u32::from(options.cores).div_ceil(active_drives as u32);
 
+        // Only a drive that is present can say how many stores it has. Nothing is guessed for a missing one.
         let entry = &mut matching.record.drives[index];
         let expectation = superblock::Expectation {
             recorded: entry.stores,
@@ -577,6 +598,7 @@ impl DataDir {
             }
         }
 
+        // Take over the lock and the size of a present drive, or find out why the drive is missing.
         let mut lock = None;
         let measured = match &matching.presence[index] {
             Presence::Unmatched if entry.path.is_empty() => probe::measure(&self.path),
@@ -609,8 +631,8 @@ impl DataDir {
         })
     }
 
-    /// Deletes the segments in the data directory once it is no longer a drive. After a failure,
-    /// the next start tries again.
+    /// Deletes the segments in the data directory once it is no longer a drive. After a failure, the next startup
+    /// tries again.
     pub fn remove_stores(&self) {
         if let Err(error) = self.try_remove_stores() {
             tracing::warn!("{error}");
@@ -630,7 +652,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Reads the file `drives` or its copy; `None` if neither exists.
+    /// Reads the file `drives` or its duplicate; `None` if neither exists.
     pub(super) fn read_drives(&self) -> Result<Option<DrivesRecord>> {
         mirrored::read(DRIVES_RECORD, &self.path.join(DRIVES_FILE), Secrecy::Secret)
     }
@@ -652,6 +674,8 @@ impl DataDir {
         if paths.is_empty() {
             return old_count;
         }
+
+        // Write the data directory first, so that a crash cannot leave a drive ahead of it.
         if let Err(error) = probe::write_probe_count(&self.path, count) {
             tracing::warn!("{error}");
             return old_count;
@@ -673,6 +697,7 @@ impl DataDir {
                 "a node can have at most {DRIVES_MAX} drives"
             )));
         }
+
         let mut given = Vec::new();
         let mut names_data_dir = false;
         for path in paths {

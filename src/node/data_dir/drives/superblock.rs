@@ -1,4 +1,4 @@
-//! The superblock: the file in which a drive says how its shards are laid out. It is [`mirrored`].
+//! The superblock: the file in which a drive says how its shards are laid out. It is stored twice, by [`mirrored`].
 //!
 //! A shard lies in the store that its partition selects, so a wrong number of stores hides shards. That number therefore
 //! never comes from the machine, and nothing is assumed about a drive that is absent.
@@ -35,7 +35,7 @@ struct Superblock {
 pub struct Expectation {
     /// The number in the data directory's list of drives; 0 if the list has none.
     pub recorded: u32,
-    /// Whether that list was rebuilt by a recovery, after which version 0.4 saved a guess for an absent drive.
+    /// Whether a recovery rebuilt that list. Version 0.4 then saved a guess for each absent drive.
     pub may_be_guess: bool,
     /// The number that the drive gets if it has no stores yet.
     pub if_new: u32,
@@ -60,7 +60,7 @@ pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Res
     }
 
     let stores = count_stores(drive, expectation)?;
-    // A full or read-only drive is still read.
+    // A full or read-only drive must stay readable, so a failed write is not an error.
     if let Err(error) = mirrored::write(RECORD, &path, &Superblock { nonce, stores }) {
         tracing::warn!("{error}; the next start tries again");
     }
@@ -69,7 +69,7 @@ pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Res
 
 /// Returns the number of stores in a directory without a superblock: the data directory, a new drive, or one of version 0.4.
 pub fn count_stores(drive: &Path, expectation: Expectation) -> Result<u32> {
-    // The list knows better than the directories, one of which may be lost.
+    // Prefer the recorded number, because counting would go wrong if the directory of the last store is lost.
     if expectation.recorded > 0 && !expectation.may_be_guess {
         return Ok(expectation.recorded);
     }
