@@ -62,7 +62,8 @@ impl fmt::Display for Unavailable {
             }
             Self::NoQuorum => {
                 "a quorum (no leader with a majority of the voters responds, so start the \
-                 members that are down)"
+                 members that are down; if the log shows that they refuse this node's key, run \
+                 `hamster join --readmit`)"
             }
             Self::Inconsistent => {
                 "metadata that passes its check (start all members; if this lasts, see `hamster \

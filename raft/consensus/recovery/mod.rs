@@ -83,6 +83,8 @@ pub struct DurabilityStats {
     pub checkpoint_error: Option<String>,
     /// How often the store was rebuilt since the node began to serve.
     pub rebuilds: u64,
+    /// How often a mirror was found damaged since the node started.
+    pub damaged_mirrors: u64,
 }
 
 /// What the rebuilder and the mirrors need to know about the Raft instance, which is itself built on them.

@@ -14,7 +14,7 @@ use super::rebuild::{rebuild, replay};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
 pub use super::salvage::{Findings, Sources, salvage};
 pub use super::survey::{DriveMetadata, DriveSurvey, LogDirectory, PossibleLoss};
-pub use super::timeline::{LogTip, TimelineHistory};
+pub use super::timeline::{FILE_NAME as HISTORY_FILE, LogTip, TimelineHistory};
 use super::{checkpoint, log_error};
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::types::{Membership, StoredMembership, Vote, log_id};

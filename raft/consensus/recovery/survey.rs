@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::manifest::{self, MirrorManifest};
 use super::salvage::Findings;
-use super::timeline::LogTip;
+use super::timeline::{LogTip, TimelineHistory};
 
 /// A directory with a log and its checkpoints.
 #[derive(Clone, Debug)]
@@ -36,10 +36,19 @@ impl DriveMetadata {
     /// # Errors
     /// The mirrors cannot be listed.
     pub async fn read(number: u32, path: &Path) -> io::Result<DriveMetadata> {
+        let manifest = MirrorManifest::read(path).await;
+        let recorded = manifest
+            .as_ref()
+            .and_then(|manifest| manifest.history.as_ref());
+
         let mut mirrors = Vec::new();
         for timeline in manifest::timelines(path).await? {
             let path = manifest::mirror_directory(path, timeline);
-            if let Some(tip) = LogTip::read(&path, timeline).await? {
+            let assumed = recorded
+                .filter(|history| history.timeline == timeline)
+                .cloned();
+            let assumed = assumed.unwrap_or_else(|| TimelineHistory::of_timeline(timeline));
+            if let Some(tip) = LogTip::read(&path, assumed).await? {
                 mirrors.push(LogDirectory { path, tip });
             }
         }
@@ -47,7 +56,7 @@ impl DriveMetadata {
         Ok(DriveMetadata {
             number,
             path: path.to_owned(),
-            manifest: MirrorManifest::read(path).await,
+            manifest,
             mirrors,
         })
     }

@@ -391,8 +391,8 @@ fn a_lost_header_or_segment_is_refused() {
                 let error = open(directory)
                     .await
                     .err()
-                    .unwrap_or_else(|| panic!("{row}: not refused"))
-                    .to_string();
+                    .unwrap_or_else(|| panic!("{row}: not refused"));
+                let error = crate::consensus::recovery::log_error(error).to_string();
                 assert!(
                     error.contains(word) && error.contains("hamster recover"),
                     "{row}: {error}"

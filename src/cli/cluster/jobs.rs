@@ -135,20 +135,31 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
             problems.join("; ")
         )));
     }
-    let has_rebuilt = |node: &&NodeScrub| {
-        let mut before = initial_report.nodes.iter();
-        before.any(|before| before.name == node.name && before.rebuilds < node.rebuilds)
-    };
-    let rebuilt = report.nodes.iter().filter(has_rebuilt);
-    let names: Vec<&str> = rebuilt.map(|node| node.name.as_str()).collect();
-    if names.is_empty() {
+
+    let mut repairs = Vec::new();
+    for node in &report.nodes {
+        let name = &node.name;
+        let Some(before) = initial_report
+            .nodes
+            .iter()
+            .find(|before| before.name == *name)
+        else {
+            continue;
+        };
+        if before.rebuilds < node.rebuilds {
+            repairs.push(format!(
+                "the metadata store of {name} was damaged, and has been rebuilt: check its disk"
+            ));
+        }
+        if before.damaged_copies < node.damaged_copies {
+            repairs.push(format!("a copy of the metadata of {name} was damaged, and is written again: its log names the drive"));
+        }
+    }
+
+    if repairs.is_empty() {
         return remote.say(out, "the scrub found no damage");
     }
-    let text = format!(
-        "the metadata store of {} was damaged, and has been rebuilt: check its disk",
-        names.join(", ")
-    );
-    remote.say(out, &text)
+    remote.say(out, &repairs.join("\n"))
 }
 
 fn node_line(node: &NodeScrub) -> String {

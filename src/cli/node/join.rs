@@ -173,21 +173,33 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 
 /// Rejoins as the member that this node was. Returns its record.
 fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> Result<NodeRecord> {
-    let record = readmitted_record(flags, new_record)?;
+    let mut record = readmitted_record(flags, new_record)?;
     let data = DataDir::lock(&flags.data_dir)?;
+
     let mut position = None;
     if !flags.join.force {
-        position = recovery::local_position(&data, &flags.drive)?;
-        if position.is_none() {
-            print_line(
+        match recovery::local_metadata(&data, &flags.drive)? {
+            Some(local) if local.has_two_timelines => {
+                return Err(Error::refused(
+                    "cannot readmit this node, because its disks hold two timelines: compare them with \
+                     `hamster recover`, or add --force to give up the writes that the cluster lacks",
+                ));
+            }
+            Some(local) => {
+                // The cluster compares the position only if the timeline is not its own.
+                record.timeline = local.timeline;
+                position = Some(local.position);
+            }
+            None => print_line(
                 out,
                 format_args!(
                     "this node has no readable metadata: it will fetch the cluster's metadata, \
                      and keep its shards"
                 ),
-            )?;
+            )?,
         }
     }
+
     let record = join_client::readmit(&data, token, &record, &flags.drive, position)?;
     for (number, path) in data.unclaimed_drives() {
         let path = path.display();

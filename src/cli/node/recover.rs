@@ -31,7 +31,7 @@ pub struct Flags {
     /// Go back to the time of the backup, even if the log has later writes
     #[arg(long, requires = "from")]
     discard_log: bool,
-    /// Timeline to keep, if `recover` has found several [default: the one with the longest log]
+    /// Timeline to keep, if `recover` has found several [default: the longest on the drives]
     #[arg(long, alias = "history", value_name = "ID", conflicts_with_all = ["from", "confirm"])]
     timeline: Option<u64>,
     /// Surviving drive of a node whose data directory is lost; repeatable
@@ -218,7 +218,9 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
          and change."
             .to_owned(),
     );
-    lines.push("- The node needs the root credential of that time.".to_owned());
+    lines.push(
+        "- The node needs the root credential that the recovered metadata records.".to_owned(),
+    );
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
     lines
 }
@@ -228,11 +230,14 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     let findings = &recovery.findings;
     let mut lines = Vec::new();
     for damage in &findings.damage {
-        lines.push(format!("- Only the intact part of it is used: {damage}."));
+        lines.push(format!(
+            "- Only the intact part of the metadata is used: {damage}."
+        ));
     }
 
     // Warn of writes that may be lost.
     if matches!(recovery.source, Source::Local)
+        && recovery.divergent_timelines.is_empty()
         && let Some(loss) = recovery.possible_data_loss_on_drives()
     {
         lines.push(format!("- WARNING: writes may be lost, because {loss}."));
@@ -254,6 +259,11 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
             "- WARNING: the disks hold another timeline too. It has {}; this one has {}.",
             describe_contents(&other.summary),
             describe_contents(&recovery.summary)
+        ));
+        lines.push(format!(
+            "  Its log is in {}, and that of this one in {}.",
+            other.found_in.display(),
+            recovery.found_in.display()
         ));
         lines.push(format!(
             "  Its own writes stay on the disks until you confirm. To use it instead, add --timeline {}.",
@@ -319,7 +329,7 @@ fn explain_position(position: &Position) -> Vec<String> {
             fork.kept
         ));
         lines.push(
-            "  report that recovery, it is on another timeline: compare its last entry with this one."
+            "  report that recovery, it is on another timeline: compare its last entry with that entry."
                 .to_owned(),
         );
         if later_forks.is_empty() {

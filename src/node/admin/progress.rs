@@ -172,6 +172,9 @@ pub struct NodeScrub {
     /// How often the running node has rebuilt its metadata store after damage.
     #[prost(uint64, tag = "10")]
     pub rebuilds: u64,
+    /// How often the running node has found a copy of its metadata damaged.
+    #[prost(uint64, tag = "11")]
+    pub damaged_copies: u64,
 }
 
 /// The response of [`super::api::Scrub`]. Field numbers are frozen.
@@ -414,6 +417,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
                 node.finished &= metadata.scrub_request >= settings.scrub_request;
                 node.inconsistency.clone_from(&metadata.inconsistency);
                 node.rebuilds = metadata.rebuilds;
+                node.damaged_copies = metadata.damaged_copies;
             }
             None => node.finished &= member.generation < CHECK_GENERATION,
         }
@@ -476,5 +480,6 @@ fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub 
         skipped: findings.skipped,
         inconsistency: None,
         rebuilds: 0,
+        damaged_copies: 0,
     }
 }

@@ -20,9 +20,8 @@ use super::{ErrorCode, RpcError, RpcKind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result, note};
 use crate::identity::{Applicant, NodeRecord, Token};
-use crate::recovery::phase::IncarnationLogFate;
 use crate::recovery::position::Position;
-use crate::recovery::replaced;
+use crate::recovery::readmission;
 
 /// How long to wait for the token's member to start listening. Operators often start several nodes together.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
@@ -175,8 +174,7 @@ pub fn readmit(
         .cloned()
         .unwrap_or_default();
     // The old log must be gone before the node has the certificate and the timeline to connect.
-    replaced::request_resync(data.path(), IncarnationLogFate::Discard)?;
-    data.adopt_drives(&own_member, drives)?;
+    readmission::prepare_disks(data, &own_member, drives, record.timeline, joined.timeline)?;
     applicant.record.node_name = own_member.name;
     applicant.record.host = own_member.host;
     applicant.record.zone = own_member.zone;

@@ -43,6 +43,7 @@ pub fn restore_if_lost(config: &Config) -> Result<()> {
     let facts = Facts {
         contents,
         has_peers: false,
+        is_unconfirmed: false,
         survey: &sources::survey(&config.drives, &node.unwrap_or_default()),
     };
     let Decision::Restore(reason) = decide(facts) else {

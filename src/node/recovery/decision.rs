@@ -6,7 +6,7 @@
 //! | N2  | holds no node           |               | those of a single node            | restore                         |
 //! | N3  | restore interrupted     |               |                                   | restore                         |
 //! | N4  | `recover` interrupted   |               |                                   | refuse: repeat `recover`        |
-//! | N5  | intact                  | some          |                                   | start: Raft checks the rest     |
+//! | N5  | intact                  | some          | no other timeline that is unknown | start: Raft checks the rest     |
 //! | N6  | damaged                 | some          |                                   | resynchronise                   |
 //! | N7  | intact                  | none          | nothing that the log lacks        | start                           |
 //! | N8  | intact                  | none          | continue the log                  | restore                         |
@@ -15,6 +15,7 @@
 //! | N11 | damaged                 | none          | those of a single node            | restore                         |
 //! | N12 | only its log is damaged | none          | no metadata                       | restore, from its own files     |
 //! | N13 | otherwise damaged       | none          | no metadata                       | refuse: recover                 |
+//! | N14 | intact                  | some          | another timeline with more writes | refuse: recover or readmit      |
 //!
 //! A restore goes ahead only if it can prove that no acknowledged write is lost. Otherwise the node refuses to start.
 
@@ -49,6 +50,8 @@ pub struct Facts<'a> {
     pub contents: Contents,
     /// Whether the node's identity names other members that have the metadata.
     pub has_peers: bool,
+    /// Whether a recovery waits for its confirmation, so that the node deletes nothing.
+    pub is_unconfirmed: bool,
     /// The drives that the node would use.
     pub survey: &'a DriveSurvey,
 }
@@ -96,6 +99,8 @@ pub enum Cure {
     RepeatRecovery,
     /// Compare the timelines with `hamster recover`, and keep one.
     ChooseTimeline,
+    /// The same for a member of a cluster, which may also give up the other timeline in a readmission.
+    ChooseTimelineOfCluster,
     /// Run `hamster recover --force`, which may lose the latest writes.
     Recover,
     /// Run `hamster join --readmit`, or `hamster recover` if the cluster has no quorum.
@@ -113,6 +118,11 @@ impl Cure {
                 "{problem}. Nothing was changed. Check that the right disks are mounted. To compare \
                  the timelines and choose one, run `hamster recover` with the same --data-dir and \
                  --drive flags"
+            )),
+            Cure::ChooseTimelineOfCluster => Error::refused(format!(
+                "{problem}. Nothing was changed. Check that the right disks are mounted. If the other \
+                 members serve the right data, run `hamster join --readmit`. Otherwise stop them, and \
+                 compare the timelines with `hamster recover`"
             )),
             Cure::Recover => Error::lost(format!("cannot open the metadata: {problem}")),
             Cure::ReadmitOrRecover => Remedy::Unknown.advise(Error::damaged(problem.to_string())),
@@ -132,8 +142,8 @@ pub fn decide(facts: Facts<'_>) -> Decision {
         Contents::InterruptedRecovery => {
             return Decision::Refuse(Reason::InterruptedRecovery, Cure::RepeatRecovery);
         }
-        Contents::Intact(_) if facts.has_peers => return Decision::Start,
-        Contents::Intact(own) => return compare_with_drives(&own, survey),
+        Contents::Intact(own) if facts.has_peers => return compare_timelines(&own, survey),
+        Contents::Intact(own) => return compare_with_drives(&own, facts.is_unconfirmed, survey),
         Contents::DamagedLog(cause) => Reason::DamagedLog(cause),
         Contents::Damaged(cause) => Reason::Damaged(cause),
     };
@@ -149,11 +159,29 @@ pub fn decide(facts: Facts<'_>) -> Decision {
     }
 }
 
-/// Decides how a single node starts whose intact log ends at `own`.
-fn compare_with_drives(own: &LogTip, survey: &DriveSurvey) -> Decision {
-    // The node may start unless a drive knows of entries that its log neither contains nor has abandoned.
+/// Decides how a member of a cluster starts whose intact log ends at `own`.
+fn compare_timelines(own: &LogTip, survey: &DriveSurvey) -> Decision {
     let mut drives = survey.drives.iter();
-    let Some(newer) = drives.find(|drive| drive.tips().any(|tip| !own.supersedes(&tip))) else {
+    match drives.find(|drive| drive.tips().any(|tip| !own.accepts_as_member(&tip))) {
+        Some(drive) => {
+            let reason = Reason::DivergedFromDrive(drive.path.clone());
+            Decision::Refuse(reason, Cure::ChooseTimelineOfCluster)
+        }
+        None => Decision::Start,
+    }
+}
+
+/// Decides how a single node starts whose intact log ends at `own`.
+fn compare_with_drives(own: &LogTip, is_unconfirmed: bool, survey: &DriveSurvey) -> Decision {
+    let accepts = |tip: &LogTip| {
+        if is_unconfirmed {
+            own.supersedes(tip)
+        } else {
+            own.accepts_when_confirmed(tip)
+        }
+    };
+    let mut drives = survey.drives.iter();
+    let Some(newer) = drives.find(|drive| !drive.tips().all(|tip| accepts(&tip))) else {
         return Decision::Start;
     };
     let path = newer.path.clone();
@@ -168,7 +196,7 @@ fn compare_with_drives(own: &LogTip, survey: &DriveSurvey) -> Decision {
 
     // A restore is safe only if one tip on the drives covers both the node's log and every other tip.
     let supersedes_all = |tip: LogTip| {
-        let mut others = survey.tips().filter(|other| !own.supersedes(other));
+        let mut others = survey.tips().filter(|other| !accepts(other));
         tip.supersedes(own) && others.all(|other| tip.supersedes(&other))
     };
     if survey.tips().any(supersedes_all) {
@@ -187,8 +215,8 @@ mod tests {
     /// Returns the tip of a log with two branches: one up to entry 10, and one with `nonce` up to `last_index`.
     fn tip(nonce: u64, last_index: u64) -> LogTip {
         let mut history = TimelineHistory::default();
-        history.begin_branch(1, 0);
-        history.begin_branch(nonce, 10);
+        history.begin_branch(1, 0, 0);
+        history.begin_branch(nonce, 10, 0);
         LogTip::new(history, last_index, last_index)
     }
 
@@ -217,6 +245,7 @@ mod tests {
         let single = &drive(true);
         let member = &drive(false);
         let none = &DriveSurvey::default();
+        let recovered = LogTip::new(tip(2, 15).history_after_recovery(7, &[]), 99, 99);
         let bad_log = Contents::DamagedLog(String::new());
         let bad_store = Contents::Damaged(String::new());
 
@@ -246,11 +275,19 @@ mod tests {
             ),
             ("N11: ", bad_store.clone(), false, single, "restore"),
             ("N12: ", bad_log, false, none, "restore"),
+            (
+                "N14: ",
+                Intact(recovered),
+                true,
+                member,
+                "ChooseTimelineOfCluster",
+            ),
             ("N13: ", bad_store, false, none, "Recover"),
         ] {
             let facts = Facts {
                 contents,
                 has_peers,
+                is_unconfirmed: false,
                 survey,
             };
             let decided = match decide(facts) {

@@ -268,7 +268,7 @@ impl Machine {
         let manifests = Vec::from_iter(manifests.map(MirrorManifest::tip));
 
         let mut timelines: Vec<Timeline> = Vec::new();
-        for group in rank(&tips, &manifests) {
+        for group in rank(&tips, usize::from(self.data_dir.is_some()), &manifests) {
             let members = Vec::from_iter(group.members.iter().map(|member| &logs[*member]));
             let (_, head, _) = members.iter().find(|(.., tip)| *tip == group.head).unwrap();
             for (_, log, _) in &members {
@@ -324,6 +324,10 @@ impl Machine {
         let facts = Facts {
             contents,
             has_peers: false,
+            is_unconfirmed: self
+                .data_dir
+                .as_ref()
+                .is_some_and(|dir| dir.log.is_unconfirmed),
             survey: &survey,
         };
 
@@ -364,7 +368,7 @@ impl Machine {
         let nonce = self.new_number();
         dir.log
             .history
-            .begin_branch(nonce, dir.log.entries.len() as u64);
+            .begin_branch(nonce, dir.log.entries.len() as u64, 0);
         dir.log.entries.push(self.new_number());
 
         // The node takes back a late drive only if that has nothing which the log lacks.
@@ -373,7 +377,7 @@ impl Machine {
             drive.is_late &= !drive
                 .metadata(number)
                 .tips()
-                .all(|tip| running.supersedes(&tip));
+                .all(|tip| running.accepts_when_confirmed(&tip));
         }
         let working = Vec::from_iter(self.mounted().map(|(number, _)| number));
         let holders = &working[..working.len().min(MIRRORS)];

@@ -36,12 +36,14 @@ pub mod phase;
 mod plan;
 pub mod position;
 mod ranking;
+pub mod readmission;
 pub mod replaced;
 mod sources;
 pub mod store;
 
 pub use plan::{
-    BackupFile, Confirmation, Recovery, RecoveryOptions, Source, Summary, local_position,
+    BackupFile, Confirmation, LocalMetadata, Recovery, RecoveryOptions, Source, Summary,
+    local_metadata,
 };
 pub use sources::OtherTimeline;
 

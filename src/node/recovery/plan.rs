@@ -134,6 +134,8 @@ pub struct Recovery<'a> {
     seen: Vec<LogTip>,
     /// The timelines with entries that are missing from the new store, and whose loss nobody has confirmed.
     pub divergent_timelines: Vec<OtherTimeline>,
+    /// The directory of the longest log of the chosen timeline.
+    pub found_in: PathBuf,
     /// What the salvage found while it built the new store.
     pub findings: Findings,
     /// The node's record.
@@ -201,19 +203,32 @@ impl BackupFile {
     }
 }
 
-/// Returns how far a stopped node's metadata reaches; `None` if it has none that can be read.
+/// What the disks of a stopped node hold.
+pub struct LocalMetadata {
+    /// How far the best metadata reaches.
+    pub position: Position,
+    /// The timeline of that metadata.
+    pub timeline: u64,
+    /// Whether another timeline has entries that it lacks, and no operator has chosen between the two.
+    pub has_two_timelines: bool,
+}
+
+/// Returns what a stopped node's disks hold; `None` if they have no metadata that can be read.
 ///
 /// # Errors
 /// This user may not read the metadata, which can still be intact.
-pub fn local_position(data: &DataDir, drives: &[PathBuf]) -> Result<Option<Position>> {
-    let recovery = Recovery::gather(
-        data,
-        &RecoveryOptions {
-            drives,
-            ..RecoveryOptions::default()
-        },
-    )?;
-    Ok(recovery.summary.end.map(|_| recovery.summary.position()))
+pub fn local_metadata(data: &DataDir, drives: &[PathBuf]) -> Result<Option<LocalMetadata>> {
+    let options = RecoveryOptions {
+        drives,
+        ..RecoveryOptions::default()
+    };
+    let recovery = Recovery::gather(data, &options)?;
+
+    Ok(recovery.summary.end.map(|_| LocalMetadata {
+        position: recovery.summary.position(),
+        timeline: recovery.tip.history.timeline,
+        has_two_timelines: recovery.has_two_timelines(),
+    }))
 }
 
 /// Returns the node's id as its identity or its drives give it, and checks that they agree.
@@ -233,9 +248,10 @@ impl<'a> Recovery<'a> {
     pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         // With a backup, also read the node's own metadata, so that the operator can be warned if it is newer.
         let own_position = match options.from {
-            Some(_) => local_position(data, options.drives)
+            Some(_) => local_metadata(data, options.drives)
                 .inspect_err(|error| note(format_args!("{error}")))
-                .unwrap_or(None),
+                .unwrap_or(None)
+                .map(|local| local.position),
             None => None,
         };
 
@@ -304,6 +320,7 @@ impl<'a> Recovery<'a> {
             _scratch: scratch,
             _drive_locks: drive_locks,
             tip: best.tip,
+            found_in: best.found_in,
             seen: choice.seen,
             divergent_timelines: choice.others,
             findings: best.findings,
@@ -323,11 +340,7 @@ impl<'a> Recovery<'a> {
         if self.others().iter().any(has_metadata) {
             return Some(PossibleLoss::OtherMembers);
         }
-        if self
-            .divergent_timelines
-            .iter()
-            .any(|other| !other.is_abandoned)
-        {
+        if self.has_two_timelines() {
             return Some(PossibleLoss::DivergentTimelines);
         }
 
@@ -352,6 +365,12 @@ impl<'a> Recovery<'a> {
         own_log.is_ok_and(|path| self.findings.complete.contains(&path))
             && self.findings.inconsistency.is_none()
             && self.seen.iter().all(|other| self.tip.supersedes(other))
+    }
+
+    fn has_two_timelines(&self) -> bool {
+        self.divergent_timelines
+            .iter()
+            .any(|other| !other.is_abandoned)
     }
 
     fn needs_backup(&self, cause: &str) -> Error {

@@ -16,10 +16,12 @@ pub struct Group {
     pub members: Vec<usize>,
 }
 
-/// Groups the `logs`. `manifests` are the tips that the drives' manifests record.
+/// Groups the `logs`, of which those from the position `first_mirror` on lie on drives. `manifests` are the tips that the
+/// drives' manifests record.
 ///
-/// Groups that another log continues or has abandoned come last. Among the others, the longest log comes first.
-pub fn rank(logs: &[LogTip], manifests: &[LogTip]) -> Vec<Group> {
+/// Groups that another log continues or has abandoned come last. Among the others, those that ran on the mounted drives
+/// come first, because their shards are there. Then the longest log comes first.
+pub fn rank(logs: &[LogTip], first_mirror: usize, manifests: &[LogTip]) -> Vec<Group> {
     let mut longest_first: Vec<&LogTip> = logs.iter().collect();
     longest_first.sort_by_key(|tip| Reverse((tip.last_index, tip.history.has_nonce())));
 
@@ -37,7 +39,11 @@ pub fn rank(logs: &[LogTip], manifests: &[LogTip]) -> Vec<Group> {
     // The sort is stable, so the order by length remains.
     groups.sort_by_key(|group| {
         let mut others = logs.iter().chain(manifests);
-        others.any(|other| is_replaced_by(&group.head, other))
+        let is_replaced = others.any(|other| is_replaced_by(&group.head, other));
+        let is_on_drives = logs[first_mirror..]
+            .iter()
+            .any(|mirror| mirror.id() == group.head.id());
+        (is_replaced, !is_on_drives)
     });
     groups
 }

@@ -14,7 +14,9 @@
 
 use std::path::{Path, PathBuf};
 
-use raft::offline::INCARNATION_LOG_FILE;
+use raft::offline::{HISTORY_FILE, INCARNATION_LOG_FILE, TimelineHistory};
+
+use super::store::{offline_work, save_history};
 
 use super::decision::{Cure, Reason};
 use super::phase::{IncarnationLogFate, Phase};
@@ -67,6 +69,7 @@ impl DataDir {
                 self.create_private_dirs()?;
                 if incarnations == IncarnationLogFate::Keep {
                     self.copy_incarnations_back()?;
+                    self.copy_history_back()?;
                 }
 
                 // Change the phase last, so that a crash repeats the steps above.
@@ -74,6 +77,19 @@ impl DataDir {
                 Ok(Phase::Resyncing)
             }
             phase @ (Phase::Normal | Phase::Founding | Phase::Resyncing) => Ok(phase),
+        }
+    }
+
+    /// Copies the timeline history from `replaced/` into the new log directory, so that abandoned timelines stay known.
+    fn copy_history_back(&self) -> Result<()> {
+        let old_log = self.path().join(REPLACED_DIR).join(LOG_DIR);
+        if !old_log.join(HISTORY_FILE).exists() {
+            return Ok(());
+        }
+
+        match offline_work(async { Ok(TimelineHistory::read(&old_log).await) })? {
+            Some(history) => save_history(self, &history),
+            None => Ok(()),
         }
     }
 

@@ -96,6 +96,8 @@ pub struct Candidate {
     pub path: PathBuf,
     pub summary: Summary,
     pub findings: Findings,
+    /// See [`OtherTimeline::found_in`].
+    pub found_in: PathBuf,
 }
 
 /// A timeline with entries that are missing from the chosen metadata.
@@ -104,8 +106,10 @@ pub struct OtherTimeline {
     pub id: u64,
     /// What it holds.
     pub summary: Summary,
-    /// Whether an earlier recovery, which is not confirmed yet, has already abandoned this timeline.
+    /// Whether an earlier recovery has already abandoned this timeline.
     pub is_abandoned: bool,
+    /// The directory of its longest log.
+    pub found_in: PathBuf,
 }
 
 /// The metadata to recover, and what else the disks hold.
@@ -148,7 +152,7 @@ pub fn choose(
     let manifests: Vec<LogTip> = manifests.map(MirrorManifest::tip).collect();
 
     let members_of = |group: &Group| Vec::from_iter(group.members.iter().map(|at| &remains[*at]));
-    let ranked = rank(&logs, &manifests);
+    let ranked = rank(&logs, 1, &manifests);
     let groups = ranked.iter().map(|group| (&group.head, members_of(group)));
 
     let mut builder = Builder {
@@ -199,6 +203,16 @@ impl Builder<'_> {
         archives: &'a [Remains],
         wanted: Option<u64>,
     ) -> Result<Choice> {
+        // A log gets a new id at each startup, so an id that was printed earlier may name one of its ancestors.
+        let heads = groups.iter().map(|(head, _)| *head);
+        let heads = heads.chain(archives.iter().map(|archive| &archive.tip));
+        let wanted = wanted.map(|id| {
+            let continuing = heads.filter(|head| head.has_branch(id));
+            continuing
+                .min_by_key(|head| head.id() != id)
+                .map_or(id, LogTip::id)
+        });
+
         // An archive, which is a log in `replaced/`, can be chosen only by its id.
         let (chosen_archives, archives): (Vec<_>, Vec<_>) = archives
             .iter()
@@ -227,27 +241,33 @@ impl Builder<'_> {
         };
 
         // Offer the archives that an earlier recovery has abandoned, but only until that recovery is confirmed.
-        let abandoned = archives
-            .into_iter()
-            .filter(|archive| best.tip.has_abandoned(&archive.tip));
-        groups.extend(abandoned.map(|archive| (&archive.tip, vec![archive])));
-        let offers_abandoned = best.summary.position().is_unconfirmed();
+        if best.summary.position().is_unconfirmed() {
+            let abandoned = archives
+                .into_iter()
+                .filter(|archive| best.tip.has_abandoned(&archive.tip));
+            groups.extend(abandoned.map(|archive| (&archive.tip, vec![archive])));
+        }
 
         // Build the other timelines too, so that the operator can see what each holds.
         let mut others = Vec::new();
         for (head, members) in &groups {
-            let is_abandoned = best.tip.has_abandoned(head);
+            let is_continued =
+                |(other, _): &(&LogTip, _)| other.contains(head) && !head.contains(other);
+            let is_listed = |other: &OtherTimeline| other.id == head.id();
             if head.id() == best.id
                 || best.tip.contains(head)
-                || (is_abandoned && !offers_abandoned)
+                || groups.iter().any(is_continued)
+                || others.iter().any(is_listed)
             {
                 continue;
             }
+
             if let Some(other) = self.build(head, members)? {
                 others.push(OtherTimeline {
                     id: other.id,
                     summary: other.summary,
-                    is_abandoned,
+                    found_in: other.found_in,
+                    is_abandoned: best.tip.has_abandoned(head),
                 });
             }
         }
@@ -284,11 +304,13 @@ impl Builder<'_> {
 
         // The timeline history of a cluster's member, or of version 0.4, does not list the earlier timelines.
         let mut history = head.history.clone();
-        if !history.has_nonce() {
+        if !history.has_ancestors() {
             history.unlisted_index = summary.recoveries.last().map_or(0, |last| last.index);
         }
 
+        let longest = members.iter().rfind(|member| member.tip == *head);
         Ok(Some(Candidate {
+            found_in: longest.map(|member| member.log.clone()).unwrap_or_default(),
             id: head.id(),
             tip: LogTip::new(history, findings.last_index, findings.last_index),
             path,
@@ -296,6 +318,12 @@ impl Builder<'_> {
             findings,
         }))
     }
+}
+
+/// Returns the tips of all logs that the node's data directory and these drives have or know of.
+pub fn all_tips(data: &DataDir, own_timeline: u64, survey: &DriveSurvey) -> Result<Vec<LogTip>> {
+    let own = read_tip(&data.before_replacement(LOG_DIR)?, own_timeline)?;
+    Ok(own.into_iter().chain(survey.tips()).collect())
 }
 
 /// Returns the remains in the data directory, and then the mirrors.
@@ -339,7 +367,13 @@ fn find_archives(data: &DataDir, logs: &[LogTip]) -> Result<Vec<Remains>> {
 
 /// Reads the tip of a log in the data directory; `None` if it is empty or unreadable. The salvage reports the cause.
 fn read_tip(directory: &Path, timeline: u64) -> Result<Option<LogTip>> {
-    offline_work(async { Ok(LogTip::read(directory, timeline).await.unwrap_or(None)) })
+    offline_work(async {
+        Ok(
+            LogTip::read(directory, TimelineHistory::of_timeline(timeline))
+                .await
+                .unwrap_or(None),
+        )
+    })
 }
 
 /// Returns the directory of a store, unless it is missing or empty: opening it would create files.

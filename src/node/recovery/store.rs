@@ -6,7 +6,7 @@ use std::sync::Arc;
 use engine::drives::Disk;
 use engine::io::block_on;
 use raft::consensus::wal::WalConfig;
-use raft::offline::{self, DriveSurvey, LogTip, TimelineHistory};
+use raft::offline::{self, DriveMetadata, DriveSurvey, LogTip, TimelineHistory};
 use raft::state::cluster::recount;
 use raft::state::generation::CHECK_GENERATION;
 use raft::state::kv::{DiskKv, Kv, StoreMemory, legacy};
@@ -43,6 +43,18 @@ struct Examination {
     survey: DriveSurvey,
 }
 
+impl Examination {
+    fn is_unconfirmed(&self) -> Result<bool> {
+        let Some((kv, _)) = &self.opened else {
+            return Ok(false);
+        };
+        let settings = read::settings(&kv.snapshot());
+        Ok(settings
+            .map_err(|error| Error::cannot_open_metadata(&error))?
+            .is_recovering)
+    }
+}
+
 /// Opens the store, after a resynchronisation or a restore if it needs one. `flags` are the values of `--drive`. A restore
 /// changes the stored identity.
 ///
@@ -62,6 +74,7 @@ pub fn open(
         let facts = Facts {
             contents: found.contents.clone(),
             has_peers: record.has_peers(),
+            is_unconfirmed: found.is_unconfirmed()?,
             survey: &found.survey,
         };
 
@@ -99,19 +112,44 @@ pub fn check_while_running(data: &DataDir) -> DriveCheck {
         let history = history.map_err(|error| format!("it cannot be examined: {error}"))?;
 
         // No drive can be ahead on the branch that this process writes, so the log counts as endless.
-        match history.filter(TimelineHistory::has_nonce) {
-            Some(history) => check_drive(&LogTip::new(history, u64::MAX, u64::MAX), number, path),
+        match history {
+            Some(history) => {
+                let has_peers = !history.has_nonce();
+                check_drive(
+                    &LogTip::new(history, u64::MAX, u64::MAX),
+                    has_peers,
+                    number,
+                    path,
+                )
+            }
             None => Ok(()),
         }
     })
 }
 
-/// Fails unless the log that ends at `own` supersedes every tip on the drive.
-fn check_drive(own: &LogTip, number: u32, path: &Path) -> std::result::Result<(), String> {
-    let drive = sources::read_drive(number, path);
-    let drive = drive.map_err(|cause| format!("its metadata cannot be read: {cause}"))?;
+/// Fails if the drive has entries that would have stopped the startup of a node whose log ends at `own`.
+fn check_drive(
+    own: &LogTip,
+    has_peers: bool,
+    number: u32,
+    path: &Path,
+) -> std::result::Result<(), String> {
+    let drive = match sources::read_drive(number, path) {
+        Ok(drive) => drive,
+        Err(cause) => {
+            // The drive's shards may be all that is left of some objects.
+            tracing::error!(
+                "cannot read the metadata on {}: {cause}; check the drive",
+                path.display()
+            );
+            return Ok(());
+        }
+    };
 
-    if drive.tips().all(|tip| own.supersedes(&tip)) {
+    let accepts = |tip: LogTip| {
+        own.accepts_when_confirmed(&tip) || (has_peers && own.accepts_as_member(&tip))
+    };
+    if drive.tips().all(accepts) {
         return Ok(());
     }
     Err(
@@ -130,7 +168,7 @@ fn examine(
     memory: StoreMemory,
 ) -> Result<Examination> {
     let mut opened = None;
-    let contents = match Phase::read(data.path())? {
+    let mut contents = match Phase::read(data.path())? {
         Phase::Recovering => Contents::InterruptedRecovery,
         Phase::Restoring => Contents::InterruptedRestore,
         _ => {
@@ -157,10 +195,9 @@ fn examine(
         flags = data.without_unclaimed(flags, &record.node);
     }
 
-    // A cluster's member is checked against the other members, so its drives need no survey.
-    let mut survey = DriveSurvey::default();
-    if !record.has_peers() {
-        survey = sources::survey(&[&flags[..], &data.drive_paths()].concat(), &record.node);
+    let survey = sources::survey(&[&flags[..], &data.drive_paths()].concat(), &record.node);
+    if let (Contents::Intact(tip), Some((kv, _))) = (&mut contents, &opened) {
+        tip.history = load_history(data, kv, tip, &survey)?;
     }
 
     Ok(Examination {
@@ -169,6 +206,51 @@ fn examine(
         flags,
         survey,
     })
+}
+
+/// Returns the history of the log that ends at `tip`. If the log has none, as after an upgrade from version 0.4, makes one
+/// from what the rows and the drives say.
+fn load_history(
+    data: &DataDir,
+    kv: &DiskKv,
+    tip: &LogTip,
+    survey: &DriveSurvey,
+) -> Result<TimelineHistory> {
+    let directory = data.path().join(LOG_DIR);
+    let timeline = tip.history.timeline;
+    let stored = offline_work(async {
+        Ok(TimelineHistory::read_at_rest(&directory, tip.last_index).await)
+    })?;
+    if let Some(history) = stored.filter(|history| history.timeline == timeline) {
+        return Ok(history);
+    }
+
+    // A drive whose manifest is of this timeline was accepted before, together with its older mirrors.
+    let mut history = TimelineHistory::of_timeline(timeline);
+    let is_accepted = |drive: &&DriveMetadata| {
+        drive
+            .manifest
+            .as_ref()
+            .is_some_and(|manifest| manifest.timeline == timeline)
+    };
+    let accepted = survey.drives.iter().filter(is_accepted);
+    history.abandon_other_timelines(accepted.flat_map(DriveMetadata::tips));
+
+    let recoveries = read::recoveries(&kv.snapshot());
+    let recoveries = recoveries.map_err(|error| Error::cannot_open_metadata(&error))?;
+    history.unlisted_index = recoveries.last().map_or(0, |last| last.index);
+
+    if history != TimelineHistory::of_timeline(timeline) {
+        save_history(data, &history)?;
+    }
+    Ok(history)
+}
+
+/// Durably writes the history of the data directory's log.
+pub(super) fn save_history(data: &DataDir, history: &TimelineHistory) -> Result<()> {
+    let directory = data.path().join(LOG_DIR);
+    let written = offline_work(async { Ok(history.write(&directory).await) })?;
+    written.map_err(|error| files::cannot("write the timeline history in", &directory, &error))
 }
 
 /// Tells damage to the log itself from damage to the other files of the data directory.
@@ -213,13 +295,13 @@ fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<Ope
         }
     }
 
-    // A single node must still check any drive that the survey has not seen.
+    // Check any drive that the survey has not seen.
     let has_peers = record.has_peers();
     let drive_check: DriveCheck = Arc::new(move |number, path| {
-        if has_peers || examined.iter().any(|examined| examined == path) {
+        if examined.iter().any(|examined| examined == path) {
             return Ok(());
         }
-        check_drive(&own, number, path)
+        check_drive(&own, has_peers, number, path)
     });
     Ok(OpenStore {
         kv,
@@ -228,7 +310,8 @@ fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<Ope
     })
 }
 
-/// Opens the store, and brings it up to the committed entries of the log. Also returns the tip of the log.
+/// Opens the store, and brings it up to the committed entries of the log. Also returns the tip of the log,
+/// without its history.
 fn open_and_prepare(
     data: &DataDir,
     record: &NodeRecord,
@@ -255,9 +338,7 @@ fn open_and_prepare(
     }
     let last_index = prepared?.unwrap_or(0);
 
-    let recovered_index = read::settings(&kv.snapshot())?.recovered_index;
-    let history = TimelineHistory::read_or_assume(&log.directory, record.timeline, recovered_index);
-    let history = block_on(history).map_err(no_executor)?;
+    let history = TimelineHistory::of_timeline(record.timeline);
     Ok((kv, LogTip::new(history, last_index, last_index)))
 }
 

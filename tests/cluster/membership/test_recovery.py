@@ -163,7 +163,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
         shutil.rmtree(first.data_dir / name)
         (first.data_dir / "replaced.1" / name).rename(first.data_dir / name)
     # The drives may offer their copy of that history too, which trails it.
-    history = re.search(rf"and {len(objects)} objects;.*\n.*--timeline (\d+)", first.run_command("recover")[1])[1]
+    history = re.search(rf"and {len(objects)} objects;.*\n.*\n.*--timeline (\d+)", first.run_command("recover")[1])[1]
     recover(first, "--timeline", history)
     second.readmit(first, "--force")
     lab.settle()

@@ -233,10 +233,6 @@ class Site:
             leader = self.lab.leader()
             leader.wait_down(self.victim)
             command += ["--token", leader.cli("token", "--data-dir", leader.data_dir).split()[-1]]
-        if command == ["recover"]:
-            # The error asks for a choice between timelines, and the proposed one must do.
-            assert "pass --force" in self.victim.run_command(*command)[1]
-            command.append("--force")
         self.victim.does(*command)
         second_error = self.serve()
         assert not second_error, f"after {named[0]}: {second_error}"

@@ -16,7 +16,7 @@ from support.faults.mounts import (
     swap_with_clones,
     unmounted,
 )
-from support.nodes.lab import until
+from support.nodes.lab import start_together, until
 
 
 def fill(node, prefix):
@@ -129,8 +129,7 @@ def test_a_scrub_reads_each_copy_back_and_replaces_a_damaged_one(lab, pattern, o
     until(lambda: list(damaged.glob(f"metadata/*/{pattern}")), what="the file in the copy")
     disk.flip_bit(min(damaged.glob(f"metadata/*/{pattern}")), offset)
 
-    node.does("scrub")
-    assert "is damaged" in node.log()
+    assert "a copy of the metadata of node1 was damaged" in node.does("scrub")
 
     holders(node)
     node.stop()
@@ -187,8 +186,71 @@ def test_two_runs_on_copies_of_all_disks_are_told_apart(lab):
 
     swap_with_clones(*node.drives)
     assert "two timelines" in refusal(node)
-    recover_other_timeline(node)
+    node.does("recover", "--force", *node.drive_flags())
+    serve(node)
     node.check(first)
+
+
+def test_a_confirmation_does_not_give_up_drives_that_were_not_mounted(lab):
+    node = lab.add(drives=2)
+    node.stop()
+    clone(*node.drives)
+    serve(node)
+    objects = fill(node, "k")
+    node.stop()
+
+    swap_with_clones(*node.drives)
+    shutil.rmtree(node.data_dir)
+    serve(node)
+    node.stop()
+    swap_with_clones(*node.drives)
+    node.does("recover", "--force")
+
+    # The operator changes their mind, and confirms the timeline of the clones while those are mounted.
+    swap_with_clones(*node.drives)
+    recover_other_timeline(node)
+    node.does("recover", "--confirm", "--yes")
+    node.stop()
+
+    swap_with_clones(*node.drives)
+    assert "two timelines" in refusal(node)
+    recover_other_timeline(node)
+    node.check(objects)
+
+
+def test_a_cluster_that_was_recovered_from_old_clones_does_not_erase_the_newer_drives(lab):
+    first, second = nodes = lab.cluster(2)
+    drives = [*first.drives, *second.drives]
+
+    def stop_all():
+        for node in nodes:
+            node.kill()
+
+    def recover():
+        first.does("recover", "--force", *first.drive_flags())
+        serve(first)
+        second.readmit(first, "--force", *second.drive_flags())
+
+    first.does("scrub")
+    stop_all()
+    clone(*drives)
+    start_together(nodes)
+    objects = fill(first, "k")
+    first.does("scrub")
+    stop_all()
+
+    swap_with_clones(*drives)
+    for node in nodes:
+        shutil.rmtree(node.data_dir)
+    recover()
+    first.does("recover", "--confirm", "--yes")
+    stop_all()
+
+    swap_with_clones(*drives)
+    for node in nodes:
+        assert "two timelines" in refusal(node)
+    recover()
+    first.check(objects)
 
 
 def test_a_running_node_leaves_a_late_drive_with_newer_metadata_alone(lab):

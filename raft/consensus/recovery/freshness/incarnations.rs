@@ -100,6 +100,12 @@ impl IncarnationLog {
         sync_dir(dir).await
     }
 
+    /// Returns the nonce of the latest incarnation that was committed.
+    pub fn last_committed_nonce(&self) -> Option<u64> {
+        let committed = self.starts.iter().rfind(|start| start.incarnation > 0);
+        committed.map(|start| start.nonce)
+    }
+
     /// Returns the nonces of all recorded incarnations.
     pub fn nonces(&self) -> Vec<u64> {
         self.starts.iter().map(|start| start.nonce).collect()

@@ -12,7 +12,7 @@ use engine::io::{remove_file, spawn, sync_dir};
 use super::working_drives;
 use crate::consensus::recovery::checkpoint::list_files;
 use crate::consensus::recovery::manifest::{self, MirrorManifest};
-use crate::consensus::recovery::timeline::LogTip;
+use crate::consensus::recovery::timeline::{LogTip, TimelineHistory};
 
 /// Remembers which removals have begun.
 #[derive(Default)]
@@ -75,12 +75,9 @@ async fn remove_unlisted(number: u16, drive: &Path, manifest: &MirrorManifest) -
         let directory = manifest::mirror_directory(drive, timeline);
         let is_obsolete = if timeline == manifest.timeline {
             !manifest.lists(number)
-        } else if manifest.is_only_voter {
-            let tip = LogTip::read(&directory, timeline).await?;
-            tip.is_none_or(|tip| manifest.tip().supersedes(&tip))
         } else {
-            // A member changes its timeline only when an operator readmits it, and that compares the two timelines.
-            true
+            let tip = LogTip::read(&directory, TimelineHistory::of_timeline(timeline)).await?;
+            tip.is_none_or(|tip| manifest.tip().supersedes(&tip))
         };
 
         if is_obsolete {

@@ -228,6 +228,7 @@ impl Mirror {
             self.has_base.set(true);
         }
 
+        let count_damage = || mirrors.damaged.update(|count| count + 1);
         let mut held: Option<Checkpoint> = None;
         let mut files_checked_at = engine::io::now();
         while !self.is_stopped.get() {
@@ -235,10 +236,11 @@ impl Mirror {
             let scrub_request = mirrors.source.settings().scrub_request;
             if scrub_request > self.scrub_request.get() {
                 mirrors.catch_up().await;
-                read_back(log).await?;
+                read_back(log).await.inspect_err(|_| count_damage())?;
                 if let Some(checkpoint) = &held
                     && !is_intact(checkpoint).await?
                 {
+                    count_damage();
                     self.has_base.set(false);
                     held = None;
                 }
@@ -251,7 +253,7 @@ impl Mirror {
                 log.purge(copy.last).await?;
                 held = Some(copy);
                 checkpoint::retain(directory, held.as_slice()).await?;
-                read_back(log).await?;
+                read_back(log).await.inspect_err(|_| count_damage())?;
                 self.has_base.set(true);
                 mirrors.wakeups.manager.notify();
             }

@@ -8,6 +8,7 @@
 //! Invariants:
 //! - Commits wait for every mirror that the only voter's manifest lists as current, and deletes of shards wait for every
 //!   mirror that a manifest lists. Start waiting before adding a mirror, and stop only after its removal is durable.
+//!   If most drives cannot be written, the wait ends all the same, and the node goes on without mirrors.
 //! - A mirror that stalls is left out of the manifest until it has caught up. If a drive fails, hangs or fills up,
 //!   its mirror moves to another drive.
 //! - A mirror of another timeline stays until this log contains it, or an operator has confirmed its loss.
@@ -61,6 +62,8 @@ pub struct Mirrors {
     mirrors: RefCell<Vec<Rc<Mirror>>>,
     selection: RefCell<Selection>,
     failed_at: RefCell<BTreeMap<u16, Instant>>,
+    /// See [`DurabilityStats::damaged_mirrors`].
+    damaged: Cell<u64>,
     publisher: Publisher,
     /// A mutex that is held from choosing the contents of a manifest until the manifest is written.
     publishing: Semaphore,
@@ -123,6 +126,7 @@ impl Mirrors {
             mirrors: RefCell::default(),
             selection: RefCell::default(),
             failed_at: RefCell::default(),
+            damaged: Cell::new(0),
             publishing: Semaphore::new(1),
             cleanup: Cleanup::default(),
             wakeups: Wakeups::default(),
@@ -139,9 +143,11 @@ impl Mirrors {
         let source = &self.source;
         let directory = &source.log.config().directory;
         let timeline = self.provenance.timeline;
-        let recovered_index = source.settings().recovered_index;
-        let history = TimelineHistory::read_or_assume(directory, timeline, recovered_index).await;
-        source.history.replace(history);
+        let stored = TimelineHistory::read_at_rest(directory, source.last_index()).await;
+        let stored = stored.filter(|history| history.timeline == timeline);
+        source
+            .history
+            .replace(stored.unwrap_or_else(|| TimelineHistory::of_timeline(timeline)));
 
         let manifests = self.publisher.load().await;
         let newest = self.publisher.manifest.borrow().clone();
@@ -153,7 +159,8 @@ impl Mirrors {
             }
 
             let own = source.tip_at(source.last_index());
-            if !manifests.iter().all(|found| own.supersedes(&found.tip())) {
+            let is_newer = |found: &MirrorManifest| !own.supersedes(&found.tip());
+            if manifests.iter().any(is_newer) {
                 return Err(self.outdated());
             }
         }
@@ -166,7 +173,11 @@ impl Mirrors {
     /// voter first waits up to [`START_TIMEOUT`] for its mirrors to catch up.
     pub async fn start(self: &Rc<Self>, raft: impl RaftStatus + 'static, nonce: u64) {
         let branch_nonce = if raft.is_only_voter() { nonce } else { 0 };
-        self.source.begin_branch(branch_nonce).await;
+        let absent_drives =
+            separate_drives(&self.drives).count() - working_drives(&self.drives).count();
+        self.source
+            .begin_branch(branch_nonce, absent_drives as u32)
+            .await;
 
         let mut topology = Topology::default();
         let deadline = now() + START_TIMEOUT;
@@ -254,6 +265,7 @@ impl Mirrors {
 
         stats.copies.sort_unstable();
         stats.disks = disks.len();
+        stats.damaged_mirrors = self.damaged.get();
         stats.wanted_copies = self.selection.borrow().wanted;
     }
 
@@ -623,16 +635,16 @@ impl Source {
     }
 
     /// Records in the data directory that the entries of this process form a new branch.
-    async fn begin_branch(&self, nonce: u64) {
+    async fn begin_branch(&self, nonce: u64, absent_drives: u32) {
         let directory = &self.log.config().directory;
         let mut history = self.history.borrow().clone();
-        history.begin_branch(nonce, self.index_at_startup.get());
+        history.begin_branch(nonce, self.index_at_startup.get(), absent_drives);
 
         if let Err(error) = history.write(directory).await {
-            tracing::warn!(%error, "cannot record this start in {}", directory.display());
+            tracing::warn!(%error, "cannot record this startup in {}", directory.display());
             // The drives must not name a branch that the data directory may not know, so fall back to the nonce 0.
             history = self.history.borrow().clone();
-            history.begin_branch(0, self.index_at_startup.get());
+            history.begin_branch(0, self.index_at_startup.get(), absent_drives);
         }
         self.history.replace(history);
     }

@@ -8,9 +8,8 @@
 //! - Each startup of the only voter begins a *branch* of its timeline, which has a random nonce.
 //! - A [`TimelineHistory`] lists the earlier branches, each with the last entry that this log took over from it.
 //!
-//! A branch with the nonce 0 stands for any branch of its timeline. A cluster needs no nonces, because its quorum
-//! keeps the timeline from forking. Version 0.4 wrote no nonces, and a long history forgets those of its oldest
-//! branches.
+//! A cluster needs no nonces, because its quorum keeps the timeline from forking, and version 0.4 wrote none. Their
+//! branches have the nonce 0. In doubt, two logs count as diverged, which asks an operator and deletes nothing.
 //!
 //! Invariant: a new branch is recorded in the history of a log directory before any other disk gets an entry of that
 //! branch.
@@ -19,11 +18,12 @@ use std::io;
 use std::path::Path;
 
 use super::checkpoint;
+use super::freshness::incarnations::IncarnationLog;
 use super::twin_page::{self, TwinPageRecord};
 use crate::consensus::wal::salvage::SalvagedLog;
 
 /// The name of the timeline history's file in the directory of a log.
-const FILE_NAME: &str = "timeline";
+pub const FILE_NAME: &str = "timeline";
 /// The most ancestors, and the most abandoned branches, in a history. With more, a manifest would not fit in its page.
 const BRANCHES_MAX: usize = 32;
 
@@ -40,6 +40,9 @@ struct Branch {
     /// For an abandoned branch: whether the operator saw only a manifest of it, and so could not have chosen it.
     #[prost(bool, tag = "4")]
     is_from_manifest: bool,
+    /// For an ancestor: whether a drive has been absent since, so that it may return on this branch after many startups.
+    #[prost(bool, tag = "5")]
+    has_lost_a_drive: bool,
 }
 
 /// The branch that a log is on, and how it got there. Field numbers are frozen.
@@ -61,6 +64,9 @@ pub struct TimelineHistory {
     /// or another member ran the recovery.
     #[prost(uint64, tag = "5")]
     pub unlisted_index: u64,
+    /// The number of drives that were absent when the present branch began.
+    #[prost(uint32, tag = "6")]
+    absent_drives: u32,
 }
 
 impl TwinPageRecord for TimelineHistory {
@@ -81,20 +87,19 @@ impl TimelineHistory {
         twin_page::read(&directory.join(FILE_NAME)).await
     }
 
-    /// Reads the history of a log that is known to be on `timeline`. Without an intact file, the history lists nothing but
-    /// `recovered_index`, the last entry that the latest recovery kept.
-    pub async fn read_or_assume(
-        directory: &Path,
-        timeline: u64,
-        recovered_index: u64,
-    ) -> TimelineHistory {
-        match TimelineHistory::read(directory).await {
-            Some(history) if history.timeline == timeline => history,
-            _ => TimelineHistory {
-                unlisted_index: recovered_index,
-                ..TimelineHistory::of_timeline(timeline)
-            },
+    /// Reads the history of a log that ends at `last_index`, and that no process writes yet; `None` if the file is missing
+    /// or damaged.
+    pub async fn read_at_rest(directory: &Path, last_index: u64) -> Option<TimelineHistory> {
+        let mut history = TimelineHistory::read(directory).await?;
+
+        // After a rollback, version 0.4 has written to the log without beginning a branch. A mirror has no incarnation log,
+        // and a damaged one is reported by whoever opens the log.
+        let incarnations = IncarnationLog::read(directory).ok().flatten();
+        let last_nonce = incarnations.and_then(|log| log.last_committed_nonce());
+        if history.has_nonce() && last_nonce.is_some_and(|nonce| nonce != history.nonce) {
+            history.begin_branch(0, last_index, 0);
         }
+        Some(history)
     }
 
     /// Durably writes the history into the directory of a log.
@@ -110,17 +115,35 @@ impl TimelineHistory {
         self.nonce != 0
     }
 
-    /// Begins a branch of the same timeline after the entry at `last_index`. A member of a cluster passes the nonce 0.
-    pub fn begin_branch(&mut self, nonce: u64, last_index: u64) {
-        if nonce != self.nonce {
-            self.end_branch(last_index);
-            self.nonce = nonce;
+    /// Whether the history lists any earlier branch.
+    pub fn has_ancestors(&self) -> bool {
+        !self.ancestors.is_empty()
+    }
+
+    /// Begins a branch of the same timeline after the entry at `last_index`, while this many drives are absent. A member of
+    /// a cluster passes the nonce 0.
+    pub fn begin_branch(&mut self, nonce: u64, last_index: u64, absent_drives: u32) {
+        if nonce == self.nonce {
+            return;
+        }
+
+        self.end_branch(last_index, absent_drives > self.absent_drives);
+        self.nonce = nonce;
+        self.absent_drives = absent_drives;
+    }
+
+    /// Records that an operator has chosen this log over those of the `seen` tips that are on other timelines.
+    pub fn abandon_other_timelines(&mut self, seen: impl IntoIterator<Item = LogTip>) {
+        for other in seen {
+            if other.history.timeline != self.timeline {
+                self.abandon(&other);
+            }
         }
     }
 
     /// Begins a timeline after the entry at `last_index`.
     fn begin_timeline(&mut self, timeline: u64, last_index: u64) {
-        self.end_branch(last_index);
+        self.end_branch(last_index, true);
         self.timeline = timeline;
         self.nonce = 0;
     }
@@ -129,6 +152,7 @@ impl TimelineHistory {
     fn abandon(&mut self, other: &LogTip) {
         let as_seen = |branch: &Branch| Branch {
             is_from_manifest: other.is_from_manifest,
+            has_lost_a_drive: false,
             ..*branch
         };
 
@@ -158,24 +182,21 @@ impl TimelineHistory {
             timeline: self.timeline,
             nonce: self.nonce,
             last_index,
-            is_from_manifest: false,
+            ..Branch::default()
         }
     }
 
-    fn end_branch(&mut self, last_index: u64) {
-        self.ancestors.push(self.present_branch(last_index));
-        if self.ancestors.len() <= BRANCHES_MAX {
-            return;
-        }
+    fn end_branch(&mut self, last_index: u64, has_lost_a_drive: bool) {
+        self.ancestors.push(Branch {
+            has_lost_a_drive,
+            ..self.present_branch(last_index)
+        });
 
-        // Merge the two oldest branches of one timeline. A timeline is forgotten only if each has a single branch left.
-        let mut pairs = self.ancestors.windows(2);
-        match pairs.position(|pair| pair[0].timeline == pair[1].timeline) {
-            Some(older) => {
-                self.ancestors.remove(older);
-                self.ancestors[older].nonce = 0;
-            }
-            None => _ = self.ancestors.remove(0),
+        // Forget the oldest branch that no drive is expected to return on. The newest half stays, for recent clones.
+        if self.ancestors.len() > BRANCHES_MAX {
+            let mut older_half = self.ancestors.iter().take(BRANCHES_MAX / 2);
+            let oldest = older_half.position(|branch| !branch.has_lost_a_drive);
+            self.ancestors.remove(oldest.unwrap_or(0));
         }
     }
 }
@@ -197,7 +218,8 @@ impl LogTip {
     /// Returns the tip of a log. A mirror gets its history before its entries, so the history may name branches that
     /// the log has not reached. Those branches are left out.
     pub fn new(mut history: TimelineHistory, last_index: u64, committed_index: u64) -> LogTip {
-        while let Some(parent) = history.ancestors.last()
+        while history.has_nonce()
+            && let Some(parent) = history.ancestors.last()
             && parent.timeline == history.timeline
             && parent.last_index >= last_index
         {
@@ -213,12 +235,12 @@ impl LogTip {
         }
     }
 
-    /// Reads the tip of the log in a directory, without changing a file. `timeline` counts only if the directory has no
+    /// Reads the tip of the log in a directory, without changing a file. `assumed` counts only if the directory has no
     /// history. Returns `None` if the directory has neither entries nor checkpoints.
     ///
     /// # Errors
     /// The directory cannot be listed.
-    pub async fn read(directory: &Path, timeline: u64) -> io::Result<Option<LogTip>> {
+    pub async fn read(directory: &Path, assumed: TimelineHistory) -> io::Result<Option<LogTip>> {
         let paths = checkpoint::list_files(directory).await?;
         let checkpoints = paths.iter().filter_map(|path| checkpoint::index_of(path));
         let checkpoint_index = checkpoints.max();
@@ -235,8 +257,9 @@ impl LogTip {
             return Ok(None);
         };
 
-        let history = TimelineHistory::read(directory).await;
-        let history = history.unwrap_or_else(|| TimelineHistory::of_timeline(timeline));
+        let history = TimelineHistory::read_at_rest(directory, last_index)
+            .await
+            .unwrap_or(assumed);
         let committed_index = committed_index.unwrap_or(0);
         Ok(Some(LogTip::new(history, last_index, committed_index)))
     }
@@ -265,31 +288,33 @@ impl LogTip {
     }
 
     /// Whether this log has every write of `other` that a client may have seen acknowledged.
+    ///
+    /// | the branch on which `other` ends | `other` is contained if |
+    /// |---|---|
+    /// | is of a timeline that is not listed | it ends by `unlisted_index` |
+    /// | is of this timeline, and this log has no nonce | this log is as long |
+    /// | is listed | this log has taken over as many of the branch's entries |
+    /// | is not listed | never |
     pub fn contains(&self, other: &LogTip) -> bool {
         let wanted = other.history.present_branch(other.last_index);
         let branches = self.history.branches(self.last_index).rev();
-        let same_timeline = branches.filter(|branch| branch.timeline == wanted.timeline);
+        let mut same_timeline = branches.filter(|branch| branch.timeline == wanted.timeline);
 
-        // If the history does not list the other log's timeline, only `unlisted_index` can cover that log.
         let Some(newest) = same_timeline.clone().next() else {
-            return wanted.nonce == 0 && wanted.last_index <= self.history.unlisted_index;
+            return wanted.last_index <= self.history.unlisted_index;
         };
-
-        // Find the branch on which the other log ends. The nonce 0 on either side matches any branch.
-        let with_nonce = |nonce| same_timeline.clone().find(|branch| branch.nonce == nonce);
-        let shared = match wanted.nonce {
-            0 => Some(newest),
-            nonce => with_nonce(nonce).or_else(|| with_nonce(0)),
-        };
-        let Some(shared) = shared else {
+        let is_present_timeline = wanted.timeline == self.history.timeline;
+        if is_present_timeline && !self.history.has_nonce() {
+            return other.committed_index <= self.last_index;
+        }
+        let Some(shared) = same_timeline.find(|branch| branch.nonce == wanted.nonce) else {
             return false;
         };
 
         // After a crash, a mirror may have a last batch that never reached the data directory. Nobody acknowledged
         // that batch, so normally only committed entries count. But a recovery has not seen the data directory, so
         // every entry counts on a branch that a recovery ended.
-        let was_left_by_recovery = shared == newest && shared.timeline != self.history.timeline;
-        if was_left_by_recovery {
+        if shared == newest && !is_present_timeline {
             other.last_index <= shared.last_index
         } else {
             other.committed_index <= shared.last_index
@@ -305,6 +330,27 @@ impl LogTip {
                 && branch.last_index >= wanted.last_index
                 && (other.is_from_manifest || !branch.is_from_manifest)
         })
+    }
+
+    /// Like [`LogTip::supersedes`], once the recovery is confirmed and shards are deleted again. A drive whose manifest is
+    /// still that of an abandoned branch was absent until now, so the operator has not agreed to the loss of its shards.
+    pub fn accepts_when_confirmed(&self, other: &LogTip) -> bool {
+        self.contains(other) || (self.has_abandoned(other) && !other.is_from_manifest)
+    }
+
+    /// Whether the log ends on the branch with this [id](LogTip::id), or continues that branch.
+    pub fn has_branch(&self, id: u64) -> bool {
+        let has_id =
+            |branch: &Branch| branch.nonce == id || (branch.nonce == 0 && branch.timeline == id);
+        self.history
+            .branches(self.last_index)
+            .any(|branch| has_id(&branch))
+    }
+
+    /// Whether a member of a cluster with this log may use a disk that holds `other`. Within its own timeline, the other
+    /// members know better than any disk.
+    pub fn accepts_as_member(&self, other: &LogTip) -> bool {
+        other.history.timeline == self.history.timeline || self.supersedes(other)
     }
 
     /// Whether a node with this log may use a disk that holds `other`, because it contains `other` or has abandoned

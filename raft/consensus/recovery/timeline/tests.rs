@@ -4,7 +4,7 @@ use crate::consensus::recovery::manifest::MirrorManifest;
 /// Returns the tip after a process with this nonce has extended the log of `parent` up to `last_index`.
 fn restarted(parent: &LogTip, nonce: u64, last_index: u64) -> LogTip {
     let mut history = parent.history.clone();
-    history.begin_branch(nonce, parent.last_index);
+    history.begin_branch(nonce, parent.last_index, 0);
     LogTip::new(history, last_index, last_index)
 }
 
@@ -88,11 +88,11 @@ fn a_log_without_nonces_is_compared_by_its_timeline() {
         |timeline, index| LogTip::new(TimelineHistory::of_timeline(timeline), index, index);
     let upgraded = restarted(&of_version_0_4(7, 100), 1, 200);
 
+    assert!(upgraded.contains(&of_version_0_4(7, 100)));
     assert!(
-        upgraded.contains(&of_version_0_4(7, 150)),
-        "after a rollback"
+        !upgraded.contains(&of_version_0_4(7, 101)),
+        "the upgrade was tried on clones"
     );
-    assert!(!upgraded.contains(&of_version_0_4(7, 201)));
     assert!(!upgraded.contains(&of_version_0_4(0, 50)));
 
     let mut after_a_recovery = upgraded;
@@ -102,20 +102,18 @@ fn a_log_without_nonces_is_compared_by_its_timeline() {
 }
 
 #[test]
-fn a_long_history_still_knows_its_ancestors_from_another_timeline() {
-    let first = founded(10);
-    let foreign = recovered(&first, 9, 12);
-    let mut tip = recovered(&first, 7, 11);
-    let mut earlier = vec![first];
+fn a_long_history_remembers_where_a_drive_went_missing_and_contains_no_stranger() {
+    let on_absent_drive = restarted(&founded(10), 2, 20);
+    let stranger = restarted(&founded(10), 3, 12);
 
+    let mut tip = on_absent_drive.clone();
     for nonce in 100..400 {
-        earlier.push(tip.clone());
-        tip = restarted(&tip, nonce, tip.last_index + 5);
+        tip.history.begin_branch(nonce, tip.last_index, 1);
+        tip.last_index += 5;
     }
 
-    assert!(earlier.iter().all(|earlier| tip.contains(earlier)));
-    assert!(!tip.contains(&foreign));
-    assert!(!tip.contains(&founded(11)));
+    assert!(tip.contains(&on_absent_drive));
+    assert!(!tip.contains(&stranger));
 }
 
 #[test]
@@ -123,7 +121,7 @@ fn the_longest_history_fits_in_a_manifest() {
     let mut history = TimelineHistory::of_timeline(u64::MAX);
     for number in 1..200 {
         history.begin_timeline(u64::MAX - number, u64::MAX);
-        history.begin_branch(number, u64::MAX);
+        history.begin_branch(number, u64::MAX, number as u32);
         history.abandon(&restarted(
             &recovered(&founded(1), number, 2),
             number,

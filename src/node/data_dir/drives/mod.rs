@@ -257,13 +257,16 @@ impl ExaminedDirs {
                     Ordering::Less if only_new_is_given => {
                         return Err(Error::refused(format!(
                             "--drive {new_path} is an outdated copy of drive {number}, because the \
-                             node has used {old_path} since the copy was made: copy the drive again \
-                             while the node is stopped, or give --drive {old_path}"
+                             node has used {old_path} since: give --drive {old_path}. To use \
+                             {new_path} without the newer shards, unmount {old_path}"
                         )));
                     }
                     Ordering::Less => {}
                     Ordering::Equal if !only_new_is_given => {}
-                    Ordering::Equal | Ordering::Greater => {
+                    order @ (Ordering::Equal | Ordering::Greater) => {
+                        if order == Ordering::Equal {
+                            check_copy(old_path, new_path)?;
+                        }
                         tracing::info!("drive {number} has moved from {old_path} to {new_path}");
                         self.findings.swap(first, second);
                     }
@@ -722,6 +725,21 @@ impl DataDir {
     }
 }
 
+/// Refuses a copy of a drive that lacks a file of its stores, or has a shorter one, as after an interrupted `cp`.
+fn check_copy(original: &str, copy: &str) -> Result<()> {
+    let copy_path = PathBuf::from(copy);
+    let compared = with_deadline(Path::new(original), move |original| {
+        probe::compare_stores(original, &copy_path).map_err(|error| error.to_string())
+    });
+
+    compared.map_err(|cause| {
+        Error::refused(format!(
+            "cannot move to --drive {copy}, which may be an incomplete copy of {original} ({cause}): \
+             finish the copy while the node is stopped. If it is complete, unmount {original}"
+        ))
+    })
+}
+
 /// Whether two directories are the same, or one contains the other.
 fn overlap(a: &Path, b: &Path) -> bool {
     a.starts_with(b) || b.starts_with(a)
@@ -738,10 +756,9 @@ fn device_of(path: &Path) -> Option<u64> {
 
 fn unclaimed_cause(path: &Path) -> String {
     format!(
-        "this data directory was restored without the drive. If the node restored itself, mount \
-         the drive and restart. Otherwise, unless you are testing a backup, stop the node and give \
-         --drive {} to `hamster recover` (or to `hamster join --readmit` if other members have a \
-         quorum)",
+        "this data directory was restored without the drive. Unless you are testing a backup, \
+         stop the node and give --drive {} to `hamster recover` (or to `hamster join --readmit` if \
+         other members have a quorum)",
         path.display()
     )
 }

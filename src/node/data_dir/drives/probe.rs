@@ -290,3 +290,24 @@ pub fn write_probe_count(path: &Path, count: u64) -> Result<(), String> {
         )
     })
 }
+
+/// Fails unless `copy` has each file in the stores of `original`, with the same length.
+pub fn compare_stores(original: &Path, copy: &Path) -> std::io::Result<()> {
+    for store in crate::data_dir::core_dirs(original).map_err(std::io::Error::other)? {
+        let copied_store = engine::segment::core_dir(copy, store);
+        for entry in std::fs::read_dir(engine::segment::core_dir(original, store))? {
+            let entry = entry?;
+            let copied = copied_store.join(entry.file_name());
+            let copied_bytes = std::fs::metadata(&copied)
+                .ok()
+                .map(|metadata| metadata.len());
+
+            let metadata = entry.metadata()?;
+            if metadata.is_file() && copied_bytes != Some(metadata.len()) {
+                let problem = format!("{} is missing or has another length", copied.display());
+                return Err(std::io::Error::other(problem));
+            }
+        }
+    }
+    Ok(())
+}

@@ -62,21 +62,24 @@ pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Res
     let stores = count_stores(drive, expectation)?;
     // A full or read-only drive must stay readable, so a failed write is not an error.
     if let Err(error) = mirrored::write(RECORD, &path, &Superblock { nonce, stores }) {
-        tracing::warn!("{error}; the next start tries again");
+        tracing::warn!("{error}; the next startup tries again");
     }
     Ok(stores)
 }
 
 /// Returns the number of stores in a directory without a superblock: the data directory, a new drive, or one of version 0.4.
 pub fn count_stores(drive: &Path, expectation: Expectation) -> Result<u32> {
-    // Prefer the recorded number, because counting would go wrong if the directory of the last store is lost.
-    if expectation.recorded > 0 && !expectation.may_be_guess {
-        return Ok(expectation.recorded);
-    }
+    let directories = core_dirs(drive)?
+        .last()
+        .map(|last| (*last as u32).saturating_add(1));
 
-    Ok(match core_dirs(drive)?.last() {
-        Some(last) => (*last as u32).saturating_add(1),
-        None if expectation.recorded > 0 => expectation.recorded,
-        None => expectation.if_new,
+    Ok(match (expectation.recorded, directories) {
+        (0, directories) => directories.unwrap_or(expectation.if_new),
+        // Version 0.4 creates all directories when it opens a drive, so it has never used this guess.
+        (recorded, Some(directories)) if expectation.may_be_guess && directories < recorded => {
+            directories
+        }
+        // Shards may have been written under the recorded number, and one of the directories may be lost.
+        (recorded, _) => recorded,
     })
 }

@@ -32,6 +32,9 @@ pub struct MetadataStatus {
     #[prost(uint64, tag = "8")]
     #[serde(skip)]
     pub scrub_request: u64,
+    /// How often the running node has found a copy on a drive damaged, and has written it again.
+    #[prost(uint64, tag = "9")]
+    pub damaged_copies: u64,
 }
 
 impl MetadataStatus {
@@ -46,6 +49,7 @@ impl MetadataStatus {
             inconsistency: stats.inconsistency.clone(),
             checkpoint_error: stats.checkpoint_error.clone(),
             rebuilds: stats.rebuilds,
+            damaged_copies: stats.damaged_mirrors,
             scrub_request: stats.scrub_request,
         }
     }

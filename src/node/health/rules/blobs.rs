@@ -84,8 +84,8 @@ fn check_lost(found: &mut Observations, status: &Status) {
         "first bring back the nodes or drives that are down, because repair may be able to use \
          their shards; `hamster damaged` lists the objects"
     } else {
-        "`hamster damaged` lists the objects that repair cannot rebuild: upload them again, or \
-         delete them"
+        "check that the right disks are mounted, and not older copies of them. If so, `hamster \
+         damaged` lists the objects that repair cannot rebuild: upload them again, or delete them"
     };
     let message = format!("lost: {} with too few intact shards", status.data.lost);
     found.add(CheckKind::Lost, message, next_step);

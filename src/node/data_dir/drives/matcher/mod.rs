@@ -446,8 +446,10 @@ impl Matcher<'_> {
             (_, Some(index)) if self.is_live(index) && self.drives()[index].is_unclaimed() => {
                 format!(
                     "it was absent when the data directory was restored, and its directory was \
-                     empty at startup. Mount the drive and restart the node, or run `hamster drive \
-                     replace {} {path}` if this is a new disk",
+                     empty at startup. Mount the drive. Then stop the node, and repeat `hamster \
+                     recover` or `hamster join --readmit` with --drive {path}; a restart is enough \
+                     only if the node restored itself. If this is a new disk, run `hamster drive \
+                     replace {} {path}`",
                     self.drives()[index].number
                 )
             }

@@ -31,16 +31,24 @@ fn a_drive_that_is_mounted_late_after_a_recovery_keeps_its_number_of_stores() {
 }
 
 #[test]
-fn a_drive_of_version_0_4_gets_a_superblock_and_not_the_guess_that_was_saved_for_it() {
+fn a_drive_of_version_0_4_gets_a_superblock_with_the_number_of_stores_that_it_has_used() {
     let machine = Machine::with("a b");
-    fs::create_dir(machine.path("a/core-0")).unwrap();
-    for name in ["a/superblock", "a/superblock.copy"] {
+    for store in ["a/core-0", "b/core-0", "b/core-1", "b/core-2"] {
+        fs::create_dir(machine.path(store)).unwrap();
+    }
+    for name in [
+        "a/superblock",
+        "a/superblock.copy",
+        "b/superblock",
+        "b/superblock.copy",
+    ] {
         fs::remove_file(machine.path(name)).unwrap();
     }
     let mut record = machine.data.read_drives().unwrap().unwrap();
     record.is_rebuilt = true;
     machine.data.write_drives(&record).unwrap();
 
+    // Version 0.4 may have written to the second drive under its guess, but not to the first.
     assert_eq!(machine.stores("a b"), [1, 2]);
     assert!(machine.path("a/superblock").exists());
 }
@@ -56,6 +64,14 @@ fn a_copy_that_is_given_with_a_flag_replaces_its_original_unless_it_is_outdated(
     let refusal = machine.open("outdated b").unwrap_err().to_string();
     assert!(refusal.contains("outdated copy of drive 1"), "{refusal}");
 
+    let store = engine::segment::core_dir(&machine.path("a"), 0);
+    fs::create_dir(&store).unwrap();
+    fs::write(store.join("segment"), "shards").unwrap();
+    let refusal = machine.open("new b").unwrap_err().to_string();
+    assert!(refusal.contains("incomplete copy"), "{refusal}");
+
+    fs::remove_dir_all(machine.path("new")).unwrap();
+    machine.copy("a", "new");
     assert_eq!(machine.start("new b"), "1new 2b");
     assert_eq!(machine.start("a new b"), "1new 2b !");
     assert!(machine.open("a b").is_err());
