@@ -48,9 +48,23 @@ impl DriveMetadata {
                 .filter(|history| history.timeline == timeline)
                 .cloned();
             let assumed = assumed.unwrap_or_else(|| TimelineHistory::of_timeline(timeline));
-            if let Some(tip) = LogTip::read(&path, assumed).await? {
-                mirrors.push(LogDirectory { path, tip });
+            let mut tip = match LogTip::read(&path, assumed).await {
+                Ok(Some(tip)) => tip,
+                Ok(None) => continue,
+                Err(error) => {
+                    // The manifest and the other mirrors still say which timelines the drive has seen.
+                    tracing::error!(%error, "cannot read {}; check the drive", path.display());
+                    continue;
+                }
+            };
+
+            if let Some(manifest) = &manifest
+                && manifest.timeline == timeline
+                && manifest.history.is_none()
+            {
+                tip.note_manifest_without_history(manifest.applied_index);
             }
+            mirrors.push(LogDirectory { path, tip });
         }
 
         Ok(DriveMetadata {

@@ -16,6 +16,7 @@
 //! | N12 | only its log is damaged | none          | no metadata                       | restore, from its own files     |
 //! | N13 | otherwise damaged       | none          | no metadata                       | refuse: recover                 |
 //! | N14 | intact                  | some          | another timeline with more writes | refuse: recover or readmit      |
+//! | N15 | intact and confirmed    | none          | last ran on an abandoned timeline | refuse: unmount or recover      |
 //!
 //! A restore goes ahead only if it can prove that no acknowledged write is lost. Otherwise the node refuses to start.
 
@@ -90,6 +91,12 @@ pub enum Reason {
         .0.display()
     )]
     DivergedFromDrive(PathBuf),
+    #[error(
+        "the disks hold two timelines: the drive {} last ran on one that a recovery gave up, and was \
+         absent when that recovery was confirmed",
+        .0.display()
+    )]
+    AbsentAtConfirmation(PathBuf),
 }
 
 /// What the operator must do about a refusal.
@@ -101,6 +108,8 @@ pub enum Cure {
     ChooseTimeline,
     /// The same for a member of a cluster, which may also give up the other timeline in a readmission.
     ChooseTimelineOfCluster,
+    /// Take the drive away, or run `hamster recover --force` to confirm the recovery again with the drive.
+    UnmountOrRecover,
     /// Run `hamster recover --force`, which may lose the latest writes.
     Recover,
     /// Run `hamster join --readmit`, or `hamster recover` if the cluster has no quorum.
@@ -124,6 +133,10 @@ impl Cure {
                  members serve the right data, run `hamster join --readmit`. Otherwise stop them, and \
                  compare the timelines with `hamster recover`"
             )),
+            Cure::UnmountOrRecover => Error::refused(format!(
+                "{problem}. Nothing was changed. Unmount the drive, or run `hamster recover --force` with \
+                 the same --data-dir and --drive flags, which keeps its shards until you confirm again"
+            )),
             Cure::Recover => Error::lost(format!("cannot open the metadata: {problem}")),
             Cure::ReadmitOrRecover => Remedy::Unknown.advise(Error::damaged(problem.to_string())),
         }
@@ -133,7 +146,7 @@ impl Cure {
 /// Applies the table at the top of this module.
 pub fn decide(facts: Facts<'_>) -> Decision {
     let survey = facts.survey;
-    let damage = match facts.contents {
+    let damage = match &facts.contents {
         Contents::NoNode if survey.is_of_only_voter() => {
             return Decision::Restore(Reason::DataDirLost);
         }
@@ -142,10 +155,9 @@ pub fn decide(facts: Facts<'_>) -> Decision {
         Contents::InterruptedRecovery => {
             return Decision::Refuse(Reason::InterruptedRecovery, Cure::RepeatRecovery);
         }
-        Contents::Intact(own) if facts.has_peers => return compare_timelines(&own, survey),
-        Contents::Intact(own) => return compare_with_drives(&own, facts.is_unconfirmed, survey),
-        Contents::DamagedLog(cause) => Reason::DamagedLog(cause),
-        Contents::Damaged(cause) => Reason::Damaged(cause),
+        Contents::Intact(own) => return compare_with_drives(own, &facts),
+        Contents::DamagedLog(cause) => Reason::DamagedLog(cause.clone()),
+        Contents::Damaged(cause) => Reason::Damaged(cause.clone()),
     };
 
     if facts.has_peers {
@@ -159,33 +171,40 @@ pub fn decide(facts: Facts<'_>) -> Decision {
     }
 }
 
-/// Decides how a member of a cluster starts whose intact log ends at `own`.
-fn compare_timelines(own: &LogTip, survey: &DriveSurvey) -> Decision {
-    let mut drives = survey.drives.iter();
-    match drives.find(|drive| drive.tips().any(|tip| !own.accepts_as_member(&tip))) {
-        Some(drive) => {
-            let reason = Reason::DivergedFromDrive(drive.path.clone());
-            Decision::Refuse(reason, Cure::ChooseTimelineOfCluster)
-        }
-        None => Decision::Start,
+/// Whether a node whose log ends at `own` may use a drive that has or knows of the log that ends at `other`.
+pub fn accepts(own: &LogTip, other: &LogTip, has_peers: bool, is_unconfirmed: bool) -> bool {
+    // Within its own timeline, the other members know better than a member's disks.
+    if has_peers && other.history.timeline == own.history.timeline {
+        return true;
+    }
+
+    if is_unconfirmed {
+        own.supersedes(other)
+    } else {
+        own.accepts_when_confirmed(other)
     }
 }
 
-/// Decides how a single node starts whose intact log ends at `own`.
-fn compare_with_drives(own: &LogTip, is_unconfirmed: bool, survey: &DriveSurvey) -> Decision {
-    let accepts = |tip: &LogTip| {
-        if is_unconfirmed {
-            own.supersedes(tip)
-        } else {
-            own.accepts_when_confirmed(tip)
-        }
-    };
+/// Decides how a node starts whose intact log ends at `own`.
+fn compare_with_drives(own: &LogTip, facts: &Facts<'_>) -> Decision {
+    let survey = facts.survey;
+    let is_newer = |tip: &LogTip| !accepts(own, tip, facts.has_peers, facts.is_unconfirmed);
     let mut drives = survey.drives.iter();
-    let Some(newer) = drives.find(|drive| !drive.tips().all(|tip| accepts(&tip))) else {
+    let Some(drive) = drives.find(|drive| drive.tips().any(|tip| is_newer(&tip))) else {
         return Decision::Start;
     };
-    let path = newer.path.clone();
+    let path = drive.path.clone();
+    let newer: Vec<LogTip> = survey.tips().filter(is_newer).collect();
 
+    if facts.has_peers {
+        return Decision::Refuse(
+            Reason::DivergedFromDrive(path),
+            Cure::ChooseTimelineOfCluster,
+        );
+    }
+    if newer.iter().all(|tip| own.has_abandoned(tip)) {
+        return Decision::Refuse(Reason::AbsentAtConfirmation(path), Cure::UnmountOrRecover);
+    }
     if survey
         .manifest()
         .is_some_and(|manifest| !manifest.is_only_voter)
@@ -195,11 +214,9 @@ fn compare_with_drives(own: &LogTip, is_unconfirmed: bool, survey: &DriveSurvey)
     }
 
     // A restore is safe only if one tip on the drives covers both the node's log and every other tip.
-    let supersedes_all = |tip: LogTip| {
-        let mut others = survey.tips().filter(|other| !accepts(other));
-        tip.supersedes(own) && others.all(|other| tip.supersedes(&other))
-    };
-    if survey.tips().any(supersedes_all) {
+    let supersedes_all =
+        |tip: &LogTip| tip.supersedes(own) && newer.iter().all(|other| tip.supersedes(other));
+    if newer.iter().any(supersedes_all) {
         Decision::Restore(Reason::OlderThanDrive(path))
     } else {
         Decision::Refuse(Reason::DivergedFromDrive(path), Cure::ChooseTimeline)
@@ -246,6 +263,7 @@ mod tests {
         let member = &drive(false);
         let none = &DriveSurvey::default();
         let recovered = LogTip::new(tip(2, 15).history_after_recovery(7, &[]), 99, 99);
+        let chosen = LogTip::new(tip(2, 15).history_after_recovery(7, &[tip(2, 20)]), 99, 99);
         let bad_log = Contents::DamagedLog(String::new());
         let bad_store = Contents::Damaged(String::new());
 
@@ -282,6 +300,7 @@ mod tests {
                 member,
                 "ChooseTimelineOfCluster",
             ),
+            ("N15: ", Intact(chosen), false, single, "UnmountOrRecover"),
             ("N13: ", bad_store, false, none, "Recover"),
         ] {
             let facts = Facts {

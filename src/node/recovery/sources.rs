@@ -1,5 +1,6 @@
 //! Finds the remains of a node's metadata, in its data directory and on its drives, and builds the best store from them.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -207,10 +208,12 @@ impl Builder<'_> {
         let heads = groups.iter().map(|(head, _)| *head);
         let heads = heads.chain(archives.iter().map(|archive| &archive.tip));
         let wanted = wanted.map(|id| {
-            let continuing = heads.filter(|head| head.has_branch(id));
-            continuing
-                .min_by_key(|head| head.id() != id)
-                .map_or(id, LogTip::id)
+            let continuing = heads.filter(|head| head.has_branch(id)).map(LogTip::id);
+            let continuing = BTreeSet::from_iter(continuing);
+            match continuing.first() {
+                Some(only) if continuing.len() == 1 && id != 0 => *only,
+                _ => id,
+            }
         });
 
         // An archive, which is a log in `replaced/`, can be chosen only by its id.

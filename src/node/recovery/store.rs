@@ -13,7 +13,7 @@ use raft::state::kv::{DiskKv, Kv, StoreMemory, legacy};
 use raft::state::read;
 use raft::{GenerationGuard, OnFatal};
 
-use super::decision::{Contents, Cure, Decision, Facts, decide};
+use super::decision::{Contents, Cure, Decision, Facts, accepts, decide};
 use super::phase::{IncarnationLogFate, Phase};
 use super::replaced::{REPLACED_DIR, request_resync};
 use super::{automatic, sources};
@@ -45,9 +45,14 @@ struct Examination {
 
 impl Examination {
     fn is_unconfirmed(&self) -> Result<bool> {
-        let Some((kv, _)) = &self.opened else {
+        let Some((kv, phase)) = &self.opened else {
             return Ok(false);
         };
+        if *phase == Phase::Resyncing {
+            // The node has no rows yet, and its drives are still as the readmission saw them.
+            return Ok(true);
+        }
+
         let settings = read::settings(&kv.snapshot());
         Ok(settings
             .map_err(|error| Error::cannot_open_metadata(&error))?
@@ -146,10 +151,12 @@ fn check_drive(
         }
     };
 
-    let accepts = |tip: LogTip| {
-        own.accepts_when_confirmed(&tip) || (has_peers && own.accepts_as_member(&tip))
-    };
-    if drive.tips().all(accepts) {
+    // In doubt, the next startup decides.
+    let is_unconfirmed = false;
+    if drive
+        .tips()
+        .all(|tip| accepts(own, &tip, has_peers, is_unconfirmed))
+    {
         return Ok(());
     }
     Err(

@@ -99,12 +99,7 @@ def test_a_timeline_that_a_restoration_overlooked_is_not_dropped(lab):
         serve(node)
         node.stop()
     assert "two timelines" in refusal(node)
-    # The first run has the longer log, or else it is offered.
-    node.does("recover", "--force", *node.drive_flags())
-    serve(node)
-    if not re.search(r"backup-interval +7 ?h", node.does("tune")):
-        node.stop()
-        recover_other_timeline(node)
+    recover_other_timeline(node)
     assert re.search(r"backup-interval +7 ?h", node.does("tune"))
 
 
@@ -161,8 +156,7 @@ def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
         until(lambda: "drive_unverified" not in node.checks(), what="the inventory")
         node.stop()
     assert "two timelines" in refusal(node)
-    node.does("recover", "--force", *node.drive_flags())
-    serve(node)
+    recover_other_timeline(node)
     node.check(objects)
 
 

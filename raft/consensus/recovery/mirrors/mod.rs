@@ -638,6 +638,10 @@ impl Source {
     async fn begin_branch(&self, nonce: u64, absent_drives: u32) {
         let directory = &self.log.config().directory;
         let mut history = self.history.borrow().clone();
+        if !history.has_ancestors() {
+            // A readmitted member learns only from the rows how much of the earlier timeline the cluster has kept.
+            history.unlisted_index = history.unlisted_index.max(self.settings().recovered_index);
+        }
         history.begin_branch(nonce, self.index_at_startup.get(), absent_drives);
 
         if let Err(error) = history.write(directory).await {

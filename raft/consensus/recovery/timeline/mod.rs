@@ -292,7 +292,7 @@ impl LogTip {
     /// | the branch on which `other` ends | `other` is contained if |
     /// |---|---|
     /// | is of a timeline that is not listed | it ends by `unlisted_index` |
-    /// | is of this timeline, and this log has no nonce | this log is as long |
+    /// | is of this timeline, and no nonces can be compared | this log is as long |
     /// | is listed | this log has taken over as many of the branch's entries |
     /// | is not listed | never |
     pub fn contains(&self, other: &LogTip) -> bool {
@@ -304,7 +304,8 @@ impl LogTip {
             return wanted.last_index <= self.history.unlisted_index;
         };
         let is_present_timeline = wanted.timeline == self.history.timeline;
-        if is_present_timeline && !self.history.has_nonce() {
+        let knows_no_branch = wanted.nonce == 0 || !self.history.has_ancestors();
+        if is_present_timeline && !self.history.has_nonce() && knows_no_branch {
             return other.committed_index <= self.last_index;
         }
         let Some(shared) = same_timeline.find(|branch| branch.nonce == wanted.nonce) else {
@@ -347,10 +348,13 @@ impl LogTip {
             .any(|branch| has_id(&branch))
     }
 
-    /// Whether a member of a cluster with this log may use a disk that holds `other`. Within its own timeline, the other
-    /// members know better than any disk.
-    pub fn accepts_as_member(&self, other: &LogTip) -> bool {
-        other.history.timeline == self.history.timeline || self.supersedes(other)
+    /// Notes that version 0.4 has written a manifest of this timeline at `applied_index`. If that was after the present
+    /// branch began, the upgrade was rolled back, and 0.4 has continued the log without beginning a branch.
+    pub(super) fn note_manifest_without_history(&mut self, applied_index: u64) {
+        let parent = self.history.ancestors.last();
+        if parent.is_some_and(|parent| parent.last_index < applied_index) {
+            self.history.begin_branch(0, self.last_index, 0);
+        }
     }
 
     /// Whether a node with this log may use a disk that holds `other`, because it contains `other` or has abandoned

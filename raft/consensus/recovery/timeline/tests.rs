@@ -102,6 +102,16 @@ fn a_log_without_nonces_is_compared_by_its_timeline() {
 }
 
 #[test]
+fn a_rollback_to_version_0_4_does_not_hide_a_fork() {
+    let mut rolled_back = restarted(&founded(10), 2, 50);
+    rolled_back.note_manifest_without_history(50);
+
+    assert!(rolled_back.contains(&LogTip::new(TimelineHistory::default(), 50, 50)));
+    assert!(rolled_back.contains(&restarted(&founded(10), 2, 50)));
+    assert!(!rolled_back.contains(&restarted(&founded(10), 3, 12)));
+}
+
+#[test]
 fn a_long_history_remembers_where_a_drive_went_missing_and_contains_no_stranger() {
     let on_absent_drive = restarted(&founded(10), 2, 20);
     let stranger = restarted(&founded(10), 3, 12);
