@@ -67,6 +67,7 @@ def test_a_directory_that_was_only_unmounted_does_not_bring_back_its_old_state(l
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_the_drives_of_a_running_node_are_not_taken_over(lab):
     node = lab.add(drives=3)
     other = lab.node(drives=0)
@@ -80,6 +81,7 @@ def test_the_drives_of_a_running_node_are_not_taken_over(lab):
     assert "another process uses the drive" in other.run_command("recover", "--force")[1]
 
 
+@pytest.mark.ci
 def test_half_of_the_drives_prove_nothing(lab):
     node = lab.add(drives=4)
     node.stop()
@@ -87,6 +89,7 @@ def test_half_of_the_drives_prove_nothing(lab):
         assert "only 2 of its 4 drives" in refusal(node)
 
 
+@pytest.mark.ci
 def test_a_timeline_that_a_restoration_overlooked_is_not_dropped(lab):
     """Regression: late mounts alone lost acknowledged writes."""
     node = lab.add(drives=3)
@@ -103,6 +106,7 @@ def test_a_timeline_that_a_restoration_overlooked_is_not_dropped(lab):
     assert re.search(r"backup-interval +7 ?h", node.does("tune"))
 
 
+@pytest.mark.ci
 def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_timeline(lab):
     node = lab.add(drives=3)
     assert holders(node) == node.drives[:2]
@@ -121,6 +125,7 @@ def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_timeline(
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_an_unconfirmed_recovery_does_not_hide_a_better_copy_that_returns(lab):
     node = lab.add(drives=4)
     assert holders(node) == node.drives[:2]
@@ -140,6 +145,7 @@ def test_an_unconfirmed_recovery_does_not_hide_a_better_copy_that_returns(lab):
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
     node = lab.add(drives=3)
     node.stop()
@@ -160,6 +166,7 @@ def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_drives_that_were_added_without_a_flag_are_restored_too(lab):
     node = lab.add(drives=1)
     for number in range(3):
@@ -173,6 +180,7 @@ def test_drives_that_were_added_without_a_flag_are_restored_too(lab):
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_an_interrupted_restoration_is_repeated_by_the_next_start(lab):
     node = lab.add(drives=3)
     objects = age(node)
@@ -189,6 +197,7 @@ def test_an_interrupted_restoration_is_repeated_by_the_next_start(lab):
         assert "recovery_unconfirmed" not in node.checks()
 
 
+@pytest.mark.ci
 def test_a_drive_that_returns_while_another_is_missing_does_not_stop_the_node(lab):
     node = lab.add(drives=3)
     node.stop()
@@ -203,6 +212,7 @@ def test_a_drive_that_returns_while_another_is_missing_does_not_stop_the_node(la
     node.shows(lambda status: status["health"]["status"] == "OK")
 
 
+@pytest.mark.ci
 def test_a_drive_that_was_absent_during_a_restoration_is_used_again(lab):
     node = lab.add(drives=4)
     objects = node.fill("k", 6, 5000)
@@ -217,6 +227,7 @@ def test_a_drive_that_was_absent_during_a_restoration_is_used_again(lab):
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_the_timeline_that_a_rollback_has_abandoned_does_not_come_back(lab):
     node = lab.add(drives=3)
     backup = node.data_dir.with_name("backup")
@@ -233,6 +244,7 @@ def test_the_timeline_that_a_rollback_has_abandoned_does_not_come_back(lab):
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_a_copy_that_has_gone_back_in_time_is_not_believed(lab):
     node = lab.add(drives=3)
     copies = [holder / "metadata" for holder in holders(node)]
@@ -246,6 +258,7 @@ def test_a_copy_that_has_gone_back_in_time_is_not_believed(lab):
     assert "the current copy of the metadata, on drive 1, is missing or damaged" in refusal(node)
 
 
+@pytest.mark.ci
 def test_one_log_bridges_a_bad_sector_in_the_other(lab):
     node = lab.add(drives=3)
     objects = node.fill("k", 40, 100)

@@ -95,6 +95,7 @@ def test_damage_on_all_members_needs_no_quorum(lab):
     assert "in 3 data directories, checked" in nodes[0].screen()
 
 
+@pytest.mark.ci
 def test_the_older_checkpoint_serves_if_the_newer_one_is_damaged_too(lab):
     node = lab.add(drives=0)
     objects = age(node)
@@ -107,6 +108,7 @@ def test_the_older_checkpoint_serves_if_the_newer_one_is_damaged_too(lab):
     until(lambda: not newer.exists(), what="the replacement of the damaged checkpoint")
 
 
+@pytest.mark.ci
 def test_a_backup_and_the_log_make_up_for_the_store_and_all_checkpoints(lab):
     """Regression: `recover --from` threw an intact log away."""
     node = lab.add(drives=0)
@@ -123,6 +125,7 @@ def test_a_backup_and_the_log_make_up_for_the_store_and_all_checkpoints(lab):
     node.check(objects)
 
 
+@pytest.mark.ci
 def test_a_bad_sector_early_in_the_only_log_costs_nothing(lab):
     node = lab.add(drives=0)
     objects = age(node)
@@ -133,6 +136,7 @@ def test_a_bad_sector_early_in_the_only_log_costs_nothing(lab):
     assert "recovery_unconfirmed" not in node.checks()
 
 
+@pytest.mark.ci
 def test_a_bad_sector_after_the_last_checkpoint_of_the_only_log_needs_an_operator(lab):
     node = lab.add(drives=0)
     node.fill("k", 40, 100)
@@ -142,6 +146,7 @@ def test_a_bad_sector_after_the_last_checkpoint_of_the_only_log_needs_an_operato
     assert "`hamster recover --force`" in node.refusal()
 
 
+@pytest.mark.ci
 def test_an_older_copy_of_the_whole_log_is_noticed_although_the_store_was_not_flushed(lab):
     node = lab.add(drives=0)
     log = node.data_dir / "raft"

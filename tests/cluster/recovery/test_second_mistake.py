@@ -18,6 +18,8 @@ from support.faults.mounts import (
 )
 from support.nodes.lab import start_together, until
 
+pytestmark = pytest.mark.ci
+
 
 def fill(node, prefix):
     return node.fill(f"{prefix}-small", 20, 5000) | node.fill(f"{prefix}-large", 5, 300_000)
@@ -41,7 +43,6 @@ def bring_back(node):
         serve(node)
 
 
-@pytest.mark.ci
 def test_drives_that_are_mounted_late_after_a_recovery_keep_every_shard(lab):
     """Regression: the start guessed the number of their stores, and the confirmation deleted the shards."""
     node = lab.add(drives=2)
@@ -80,7 +81,7 @@ def test_a_readmitted_member_whose_drives_are_mounted_late_keeps_every_shard(lab
     assert "orphan collection" not in node.log()
 
 
-@pytest.mark.parametrize("drives", [2, pytest.param(4, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("drives", [2, 4])
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_the_drives_alone_survive_the_loss_of_any_one_of_them(lab, drives, is_killed):
     """Regression: there was one copy of the metadata, so its drive decided the fate of every object."""
@@ -118,7 +119,6 @@ def test_the_hard_drives_alone_have_a_copy_of_the_metadata(lab):
     until(lambda: holders(node) == [node.drives[0], node.drives[2]], 60, "a copy on each class")
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("pattern, offset", [("*.checkpoint", None), ("*.wal", 20 * 4096 + 30)])
 def test_a_scrub_reads_each_copy_back_and_replaces_a_damaged_one(lab, pattern, offset):
     node = lab.add(drives=3)
@@ -139,7 +139,6 @@ def test_a_scrub_reads_each_copy_back_and_replaces_a_damaged_one(lab, pattern, o
         node.check(objects)
 
 
-@pytest.mark.ci
 def test_a_restore_from_old_clones_does_not_erase_the_newer_drives(lab):
     """Regression: the newer objects answered 404 under health OK, and their metadata was deleted."""
     node = lab.add(drives=2)
@@ -278,7 +277,6 @@ def test_a_running_node_leaves_a_late_drive_with_newer_metadata_alone(lab):
     node.check(objects)
 
 
-@pytest.mark.ci
 def test_a_drive_is_refused_as_the_data_directory(lab):
     """Regression: the node ran two drives in the same files."""
     node = lab.add(drives=2)
