@@ -12,6 +12,7 @@ use engine::io::sim::{Fault, NodeId};
 use engine::io::{ALIGNMENT, read_small_file};
 use engine::placement::DriveId;
 use engine::placement::layout::DriveClass;
+use engine::segment::core_dir;
 use hamster_node::data_dir::drives::{DriveSource, FoundDrive, MARKER_FILE};
 use raft::state::record::DriveRecord;
 
@@ -157,6 +158,10 @@ impl Drive {
             disk.set_missing("its directory is empty or absent".to_owned());
         } else if !self.is_system() {
             disk.expect_marker(MARKER_FILE, self.write_marker());
+        }
+        // The server creates and syncs these directories before it opens the stores.
+        for store in (0..self.stores.into()).filter(|_| self.detached.get() == 0) {
+            control::make_directory(self.disk, &core_dir(&path, store));
         }
         let record = DriveRecord {
             number: number.into(),

@@ -266,6 +266,8 @@ impl Machine {
     /// Creates a machine with this many drives besides its data directory, which is a drive only if there is no other.
     pub fn with_drives(setup: Setup, number: u16, count: u16) -> Machine {
         let id = control::add_node(setup.disk_bytes);
+        // The server creates and syncs this directory before it opens the log.
+        control::make_directory(id, Path::new(WAL_DIR));
         let stores = setup.cores.div_ceil(count.max(1).into());
         // The data directory is drive 0.
         let drives = (count.min(1)..=count)
@@ -360,6 +362,7 @@ impl Machine {
     /// Replaces the data directory of a stopped node.
     pub fn install(&self, directory: Directory) {
         directory.disk.install(self.id);
+        control::make_directory(self.id, Path::new(WAL_DIR));
         self.kv.replace(Arc::new(directory.kv));
         self.founds.set(false);
     }

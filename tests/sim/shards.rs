@@ -116,6 +116,10 @@ impl Rig {
     /// Opens the store of each disk. If a failed disk is unreadable, the empty disk stands in for it and `all_opened`
     /// is false, which disables writes.
     async fn open(&self) -> Result<Stores> {
+        // The server creates and syncs these directories before it opens the stores.
+        for (number, disk) in self.disks.iter().enumerate() {
+            control::make_directory(*disk, &engine::segment::core_dir(&disk_dir(number), 0));
+        }
         let config = |disk| DriveConfig {
             number: disk as u16 + 1,
             disk: Disk::new(disk_dir(disk)),

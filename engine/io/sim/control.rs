@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::disk::{Completion, Disk, Losses, OpenMode, Unsynced};
+use super::disk::{Completion, Disk, Losses, OpenMode, Unsynced, WHOLE_FILE};
 use super::executor::{drive, spawn};
 use super::faults::{Fault, FaultRates};
 pub use super::net::LinkDefect;
@@ -151,10 +151,19 @@ pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()
         let file = disk.open(path, mode, *now)?;
         let write = disk.begin_write(file, 0, pages.into())?;
         disk.end_write(write, Completion::Whole, random);
-        disk.sync(file, 0..u64::MAX, disk.writes());
+        disk.sync(file, WHOLE_FILE, disk.writes());
         disk.close(file);
-        disk.sync_directory(directory, usize::MAX)
+        disk.sync_entry(path);
+        Ok(())
     })
+}
+
+/// Durably creates a directory and its parents, at once and without faults.
+pub fn make_directory(disk: NodeId, path: &Path) {
+    with(|world| {
+        world.nodes[disk].disk.make_directory(path);
+        world.nodes[disk].disk.sync_entry(path);
+    });
 }
 
 /// Durably removes the files whose paths match `filter`. Files that are open go on working.
@@ -164,10 +173,8 @@ pub fn remove_files(disk: NodeId, mut filter: impl FnMut(&Path) -> bool) {
         for (path, _) in files.into_iter().filter(|(path, _)| filter(path)) {
             world.trace(|| format!("disk {disk} loses {}", path.display()));
             let disk = &mut world.nodes[disk].disk;
-            let directory = path.parent().unwrap_or(&path);
-            disk.remove(&path)
-                .and_then(|()| disk.sync_directory(directory, usize::MAX))
-                .expect("it was listed");
+            disk.remove(&path).expect("it was listed");
+            disk.sync_entry(&path);
         }
     });
 }

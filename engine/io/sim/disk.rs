@@ -2,8 +2,9 @@
 //!
 //! Readers see a write at once, but it is durable only after a data sync that began later. After a power loss, an
 //! unsynced page is any version written since the last sync, or a mixture of their sectors; a directory has its synced
-//! entries plus a prefix of the later changes; a file has any length that it had since the last sync. Space is
-//! accounted: reserving and writing consume it, and punching holes frees it.
+//! entries plus a prefix of the later changes; a file has any length that it had since the last sync. A sync makes no
+//! more durable than Linux promises, and one that fails makes nothing durable. Space is accounted: reserving and
+//! writing consume it, and punching holes frees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -12,6 +13,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use super::directory::{Change, Directory};
 use super::random::Random;
 use crate::buf::is_zero;
 
@@ -22,6 +24,9 @@ const ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 const SECTOR: usize = 512;
 /// Maximum number of unsynced versions kept per page. Beyond that, a random unsynced version is dropped.
 const VERSIONS: usize = 4;
+
+/// The range that a sync of a whole file covers.
+pub const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 
 pub type FileId = u64;
 type Bytes = Option<Rc<[u8]>>;
@@ -46,39 +51,6 @@ struct Inode {
     handles: usize,
     /// Pages that can't be read until they are rewritten.
     bad_pages: BTreeSet<u64>,
-}
-
-#[derive(Clone, Default)]
-struct Directory {
-    current: BTreeMap<OsString, FileId>,
-    durable: BTreeMap<OsString, FileId>,
-    /// Unsynced changes, in order.
-    pending: Vec<Change>,
-}
-
-#[derive(Clone)]
-enum Change {
-    Add(OsString, FileId),
-    Remove(OsString),
-}
-
-impl Change {
-    fn apply(self, entries: &mut BTreeMap<OsString, FileId>) {
-        match self {
-            Change::Add(name, file) => entries.insert(name, file),
-            Change::Remove(name) => entries.remove(&name),
-        };
-    }
-}
-
-impl Directory {
-    /// Whether the directory names a file now, or may name it after a power failure.
-    fn refers_to(&self, file: FileId) -> bool {
-        let mut named = self.current.values().chain(self.durable.values());
-        let mut pending = self.pending.iter();
-        named.any(|other| *other == file)
-            || pending.any(|change| matches!(change, Change::Add(_, added) if *added == file))
-    }
 }
 
 /// A disk with its file system.
@@ -133,10 +105,6 @@ pub struct Unsynced {
 impl Unsynced {
     pub const KEPT: Unsynced = Unsynced {
         may_be_lost: false,
-        may_be_torn: false,
-    };
-    pub const LOST: Unsynced = Unsynced {
-        may_be_lost: true,
         may_be_torn: false,
     };
     pub const LOST_OR_TORN: Unsynced = Unsynced {
@@ -218,7 +186,7 @@ impl Inode {
         self.dirty.insert(page);
     }
 
-    /// Makes the length and a range of bytes durable, as of the write with number `upto`.
+    /// Makes a range of bytes durable, and the length that is needed to read it, as of the write with number `upto`.
     fn sync(&mut self, bytes: Range<u64>, upto: u64) {
         let pages = &mut self.pages;
         self.dirty.retain(|page| {
@@ -240,7 +208,32 @@ impl Inode {
             .iter()
             .rposition(|(number, _)| *number <= upto)
             .unwrap_or(0);
-        self.lengths.drain(..last);
+        if bytes == WHOLE_FILE {
+            self.lengths.drain(..last);
+        } else if let Some(&(_, length)) = self.lengths.get(last) {
+            for (_, earlier) in &mut self.lengths[..last] {
+                *earlier = length.min(bytes.end).max(*earlier);
+            }
+            self.lengths.dedup_by_key(|(_, length)| *length);
+        }
+    }
+
+    /// Shows readers a random version of each dirty page, and of the length. None of them becomes durable.
+    fn fail_sync(&mut self, random: &mut Random) {
+        fn choose<T>(versions: &mut Vec<T>, random: &mut Random) {
+            let chosen = random.index(versions.len());
+            versions.truncate(chosen + 1);
+            versions.drain(1..chosen.max(1));
+        }
+
+        for page in &self.dirty {
+            if let Some(Page(versions)) = self.pages.get_mut(page) {
+                choose(versions, random);
+            }
+        }
+        if self.lengths.len() > 1 {
+            choose(&mut self.lengths, random);
+        }
     }
 
     /// Reduces every page and the length to one of their versions.
@@ -327,17 +320,35 @@ impl Disk {
         self.inodes.entry(file).or_default()
     }
 
-    /// Makes a directory and its parents.
+    /// Makes a directory and its parents. Each is durable after a sync of its own parent.
     pub fn make_directory(&mut self, path: &Path) {
-        for ancestor in path.ancestors().filter(|path| !path.as_os_str().is_empty()) {
-            self.directories.entry(ancestor.to_owned()).or_default();
+        if path.as_os_str().is_empty() || self.directories.contains_key(path) {
+            return;
         }
+        self.directories
+            .insert(path.to_owned(), Directory::default());
+
+        if let Some(parent) = path.parent() {
+            self.make_directory(parent);
+            // Only a relative path has no directory above it.
+            let _ = self.change(path, Change::AddSubdirectory);
+        }
+    }
+
+    /// Changes the entry of `path` in its directory.
+    fn change(&mut self, path: &Path, change: Change) -> io::Result<()> {
+        let (parent, name) = split(path);
+        let number = self.next_write();
+        let directory = self.directories.get_mut(&parent);
+        let directory = directory.ok_or_else(|| not_found(&parent))?;
+        directory.change(number, name, change);
+        Ok(())
     }
 
     /// Returns the entries of a directory (files and directories), sorted.
     pub fn entries(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let directory = self.directories.get(path).ok_or_else(|| not_found(path))?;
-        let files = directory.current.keys().map(|name| path.join(name));
+        let files = directory.files().keys().map(|name| path.join(name));
         let subdirectories = self
             .directories
             .keys()
@@ -351,7 +362,7 @@ impl Disk {
     /// Looks up a file by path.
     pub fn find(&self, path: &Path) -> Option<FileId> {
         let (parent, name) = split(path);
-        self.directories.get(&parent)?.current.get(&name).copied()
+        self.directories.get(&parent)?.files().get(&name).copied()
     }
 
     /// Returns the birth time and the inode number of a file, packed into one number.
@@ -383,15 +394,9 @@ impl Disk {
     }
 
     fn create(&mut self, path: &Path, born: u64) -> io::Result<FileId> {
-        let (parent, name) = split(path);
-        let directory = self
-            .directories
-            .get_mut(&parent)
-            .ok_or_else(|| not_found(&parent))?;
-        self.last_id += 1;
-        let file = self.last_id;
-        directory.current.insert(name.clone(), file);
-        directory.pending.push(Change::Add(name, file));
+        let file = self.last_id + 1;
+        self.change(path, Change::AddFile(file))?;
+        self.last_id = file;
         self.inodes.insert(
             file,
             Inode {
@@ -430,8 +435,8 @@ impl Disk {
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let file = self.find(from).ok_or_else(|| not_found(from))?;
         let replaced = self.find(to);
-        self.unlink(from);
-        self.link(to, file)?;
+        self.change(from, Change::RemoveFile)?;
+        self.change(to, Change::AddFile(file))?;
         self.delete_unreferenced(replaced.as_slice());
         Ok(())
     }
@@ -439,51 +444,29 @@ impl Disk {
     /// Removes a file's name.
     pub fn remove(&mut self, path: &Path) -> io::Result<()> {
         let file = self.find(path).ok_or_else(|| not_found(path))?;
-        self.unlink(path);
+        self.change(path, Change::RemoveFile)?;
         self.delete_unreferenced(&[file]);
         Ok(())
     }
 
-    fn unlink(&mut self, path: &Path) {
-        let (parent, name) = split(path);
-        if let Some(directory) = self.directories.get_mut(&parent) {
-            directory.current.remove(&name);
-            directory.pending.push(Change::Remove(name));
-        }
-    }
-
-    fn link(&mut self, path: &Path, file: FileId) -> io::Result<()> {
-        let (parent, name) = split(path);
-        let directory = self
-            .directories
-            .get_mut(&parent)
-            .ok_or_else(|| not_found(&parent))?;
-        directory.current.insert(name.clone(), file);
-        directory.pending.push(Change::Add(name, file));
+    /// Makes the changes of a directory durable, up to the write with number `upto`.
+    pub fn sync_directory(&mut self, path: &Path, upto: u64) -> io::Result<()> {
+        let directory = self.directories.get_mut(path);
+        let directory = directory.ok_or_else(|| not_found(path))?;
+        let unnamed = directory.sync(|number, _| number <= upto);
+        self.delete_unreferenced(&unnamed);
         Ok(())
     }
 
-    /// Number of unsynced changes of a directory.
-    pub fn pending_changes(&self, path: &Path) -> usize {
-        self.directories
-            .get(path)
-            .map_or(0, |directory| directory.pending.len())
-    }
-
-    /// Makes the first `changes` changes of a directory durable.
-    pub fn sync_directory(&mut self, path: &Path, changes: usize) -> io::Result<()> {
-        let directory = self
-            .directories
-            .get_mut(path)
-            .ok_or_else(|| not_found(path))?;
-        let mut files: Vec<FileId> = directory.durable.values().copied().collect();
-        let changes = changes.min(directory.pending.len());
-        for change in directory.pending.drain(..changes) {
-            change.apply(&mut directory.durable);
+    /// Makes the entries that lead to `path` durable, and no others. No system call can do that, but a test must
+    /// not sync what a node has left unsynced.
+    pub fn sync_entry(&mut self, path: &Path) {
+        for (parent, name) in path.ancestors().map(split) {
+            if let Some(directory) = self.directories.get_mut(&parent) {
+                let unnamed = directory.sync(|_, changed| changed == name);
+                self.delete_unreferenced(&unnamed);
+            }
         }
-        files.retain(|file| !directory.durable.values().any(|kept| kept == file));
-        self.delete_unreferenced(&files);
-        Ok(())
     }
 
     /// Returns a file's length in bytes.
@@ -612,8 +595,7 @@ impl Disk {
 
     /// Fails a sync: each dirty page becomes a random one of its versions, for readers too.
     pub fn fail_sync(&mut self, file: FileId, random: &mut Random) {
-        let mut losses = Losses::default();
-        self.inode(file).settle(Unsynced::LOST, &mut losses, random);
+        self.inode(file).fail_sync(random);
     }
 
     /// Reserves space for `length` bytes from `position` on, and extends the file if necessary.
@@ -649,10 +631,11 @@ impl Disk {
         inode.lengths.push((number, length));
         let pages = length.div_ceil(PAGE);
         let before = inode.space();
-        // Bytes that a later, greater length brings back are zeros. A power failure may bring the old length back with
-        // zeros in place of what was cut.
-        inode.pages.split_off(&pages);
-        inode.dirty.split_off(&pages);
+        // Bytes that a later, greater length brings back are zeros. A power failure may bring back what was cut.
+        for (page, Page(versions)) in inode.pages.range_mut(pages..) {
+            versions.push((number, None));
+            inode.dirty.insert(*page);
+        }
         inode.holes.split_off(&pages);
         inode.reserved = inode.reserved.min(pages);
         let after = inode.space();
@@ -683,15 +666,18 @@ impl Disk {
     pub fn power_off(&mut self, unsynced: Unsynced, random: &mut Random) -> Losses {
         self.kill(random);
         let mut losses = Losses::default();
-        for directory in self.directories.values_mut() {
+
+        let mut lost_directories = Vec::new();
+        for (path, directory) in &mut self.directories {
             // Any prefix of the changes may survive, including the empty one.
-            let kept = unsynced.survivor(directory.pending.len() + 1, random);
-            losses.lost += (directory.pending.len() - kept) as u64;
-            for change in directory.pending.drain(..).take(kept) {
-                change.apply(&mut directory.durable);
-            }
-            directory.current = directory.durable.clone();
+            let changes = directory.unsynced_changes();
+            let kept = unsynced.survivor(changes + 1, random);
+            losses.lost += (changes - kept) as u64;
+            lost_directories.extend(directory.power_off(kept).iter().map(|name| path.join(name)));
         }
+        self.directories
+            .retain(|path, _| !lost_directories.iter().any(|lost| path.starts_with(lost)));
+
         for inode in self.inodes.values_mut() {
             inode.settle(unsynced, &mut losses, random);
         }
@@ -743,7 +729,7 @@ impl Disk {
     pub fn files(&self) -> Vec<(PathBuf, FileId)> {
         let mut files = Vec::new();
         for (path, directory) in &self.directories {
-            for (name, file) in &directory.current {
+            for (name, file) in directory.files() {
                 files.push((path.join(name), *file));
             }
         }

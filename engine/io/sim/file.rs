@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::disk::{Completion, Disk, FileId, OpenMode};
+use super::disk::{Completion, Disk, FileId, OpenMode, WHOLE_FILE};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current_process, try_with, with};
 use crate::buf::Buf;
@@ -224,7 +224,7 @@ impl File {
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        self.sync_range(0..u64::MAX).await
+        self.sync_range(WHOLE_FILE).await
     }
 
     async fn sync_range(&self, bytes: Range<u64>) -> io::Result<()> {
@@ -403,10 +403,10 @@ fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<
 /// Makes entries created, renamed or removed in `path` durable.
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
-    let changes = with(|world| Ok::<_, io::Error>(disk(world, &path)?.pending_changes(&path)))?;
+    let upto = with(|world| disk(world, &path).map(|disk| disk.writes()))?;
     operate(disk_of(&path)?, 0, move |world, node| {
         may_fail_to_sync(world, node, &path)?;
-        world.nodes[node].disk.sync_directory(&path, changes)
+        world.nodes[node].disk.sync_directory(&path, upto)
     })
     .await
 }

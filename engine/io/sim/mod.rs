@@ -3,11 +3,12 @@
 //!
 //! - [`world`]: the simulation state (time, nodes, scheduled events, trace hash); [`random`]: the seeded generator.
 //! - [`executor`]: polls ready tasks in random order; [`clock`]: timers, clocks, randomness.
-//! - [`disk`]: the disk and file system model; [`mod@file`]: the file API on top of it; [`spool`]: temporary files.
+//! - [`disk`] and [`directory`]: the file system; [`mod@file`]: the file API on top of it; [`spool`]: temporary files.
 //! - [`net`]: connections; [`faults`]: the injectable faults; [`control`]: the API that tests use to drive a run.
 
 mod clock;
 pub mod control;
+mod directory;
 mod disk;
 mod executor;
 mod faults;
