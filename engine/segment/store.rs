@@ -458,6 +458,8 @@ impl Store {
             if tombstones.is_empty() {
                 continue;
             }
+            #[cfg(sim)]
+            io::sim::durable::announce_tombstones(&shared.dir, &tombstones);
             let body = encode_tombstones(&tombstones);
             let blob = BlobHeader {
                 created_ms: io::unix_ms(),

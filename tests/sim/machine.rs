@@ -33,7 +33,7 @@ use raft::state::record::{DriveRecord, DriveState, Member, MemberRecord};
 use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::service::Settings;
 
-use crate::check::{blobs, placement};
+use crate::check::{blobs, deletions, placement};
 use crate::drive::Drive;
 use crate::workload::BUCKET;
 use crate::{operator, sign};
@@ -576,6 +576,7 @@ impl Machine {
         };
         self.kv().forget_staged();
         let cores = control::start(self.id, || {
+            deletions::observe(self, ready.clone());
             let shared =
                 NodeContext::assemble(plan, group, self.kv(), Arc::new(crate::drive::Mounts))
                     .map_err(|error| error.to_string())?;

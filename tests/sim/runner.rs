@@ -150,7 +150,7 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
         }
         control::run(seed, STEPS_MAX, trace, planted, scenario::run(only, long))
     }));
-    match ran {
+    let mut outcome = match ran {
         Ok((Ok(report), summary)) => Outcome { summary, report },
         Ok((Err(why), summary)) => Outcome {
             summary,
@@ -169,7 +169,12 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
                 },
             }
         }
-    }
+    };
+
+    // An unsafe deletion comes first, because it may have caused the other violations.
+    let unsafe_deletion = outcome.summary.unsafe_deletion.take();
+    outcome.report.violations.splice(..0, unsafe_deletion);
+    outcome
 }
 
 #[derive(Default)]

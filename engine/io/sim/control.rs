@@ -1,7 +1,7 @@
 //! The API that tests use to drive a simulation: start and kill nodes, inject faults, and inspect the resulting state.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::disk::{Completion, Disk, Losses, OpenMode, Unsynced, WHOLE_FILE};
@@ -29,6 +29,8 @@ pub struct Summary {
     pub evictions: u64,
     /// How often each state marked with [`crate::reach!`] was reached.
     pub reached: BTreeMap<&'static str, u64>,
+    /// The first objection of an [observer of deletions](super::durable::observe_deletions).
+    pub unsafe_deletion: Option<String>,
 }
 
 /// Runs `main` outside all nodes in a new simulation, for at most `steps` steps. `planted` names the compiled-in bug to
@@ -70,6 +72,7 @@ fn summary(world: &World) -> Summary {
             .collect(),
         evictions: world.evictions,
         reached: world.reached.clone(),
+        unsafe_deletion: world.unsafe_deletion.clone(),
     }
 }
 
@@ -233,6 +236,7 @@ pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
         world.nodes[node].process = Some(process);
         world.nodes[node].exit_message = None;
         world.nodes[node].is_off = false;
+        world.nodes[node].observer = None;
         world.trace(|| format!("node {node}: process {process} starts"));
         process
     });
@@ -431,11 +435,23 @@ pub fn free_bytes(node: NodeId) -> u64 {
     with(|world| world.nodes[node].disk.free_bytes())
 }
 
+/// Returns the files in a directory of a disk, each with the space that it takes, bytes.
+pub fn allocated_bytes(disk: NodeId, directory: &Path) -> Vec<(PathBuf, u64)> {
+    with(|world| {
+        let disk = &world.nodes[disk].disk;
+        let files = disk.files().into_iter();
+        files
+            .filter(|(path, _)| path.parent() == Some(directory))
+            .map(|(path, file)| (path, disk.allocated_bytes(file)))
+            .collect()
+    })
+}
+
 /// Returns the minimum of the free bytes now and of those that the machine observed during the last `ago`.
 pub fn least_free_bytes(node: NodeId, ago: Duration) -> u64 {
     with(|world| {
         let disk = &world.nodes[node].disk;
-        let since = world.now.saturating_sub(ago.as_nanos() as u64);
+        let since = world.now.saturating_sub(nanos(ago));
         let seen = disk
             .free_seen
             .iter()

@@ -51,6 +51,8 @@ struct Inode {
     handles: usize,
     /// Pages that can't be read until they are rewritten.
     bad_pages: BTreeSet<u64>,
+    /// Whether a bit of it has flipped, or a write to it was misdirected.
+    is_corrupt: bool,
 }
 
 /// A disk with its file system.
@@ -236,6 +238,22 @@ impl Inode {
         }
     }
 
+    /// Returns the file without its unsynced writes.
+    fn durable(&self) -> Inode {
+        let pages = self.pages.iter().filter_map(|(number, Page(versions))| {
+            let (_, bytes) = versions.first()?;
+            Some((*number, Page(vec![(0, Some(bytes.clone()?))])))
+        });
+        Inode {
+            born: self.born,
+            pages: pages.collect(),
+            lengths: vec![(0, self.lengths.first().map_or(0, |(_, length)| *length))],
+            bad_pages: self.bad_pages.clone(),
+            is_corrupt: self.is_corrupt,
+            ..Inode::default()
+        }
+    }
+
     /// Reduces every page and the length to one of their versions.
     fn settle(&mut self, unsynced: Unsynced, losses: &mut Losses, random: &mut Random) {
         for page in std::mem::take(&mut self.dirty) {
@@ -290,6 +308,27 @@ impl Disk {
             free_seen: Vec::new(),
             in_flight: BTreeMap::new(),
         }
+    }
+
+    /// Returns an unlimited disk that has only the [durable](super::durable::DurableFiles) files of a directory.
+    pub fn durable(&self, path: &Path) -> Disk {
+        let mut disk = Disk::new(u64::MAX / 2);
+        disk.last_id = self.last_id;
+        let may_be_lost = path.ancestors().map(split).any(|(parent, name)| {
+            let parent = self.directories.get(&parent);
+            parent.is_some_and(|parent| parent.may_lose(&name))
+        });
+        let Some(directory) = self.directories.get(path).filter(|_| !may_be_lost) else {
+            return disk;
+        };
+
+        let mut durable = Directory::default();
+        for (name, file) in directory.durable_files() {
+            disk.inodes.insert(file, self.inodes[&file].durable());
+            durable.change(0, name, Change::AddFile(file));
+        }
+        disk.directories.insert(path.to_owned(), durable);
+        disk
     }
 
     /// Returns the number of free bytes.
@@ -581,6 +620,7 @@ impl Disk {
             .saturating_sub(length)
             / PAGE;
         let position = random.below(pages + 1) * PAGE;
+        self.inode(file).is_corrupt = true;
         if let Some(write) = self.in_flight.get_mut(&number) {
             write.position = position;
         }
@@ -710,6 +750,7 @@ impl Disk {
         let mut bytes = current.as_ref()?.to_vec();
         bytes[bit / 8] ^= 1 << (bit % 8);
         *current = page_bytes(&bytes);
+        inode.is_corrupt = true;
         Some(number * PAGE + bit as u64 / 8)
     }
 
@@ -723,6 +764,17 @@ impl Disk {
         self.inodes
             .values()
             .any(|inode| !inode.bad_pages.is_empty())
+    }
+
+    /// Whether a fault has damaged a file.
+    pub fn has_damaged_files(&self) -> bool {
+        let mut files = self.inodes.values();
+        self.has_bad_pages() || files.any(|inode| inode.is_corrupt)
+    }
+
+    /// Returns the space that a file takes, bytes.
+    pub fn allocated_bytes(&self, file: FileId) -> u64 {
+        self.inodes.get(&file).map_or(0, Inode::space) * PAGE
     }
 
     /// Returns the paths and ids of all files.

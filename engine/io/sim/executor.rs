@@ -84,6 +84,14 @@ impl Wake for TaskWaker {
     }
 }
 
+/// Sets the woken tasks aside while `body` runs another world, whose tasks have the same ids.
+pub fn without_woken_tasks<R>(body: impl FnOnce() -> R) -> R {
+    let woken = WOKEN.take();
+    let result = body();
+    WOKEN.set(woken);
+    result
+}
+
 /// The panic payload of a process that exits.
 struct Exited;
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk::{Completion, Disk, FileId, OpenMode, WHOLE_FILE};
+use super::durable::{Deletion, announce};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current_process, try_with, with};
 use crate::buf::Buf;
@@ -413,6 +414,7 @@ pub async fn sync_dir(path: &Path) -> io::Result<()> {
 
 /// Renames a file within one file system, replacing the target.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    announce(Deletion::File(from));
     let from = from.to_owned();
     let to = to.to_owned();
     operate(disk_of(&from)?, 0, move |world, node| {
@@ -425,6 +427,7 @@ pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Removes a file.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
+    announce(Deletion::File(path));
     let path = path.to_owned();
     operate(disk_of(&path)?, 0, move |world, node| {
         may_fail_to_write(world, node, &path)?;

@@ -5,11 +5,13 @@
 //! - [`executor`]: polls ready tasks in random order; [`clock`]: timers, clocks, randomness.
 //! - [`disk`] and [`directory`]: the file system; [`mod@file`]: the file API on top of it; [`spool`]: temporary files.
 //! - [`net`]: connections; [`faults`]: the injectable faults; [`control`]: the API that tests use to drive a run.
+//! - [`durable`]: shows a test what is durable whenever a process deletes something.
 
 mod clock;
 pub mod control;
 mod directory;
 mod disk;
+pub mod durable;
 mod executor;
 mod faults;
 mod file;

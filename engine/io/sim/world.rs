@@ -11,6 +11,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::disk::Disk;
+use super::durable::Observer;
 use super::executor::Tasks;
 use super::faults::{Fault, FaultRates};
 use super::net::Network;
@@ -96,6 +97,8 @@ pub struct Node {
     pub awaits_send: Vec<OneshotSender<()>>,
     /// The machine has no power.
     pub is_off: bool,
+    /// Is told what the machine's process deletes.
+    pub observer: Option<Observer>,
 }
 
 /// The time that a machine's monotonic clock has missed, nanoseconds.
@@ -137,6 +140,7 @@ impl Node {
             is_dead: false,
             awaits_send: Vec::new(),
             is_off: false,
+            observer: None,
         }
     }
 
@@ -181,6 +185,8 @@ pub struct World {
     pub clock_offsets_ms: (i64, i64),
     /// Files that faults have damaged.
     pub damaged: BTreeSet<PathBuf>,
+    /// The first objection of an [`Observer`].
+    pub unsafe_deletion: Option<String>,
 }
 
 thread_local! {
@@ -257,6 +263,7 @@ impl World {
             planted: None,
             clock_offsets_ms: (0, 0),
             damaged: BTreeSet::new(),
+            unsafe_deletion: None,
         }
     }
 

@@ -19,7 +19,7 @@ use super::index::Recovered;
 type Shard = (usize, [u8; 16]);
 
 /// Returns the shards on a drive that versions and parts refer to.
-fn referred(kv: &MemoryKv, drive: DriveId, stores: usize) -> Result<BTreeSet<Shard>, String> {
+pub fn referred(kv: &MemoryKv, drive: DriveId, stores: usize) -> Result<BTreeSet<Shard>, String> {
     let mut referred = BTreeSet::new();
     each_blob(kv, |blob| {
         // An empty part has a record and no bytes, and a short blob leaves some shards empty.

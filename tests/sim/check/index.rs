@@ -39,7 +39,11 @@ pub struct Recovered {
     damage: Option<String>,
 }
 
-async fn open(drive: DriveId, number: usize, sizes: Sizes) -> Result<Recovered, String> {
+/// Opens one store of a drive, in a process of a stopped machine.
+///
+/// # Errors
+/// The segments cannot be opened.
+pub async fn open(drive: DriveId, number: usize, sizes: Sizes) -> Result<Recovered, String> {
     let config = Config {
         background: false,
         sizes,
