@@ -42,6 +42,8 @@ mod shards;
 #[cfg(sim)]
 mod sign;
 #[cfg(sim)]
+mod teardown;
+#[cfg(sim)]
 mod value;
 #[cfg(sim)]
 mod workload;

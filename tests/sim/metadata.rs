@@ -351,7 +351,7 @@ async fn wait_for_copies(machine: &Machine) -> Result<(), String> {
 }
 
 /// Returns the status and the body of the answer, if there is one.
-async fn call(machine: &Machine, request: Request) -> Option<(u16, String)> {
+pub async fn call(machine: &Machine, request: Request) -> Option<(u16, String)> {
     let mut client = Client::new(vec![machine.address()], control::random());
     let exchange = async {
         client.connect().await.then_some(())?;

@@ -21,7 +21,7 @@ use crate::drive::Loss;
 use crate::machine::{Machine, Setup};
 use crate::report::Report;
 use crate::workload::{KEYS, Op, Shared, Worker, abuse};
-use crate::{check, operator, reach};
+use crate::{check, operator, reach, teardown};
 
 /// The virtual time within which a node must serve again.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -718,7 +718,11 @@ async fn liveness(
         settled: true,
         clean: true,
     };
-    check::stopped_node(machine, stored, left).await
+    check::stopped_node(machine, stored, left).await?;
+    if damaged {
+        return Ok(());
+    }
+    teardown::run(std::slice::from_ref(machine), &mut control::random()).await
 }
 
 /// Lets the node settle, reads every key again, and then shuts the process down or kills it.

@@ -23,6 +23,7 @@ pub mod placement;
 pub mod refusals;
 pub mod replicas;
 pub mod responses;
+pub mod space;
 pub mod tolerance;
 pub mod uploads;
 pub mod usage;

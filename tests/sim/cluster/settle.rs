@@ -25,9 +25,9 @@ use crate::check::tolerance::{self, Level};
 use crate::check::{self, placement, voters};
 use crate::drive::Loss;
 use crate::machine::Machine;
-use crate::operator;
 use crate::scenario::can_get;
 use crate::workload::{Worker, check_keys, race};
+use crate::{operator, teardown};
 
 /// The time within which an idle cluster deletes its unreferenced shards and reports that.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
@@ -120,7 +120,13 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         super::divergence::run(cluster, random).await?;
     }
     check_final_state(cluster, &machines).await?;
-    shut_down(cluster).await
+    shut_down(cluster).await?;
+    // The shards of a lost member stay in the reclaim queue.
+    if lost.is_some() {
+        return Ok(());
+    }
+    cluster.is_recovered.set(true);
+    teardown::run(&cluster.machines(), random).await
 }
 
 /// Optimizes the cluster, sometimes after a detour through another profile.
