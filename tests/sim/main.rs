@@ -16,6 +16,8 @@ mod cluster;
 #[cfg(sim)]
 mod destinations;
 #[cfg(sim)]
+mod disasters;
+#[cfg(sim)]
 mod drive;
 #[cfg(sim)]
 mod events;

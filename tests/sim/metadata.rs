@@ -24,7 +24,7 @@ use crate::client::{Client, Request};
 use crate::machine::{Directory, Machine};
 use crate::report::Report;
 use crate::workload::BUCKET;
-use crate::{cluster, drive, operator};
+use crate::{cluster, disasters, drive, operator};
 
 const CLIENTS: usize = 3;
 const KEYS_PER_CLIENT: usize = 8;
@@ -79,7 +79,11 @@ async fn rounds(run: &Rc<Run>, random: &mut Random) -> Result<(), String> {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| spawn(write(run.clone(), number)))
             .collect();
-        inject(machine, random).await?;
+        if random.one_in(3) {
+            disasters::inject(machine, random).await?;
+        } else {
+            inject(machine, random).await?;
+        }
         run.is_writing.set(false);
         for client in clients {
             client.await;
@@ -169,7 +173,8 @@ async fn inject(machine: &Machine, random: &mut Random) -> Result<(), String> {
     Ok(())
 }
 
-async fn wait_for_a_moment(random: &mut Random) {
+/// Waits for a random time, mostly until a fault would do the most harm.
+pub async fn wait_for_a_moment(random: &mut Random) {
     let longest = Duration::from_millis(random.between(1, 3000));
     if random.one_in(3) {
         sleep(longest).await;
@@ -186,7 +191,7 @@ async fn wait_for_a_moment(random: &mut Random) {
 }
 
 /// Replaces the data directory of a stopped node from its drives, as a start does. Returns the doubt that prevents it.
-async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String>, String> {
+pub async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String>, String> {
     control::record_fault(Fault::Crash, "the data directory is lost");
     let drives = machine.drives().into_iter();
     let paths: BTreeMap<u32, _> = drives
@@ -309,6 +314,11 @@ async fn lose_row_and_scrub(machine: &Machine, random: &mut Random) -> Result<()
     sleep(Duration::from_secs(20)).await;
     let tag = [key::TAG_VERSION, key::TAG_INDEX][random.index(2)];
     lose_row(machine, &[tag], random)?;
+    scrub(machine).await
+}
+
+/// Scrubs a single node to the end.
+pub async fn scrub(machine: &Machine) -> Result<(), String> {
     let mut action = JobAction::Start;
     let began = now();
     while began.elapsed() < CONVERGE_TIMEOUT {
@@ -328,7 +338,7 @@ async fn lose_row_and_scrub(machine: &Machine, random: &mut Random) -> Result<()
 }
 
 /// Waits until the node serves, and has had all its copies for longer than its reports lag.
-async fn wait_for_copies(machine: &Machine) -> Result<(), String> {
+pub async fn wait_for_copies(machine: &Machine) -> Result<(), String> {
     let began = now();
     let mut lacked_at = began;
     while lacked_at.elapsed() < Duration::from_millis(2500) {

@@ -1,5 +1,6 @@
 //! Recovers a settled cluster on one of its nodes, as after the loss of its quorum, and readmits the others with their shards.
 //! Often that node lags: the others have restarted and stored objects, which the recovery forgets.
+//! Often it has lost its log and its store too, and only one mirror on its drives is left.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use raft::state::record::Member;
 use super::faults::up_to;
 use super::{CONVERGE_TIMEOUT, Cluster, Node, mistakes, propose};
 use crate::check::availability::RECOVERY;
+use crate::check::copies::{self, Listed};
 use crate::check::{placement, voters};
 use crate::machine::{IncarnationLogFate, Machine};
 use crate::metadata;
@@ -41,15 +43,17 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     for node in cluster.nodes() {
         node.power_off(random);
     }
+    let mirror = lose_all_but_a_mirror(&survivor, random)?;
     let mut identity = survivor.identity();
     identity.record.timeline = random.number().max(1);
     identity.record.members = Default::default();
     survivor.set_identity(identity);
     if random.one_in(2) {
-        let _interrupted = timeout(up_to(&[1, 20, 200], random), refound(&survivor)).await;
+        let recovery = refound(&survivor, mirror.as_ref());
+        let _interrupted = timeout(up_to(&[1, 20, 200], random), recovery).await;
         survivor.power_off(random);
     }
-    refound(&survivor).await?;
+    refound(&survivor, mirror.as_ref()).await?;
     cluster.set_nodes(vec![survivor.clone()]);
     cluster.replicas.take();
     survivor.start();
@@ -95,13 +99,33 @@ async fn leave_behind(
     cluster.check_data_ids()
 }
 
-/// Takes the steps of `hamster recover` on the log and the store.
-async fn refound(node: &Rc<Node>) -> Result<(), String> {
-    // After an interruption the log may be gone, and the store has all of it.
-    let sources = Sources {
-        stores: vec![Box::new(node.kv().snapshot())],
-        directories: vec![Machine::wal_dir()],
-        ..Sources::default()
+/// Mostly deletes the log and the store of a stopped node that has intact mirrors, and then returns one of those.
+fn lose_all_but_a_mirror(node: &Node, random: &mut Random) -> Result<Option<Listed>, String> {
+    let mut mirrors = copies::listed(&node.drives())?;
+    mirrors.retain(|mirror| !mirror.files().is_damaged());
+    if mirrors.is_empty() || random.one_in(4) {
+        return Ok(None);
+    }
+
+    control::record_fault(Fault::WrongDirectory, "only the survivor's drives are left");
+    node.delete_log(IncarnationLogFate::Deleted);
+    node.set_kv(MemoryKv::new());
+    Ok(Some(mirrors.swap_remove(random.index(mirrors.len()))))
+}
+
+/// Takes the steps of `hamster recover` on a mirror, or else on the log and the store.
+async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String> {
+    let sources = match mirror {
+        Some(mirror) => Sources {
+            directories: vec![mirror.directory.clone()],
+            ..Sources::default()
+        },
+        // After an interruption the log may be gone, and the store has all of it.
+        None => Sources {
+            stores: vec![Box::new(node.kv().snapshot())],
+            directories: vec![Machine::wal_dir()],
+            ..Sources::default()
+        },
     };
     let kv = Arc::new(MemoryKv::new());
     let target = kv.clone();
@@ -113,7 +137,11 @@ async fn refound(node: &Rc<Node>) -> Result<(), String> {
     node.set_kv(kv.fork());
     node.delete_log(IncarnationLogFate::Deleted);
     let history = TimelineHistory::of_timeline(node.identity().record.timeline);
-    metadata::refound(node, Terms::default(), history).await
+    let terms = Terms {
+        epoch_of_drives: mirror.map_or(0, |mirror| mirror.epoch),
+        ..Terms::default()
+    };
+    metadata::refound(node, terms, history).await
 }
 
 async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(), String> {
