@@ -11,6 +11,7 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
+    "shard-deleted-before-the-mirrors-know",
     "hash-ignores-rows",
     "new-key-appears-in-earlier-views",
     "history-expires-early",
@@ -102,6 +103,15 @@ pub fn needs_a_cluster(canary: &str) -> bool {
 
 /// The others.
 const OF_ANY_SEED: &[&str] = &[
+    "checkpoint-not-synced",
+    "checkpoint-name-not-synced",
+    "mirror-drops-its-checkpoint-first",
+    "mirror-purged-past-its-checkpoint",
+    "log-purged-up-to-the-newest-checkpoint",
+    "summary-omits-tombstones",
+    "compaction-drops-tombstones",
+    "reclaim-queue-forgotten-at-a-start",
+    "free-extents-forgotten-at-a-start",
     "applied-before-it-is-copied",
     "copy-left-behind-is-believed",
     "lost-index-row-not-counted",
