@@ -174,7 +174,10 @@ impl Availability {
                 let has_outlasted_a_drive = request.method == "PUT"
                     && matches!(
                         cause,
-                        RetryCause::DrivesChanged | RetryCause::DriveMissing | RetryCause::PeerBusy
+                        RetryCause::DrivesChanged
+                            | RetryCause::DriveMissing
+                            | RetryCause::DriveFailed
+                            | RetryCause::PeerBusy
                     )
                     && self.removed_drive_at.get() > invoked;
                 !is_overload && !is_outgrown && !has_outlasted_a_drive && !has_lost_its_spill(cause)
