@@ -459,7 +459,10 @@ impl Store {
                 continue;
             }
             #[cfg(sim)]
-            io::sim::durable::announce_tombstones(&shared.dir, &tombstones);
+            io::sim::durable::announce_tombstones(
+                &shared.dir,
+                tombstones.iter().map(|tombstone| tombstone.data_id),
+            );
             let body = encode_tombstones(&tombstones);
             let blob = BlobHeader {
                 created_ms: io::unix_ms(),

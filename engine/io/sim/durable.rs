@@ -12,7 +12,6 @@ use super::control::{self, Trace};
 use super::disk::Disk;
 use super::executor::{spawn, without_woken_tasks};
 use super::world::{self, NodeId, current_process, run_as, with};
-use crate::format::Tombstone;
 use crate::ids::DataId;
 
 /// The most steps that one examination takes.
@@ -35,9 +34,9 @@ pub fn observe_deletions(node: NodeId, observer: Observer) {
     with(|world| world.nodes[node].observer = Some(observer));
 }
 
-/// Tells the observer of the current process that the store in `directory` is about to write these tombstones.
-pub fn announce_tombstones(directory: &Path, tombstones: &[Tombstone]) {
-    let ids = Vec::from_iter(tombstones.iter().map(|tombstone| tombstone.data_id));
+/// Tells the observer of the current process that the store in `directory` is about to write tombstones for these shards.
+pub fn announce_tombstones(directory: &Path, shards: impl Iterator<Item = DataId>) {
+    let ids = Vec::from_iter(shards);
     announce(Deletion::Shards(directory, &ids));
 }
 
