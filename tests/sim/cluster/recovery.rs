@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
 use hamster_node::admin::api::{ConfirmRecovery, ConfirmRequest};
-use raft::offline::{self, Sources, Terms, TimelineHistory};
+use raft::offline::{self, DriveMetadata, Sources, Terms, TimelineHistory};
 use raft::state::command::Join;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::Member;
@@ -20,8 +20,8 @@ use crate::check::availability::RECOVERY;
 use crate::check::copies::{self, Listed};
 use crate::check::{placement, voters};
 use crate::machine::{IncarnationLogFate, Machine};
-use crate::metadata;
 use crate::workload::write_to_be_lost;
+use crate::{drive, metadata};
 
 /// The survivor is not marked out within this time, so none of its shards is rebuilt.
 const LAG_MAX: Duration = Duration::from_secs(12);
@@ -136,12 +136,29 @@ async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String>
     .await?;
     node.set_kv(kv.fork());
     node.delete_log(IncarnationLogFate::Deleted);
-    let history = TimelineHistory::of_timeline(node.identity().record.timeline);
+    let history = history_after_choice(node).await?;
     let terms = Terms {
         epoch_of_drives: mirror.map_or(0, |mirror| mirror.epoch),
         ..Terms::default()
     };
     metadata::refound(node, terms, history).await
+}
+
+/// Returns the history that an operator's command gives a stopped node's new log. It abandons the timelines on the drives.
+async fn history_after_choice(node: &Node) -> Result<TimelineHistory, String> {
+    let mut history = TimelineHistory::of_timeline(node.identity().record.timeline);
+    let drives = Vec::from_iter(node.drives().iter().map(|drive| drive.id));
+
+    metadata::offline_step(node, async move {
+        for id in drives {
+            // As in the real commands, a drive that cannot be read counts as absent.
+            if let Ok(found) = DriveMetadata::read(id.number().into(), &drive::path(id)).await {
+                history.abandon_other_timelines(found.tips());
+            }
+        }
+        Ok(history)
+    })
+    .await
 }
 
 async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(), String> {
@@ -170,6 +187,13 @@ async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(),
         .map_err(|_| format!("liveness: node {} is not readmitted", node.number))?;
     node.resync(IncarnationLogFate::Deleted);
     node.enrol(issuer, &placement::members(&cluster.rows()));
+    let history = history_after_choice(&node).await?;
+    let save_history = async move {
+        let written = history.write(&Machine::wal_dir()).await;
+        written.map_err(|error| raft::Error::Store(error.to_string()))
+    };
+    metadata::offline_step(&node, save_history).await?;
+
     node.start();
     cluster.set_nodes([cluster.nodes(), vec![node]].concat());
     cluster.wait_until_ready().await
