@@ -97,8 +97,12 @@ impl Process {
         let Some(mirror) = mirrors.find(|mirror| mirror.directory == directory) else {
             return Ok(());
         };
+
+        // At startup, a member starts a mirror anew that has nothing in common with its log. The manifest of the previous
+        // process lists that mirror until the node serves, but a member's manifest proves nothing to a recovery.
+        let may_start_anew = !mirror.is_synchronous && !self.is_serving.load(Ordering::Relaxed);
         let before = mirror.files();
-        if before.is_damaged() {
+        if before.is_damaged() || may_start_anew {
             return Ok(());
         }
         self.restore_mirror(&mirror, before.without(|other| other == path))
@@ -186,11 +190,11 @@ impl Process {
         }
 
         // One of several voters applies an entry as soon as a quorum has it, which may be before its own log does.
+        // A node that resynchronises knows no voters at first, and deletes shards at the request of the others.
         let voter_sets = voters::sets(&self.kv);
-        if voter_sets
-            .iter()
-            .any(|voters| voters.len() > 1 || !voters.contains(&self.number.into()))
-        {
+        let is_alone =
+            |voters: &BTreeSet<u64>| voters.len() == 1 && voters.contains(&self.number.into());
+        if voter_sets.is_empty() || !voter_sets.iter().all(is_alone) {
             return Ok(());
         }
         check(Path::new(WAL_DIR), &|| {
