@@ -221,9 +221,12 @@ impl Wal {
         for record in &batch.records {
             match (record, state.segments.back_mut()) {
                 (LogRecord::Entry(entry), Some(active)) => {
+                    state.durable = Some(entry.log_id);
                     active.max_index = active.max_index.max(entry.log_id.index);
                 }
+                (LogRecord::Purge(upto), _) => state.durable = state.durable.max(Some(*upto)),
                 (LogRecord::Truncate(last), _) => {
+                    state.durable = state.durable.min(*last);
                     for segment in &mut state.segments {
                         segment.truncate_after(*last);
                     }

@@ -152,6 +152,8 @@ enum Queued {
 struct LogState {
     index: WalIndex,
     pending: VecDeque<Queued>,
+    /// What [`Wal::last`] would be after a power failure.
+    durable: Option<LogId>,
     /// The commit marker has changed since it was last written.
     committed_dirty: bool,
     segments: VecDeque<Segment>,
@@ -230,6 +232,7 @@ impl Wal {
         let next = next.into_iter().next();
         let next_id = last_id + 1 + u64::from(next.is_some());
         let state = LogState {
+            durable: recovered.index.last(),
             index: recovered.index,
             pending: VecDeque::new(),
             committed_dirty: false,
@@ -272,6 +275,11 @@ impl Wal {
     /// Returns the id of the last entry, or of the last purged entry if none follows it.
     pub fn last(&self) -> Option<LogId> {
         self.0.state.borrow().index.last()
+    }
+
+    /// Like [`Wal::last`], but leaves out what is not durable yet. A follower applies entries beyond this one.
+    pub fn last_durable(&self) -> Option<LogId> {
+        self.0.state.borrow().durable.min(self.last())
     }
 
     /// The last entry that was purged.

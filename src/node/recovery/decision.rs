@@ -6,7 +6,7 @@
 //! | N2  | holds no node           |               | those of a single node            | restore                         |
 //! | N3  | restore interrupted     |               |                                   | restore                         |
 //! | N4  | `recover` interrupted   |               |                                   | refuse: repeat `recover`        |
-//! | N5  | intact                  | some          | no other timeline that is unknown | start: Raft checks the rest     |
+//! | N5  | intact                  | some          | nothing that the log lacks        | start: Raft checks the rest     |
 //! | N6  | damaged                 | some          |                                   | resynchronise                   |
 //! | N7  | intact                  | none          | nothing that the log lacks        | start                           |
 //! | N8  | intact                  | none          | continue the log                  | restore                         |
@@ -15,7 +15,7 @@
 //! | N11 | damaged                 | none          | those of a single node            | restore                         |
 //! | N12 | only its log is damaged | none          | no metadata                       | restore, from its own files     |
 //! | N13 | otherwise damaged       | none          | no metadata                       | refuse: recover                 |
-//! | N14 | intact                  | some          | another timeline with more writes | refuse: recover or readmit      |
+//! | N14 | intact                  | some          | have writes that the log lacks    | refuse: recover or readmit      |
 //! | N15 | intact and confirmed    | none          | last ran on an abandoned timeline | refuse: unmount or recover      |
 //!
 //! A restore goes ahead only if it can prove that no acknowledged write is lost. Otherwise the node refuses to start.
@@ -173,8 +173,10 @@ pub fn decide(facts: Facts<'_>) -> Decision {
 
 /// Whether a node whose log ends at `own` may use a drive that has or knows of the log that ends at `other`.
 pub fn accepts(own: &LogTip, other: &LogTip, has_peers: bool, is_unconfirmed: bool) -> bool {
-    // Within its own timeline, the other members know better than a member's disks.
-    if has_peers && other.history.timeline == own.history.timeline {
+    // A member that resynchronises has no history to compare, and a mirror of version 0.4 may be ahead of its member's log.
+    // In both cases only the other members can tell whether the data directory is current.
+    let is_comparable = own.history.has_ancestors() && other.history.has_nonce();
+    if has_peers && !is_comparable && other.history.timeline == own.history.timeline {
         return true;
     }
 
@@ -197,10 +199,12 @@ fn compare_with_drives(own: &LogTip, facts: &Facts<'_>) -> Decision {
     let newer: Vec<LogTip> = survey.tips().filter(is_newer).collect();
 
     if facts.has_peers {
-        return Decision::Refuse(
-            Reason::DivergedFromDrive(path),
-            Cure::ChooseTimelineOfCluster,
-        );
+        let reason = if newer.iter().all(|tip| tip.contains(own)) {
+            Reason::OlderThanDrive(path)
+        } else {
+            Reason::DivergedFromDrive(path)
+        };
+        return Decision::Refuse(reason, Cure::ChooseTimelineOfCluster);
     }
     if newer.iter().all(|tip| own.has_abandoned(tip)) {
         return Decision::Refuse(Reason::AbsentAtConfirmation(path), Cure::UnmountOrRecover);
@@ -272,7 +276,7 @@ mod tests {
             ("N2: ", NoNode, false, single, "restore"),
             ("N3: ", InterruptedRestore, false, none, "restore"),
             ("N4: ", InterruptedRecovery, false, single, "RepeatRecovery"),
-            ("N5: ", Intact(tip(2, 15)), true, member, "start"),
+            ("N5: ", Intact(tip(2, 20)), true, member, "start"),
             ("N6: ", bad_log.clone(), true, member, "resync"),
             ("N7: ", Intact(tip(2, 20)), false, single, "start"),
             ("N8: ", Intact(tip(2, 15)), false, single, "restore"),
@@ -299,6 +303,27 @@ mod tests {
                 true,
                 member,
                 "ChooseTimelineOfCluster",
+            ),
+            (
+                "older",
+                Intact(tip(2, 15)),
+                true,
+                member,
+                "ChooseTimelineOfCluster",
+            ),
+            (
+                "forked",
+                Intact(tip(3, 99)),
+                true,
+                member,
+                "ChooseTimelineOfCluster",
+            ),
+            (
+                "resyncing",
+                Intact(LogTip::default()),
+                true,
+                member,
+                "start",
             ),
             ("N15: ", Intact(chosen), false, single, "UnmountOrRecover"),
             ("N13: ", bad_store, false, none, "Recover"),

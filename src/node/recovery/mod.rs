@@ -19,7 +19,7 @@
 //! | detector | where | the fault that only it finds | test |
 //! |---|---|---|---|
 //! | timeline | `cluster/server.rs` | a member that was left out of a recovery calls the recovered cluster | `test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_readmitted` |
-//! | timeline history | `timeline` in `raft` | a single node has run on two sets of disks, or its data directory is older than its drives | `test_two_runs_on_copies_of_all_disks_are_told_apart` |
+//! | timeline history | `timeline` in `raft` | a node has run on two sets of disks, or its data directory is older than its drives | `test_two_runs_on_copies_of_all_disks_are_told_apart` |
 //! | mirror manifest | `manifest.rs` in `raft` | a mirror looks intact, but was left behind while its drive hung | `test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed` |
 //! | probe count | `data_dir/drives` | all members start from old data directories, so that only their drives know better | `a_data_directory_that_is_older_than_a_drive_is_refused` |
 //! | start nonces | `freshness` in `raft` | a member's data directory was emptied, or is a copy from before its last startup | row F8 |

@@ -13,7 +13,7 @@ use crate::data_dir::DataDir;
 use crate::error::Result;
 
 /// Gives up the log and the store of a `member` that was on `old_timeline`, and takes over its `drives` for the cluster's
-/// `timeline`. Other timelines on the present disks no longer stop a startup, but one that turns up later does.
+/// `timeline`. The logs on the present disks no longer stop a startup, but a diverged one that turns up later does.
 ///
 /// # Errors
 /// The data directory cannot be written. The readmission can be repeated.
@@ -27,7 +27,7 @@ pub fn prepare_disks(
     let paths = [drives, &data.drive_paths()].concat();
     let survey = sources::survey(&paths, &member.node_id.to_bytes());
     let mut history = TimelineHistory::of_timeline(timeline);
-    history.abandon_other_timelines(sources::all_tips(data, old_timeline, &survey)?);
+    history.abandon_all(sources::all_tips(data, old_timeline, &survey)?);
 
     request_resync(data.path(), IncarnationLogFate::Discard)?;
     data.adopt_drives(member, drives)?;

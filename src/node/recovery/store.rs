@@ -119,6 +119,7 @@ pub fn check_while_running(data: &DataDir) -> DriveCheck {
         // No drive can be ahead on the branch that this process writes, so the log counts as endless.
         match history {
             Some(history) => {
+                // Only a resynchronisation leaves a running node without a branch of its own.
                 let has_peers = !history.has_nonce();
                 check_drive(
                     &LogTip::new(history, u64::MAX, u64::MAX),
@@ -241,7 +242,8 @@ fn load_history(
             .is_some_and(|manifest| manifest.timeline == timeline)
     };
     let accepted = survey.drives.iter().filter(is_accepted);
-    history.abandon_other_timelines(accepted.flat_map(DriveMetadata::tips));
+    let tips = accepted.flat_map(DriveMetadata::tips);
+    history.abandon_all(tips.filter(|tip| tip.history.timeline != timeline));
 
     let recoveries = read::recoveries(&kv.snapshot());
     let recoveries = recoveries.map_err(|error| Error::cannot_open_metadata(&error))?;

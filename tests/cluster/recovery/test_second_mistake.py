@@ -1,6 +1,7 @@
 """The system disk of a server is replaced, and then a second small thing goes wrong."""
 
 import shutil
+import signal
 import subprocess
 
 import pytest
@@ -23,6 +24,11 @@ pytestmark = pytest.mark.ci
 
 def fill(node, prefix):
     return node.fill(f"{prefix}-small", 20, 5000) | node.fill(f"{prefix}-large", 5, 300_000)
+
+
+def kill_all(nodes):
+    for node in nodes:
+        node.kill()
 
 
 def wait_for_inventory(node):
@@ -221,35 +227,70 @@ def test_a_cluster_that_was_recovered_from_old_clones_does_not_erase_the_newer_d
     first, second = nodes = lab.cluster(2)
     drives = [*first.drives, *second.drives]
 
-    def stop_all():
-        for node in nodes:
-            node.kill()
-
     def recover():
         first.does("recover", "--force", *first.drive_flags())
         serve(first)
         second.readmit(first, "--force", *second.drive_flags())
 
     first.does("scrub")
-    stop_all()
+    kill_all(nodes)
     clone(*drives)
     start_together(nodes)
     objects = fill(first, "k")
     first.does("scrub")
-    stop_all()
+    kill_all(nodes)
 
     swap_with_clones(*drives)
     for node in nodes:
         shutil.rmtree(node.data_dir)
     recover()
     first.does("recover", "--confirm", "--yes")
-    stop_all()
+    kill_all(nodes)
 
     swap_with_clones(*drives)
     for node in nodes:
         assert "two timelines" in refusal(node)
     recover()
     first.check(objects)
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["cloned at rest", "cloned while running"])
+def test_a_cluster_that_has_run_on_clones_of_all_disks_does_not_erase_the_newer_drives(lab, is_running):
+    """Regression: the members started under health OK, and deleted the newer shards as orphans."""
+    first, second = nodes = lab.cluster(2)
+    drives = [*first.drives, *second.drives]
+    disks = [first.data_dir, second.data_dir, *drives]
+    objects = fill(first, "old")
+    first.does("scrub")
+    if is_running:
+        for node in nodes:
+            node.process.send_signal(signal.SIGSTOP)
+        clone(*disks)
+        for node in nodes:
+            node.process.send_signal(signal.SIGCONT)
+    else:
+        kill_all(nodes)
+        clone(*disks)
+        start_together(nodes)
+    objects |= fill(first, "new")
+    first.does("scrub")
+    kill_all(nodes)
+
+    # The clones run for longer, and write more entries.
+    swap_with_clones(*disks)
+    for number in range(2):
+        start_together(nodes)
+        fill(first, f"on-clones-{number}")
+        kill_all(nodes)
+
+    swap_with_clones(*drives)
+    for node in nodes:
+        assert "two timelines" in refusal(node)
+    assert "another timeline" in first.does("recover", "--force", *first.drive_flags())
+    serve(first)
+    second.readmit(first, "--force", *second.drive_flags())
+    first.check(objects)
+    second.restart()
 
 
 def test_a_running_node_leaves_a_late_drive_with_newer_metadata_alone(lab):

@@ -153,7 +153,7 @@ async fn history_after_choice(node: &Node) -> Result<TimelineHistory, String> {
         for id in drives {
             // As in the real commands, a drive that cannot be read counts as absent.
             if let Ok(found) = DriveMetadata::read(id.number().into(), &drive::path(id)).await {
-                history.abandon_other_timelines(found.tips());
+                history.abandon_all(found.tips());
             }
         }
         Ok(history)

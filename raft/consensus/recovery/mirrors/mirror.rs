@@ -20,6 +20,7 @@ use super::Mirrors;
 use super::cleanup::remove_mirror;
 use crate::consensus::recovery::checkpoint::{self, Checkpoint};
 use crate::consensus::recovery::rebuild::next_index;
+use crate::consensus::recovery::timeline::TimelineHistory;
 use crate::consensus::recovery::{is_unreadable, log_error, manifest};
 use crate::consensus::types::LogId;
 use crate::consensus::wal::salvage::SalvagedLog;
@@ -61,7 +62,8 @@ pub async fn copy_entries(source: &Wal, target: &Wal) -> io::Result<()> {
     // The source may have been truncated during the read.
     if source.continues(last) {
         target.append(entries, IOFlushed::noop())?;
-        target.save_committed(source.committed().min(target.last()));
+        let committed = source.committed().min(source.last_durable());
+        target.save_committed(committed.min(target.last()));
     }
     target.flush().await
 }
@@ -149,8 +151,15 @@ impl Mirror {
     /// Opens the log, and starts a new one if it is damaged or has nothing in common with the data directory's.
     async fn open_or_reset(&self, mirrors: &Mirrors) -> io::Result<Wal> {
         let config = mirrors.config_for(&self.disk);
+
+        // On a branch that the data directory does not list, entries with equal ids may differ.
+        let history = TimelineHistory::read(&config.directory).await;
+        let is_related = history.is_none_or(|history| mirrors.source.lists_branch_of(&history));
+        let can_continue =
+            |log: &Wal| is_related && last_in_common(&mirrors.source.log, log).is_some();
+
         match self.open(&config).await {
-            Ok(log) if last_in_common(&mirrors.source.log, &log).is_some() => return Ok(log),
+            Ok(log) if can_continue(&log) => return Ok(log),
             Ok(log) => log.release().await,
             Err(error) => {
                 let cause = log_error(error);

@@ -9,6 +9,8 @@
 //! - Commits wait for every mirror that the only voter's manifest lists as current, and deletes of shards wait for every
 //!   mirror that a manifest lists. Start waiting before adding a mirror, and stop only after its removal is durable.
 //!   If most drives cannot be written, the wait ends all the same, and the node goes on without mirrors.
+//! - No drive records an entry as committed before the entry is durable in the data directory. So a drive that knows
+//!   of more committed entries proves that the data directory is outdated.
 //! - A mirror that stalls is left out of the manifest until it has caught up. If a drive fails, hangs or fills up,
 //!   its mirror moves to another drive.
 //! - A mirror of another timeline stays until this log contains it, or an operator has confirmed its loss.
@@ -172,12 +174,11 @@ impl Mirrors {
     /// Starts keeping the mirrors, for the process with this `nonce`, and publishes the first manifest. The only
     /// voter first waits up to [`START_TIMEOUT`] for its mirrors to catch up.
     pub async fn start(self: &Rc<Self>, raft: impl RaftStatus + 'static, nonce: u64) {
-        let branch_nonce = if raft.is_only_voter() { nonce } else { 0 };
         let absent_drives =
             separate_drives(&self.drives).count() - working_drives(&self.drives).count();
-        self.source
-            .begin_branch(branch_nonce, absent_drives as u32)
-            .await;
+        let source = &self.source;
+        source.complete_history(raft.is_only_voter());
+        source.begin_branch(nonce, absent_drives as u32).await;
 
         let mut topology = Topology::default();
         let deadline = now() + START_TIMEOUT;
@@ -226,7 +227,7 @@ impl Mirrors {
 
             manifest.trailing.retain(|drive| !current.contains(drive));
             manifest.copies = current;
-            manifest.applied_index = self.source.progress.applied();
+            manifest.applied_index = self.source.durably_applied();
             self.publisher.replace(manifest).await;
         };
 
@@ -538,7 +539,7 @@ impl Mirrors {
             drives: drives.collect(),
             is_only_voter,
             node: self.provenance.node.clone(),
-            applied_index: self.source.progress.applied(),
+            applied_index: self.source.durably_applied(),
             trailing,
             history: Some(self.source.history.borrow().clone()),
         }
@@ -629,19 +630,40 @@ impl Source {
         LogTip::new(self.history.borrow().clone(), index, index)
     }
 
+    /// Returns the index of the last entry that is both applied and durable in the log.
+    fn durably_applied(&self) -> u64 {
+        let durable = self.log.last_durable().map_or(0, |last| last.index);
+        self.progress.applied().min(durable)
+    }
+
+    fn lists_branch_of(&self, other: &TimelineHistory) -> bool {
+        self.history.borrow().lists_branch_of(other)
+    }
+
     fn newest_checkpoint(&self) -> Option<Checkpoint> {
-        let newest = self.checkpoints.borrow().last().cloned();
-        newest.filter(|newest| self.log.continues(Some(newest.last)))
+        let newest = self.checkpoints.borrow().last().cloned()?;
+        let last = Some(newest.last);
+        (self.log.continues(last) && last <= self.log.last_durable()).then_some(newest)
+    }
+
+    /// If the log has no history, records what the node has learned about its past while it caught up.
+    fn complete_history(&self, is_only_voter: bool) {
+        let mut history = self.history.borrow_mut();
+        if history.has_ancestors() {
+            return;
+        }
+
+        // A readmitted member learns only from the rows how much of the earlier timeline the cluster has kept.
+        history.unlisted_index = history.unlisted_index.max(self.settings().recovered_index);
+        if !is_only_voter {
+            history.stand_in_for_unknown_branches(self.last_index());
+        }
     }
 
     /// Records in the data directory that the entries of this process form a new branch.
     async fn begin_branch(&self, nonce: u64, absent_drives: u32) {
         let directory = &self.log.config().directory;
         let mut history = self.history.borrow().clone();
-        if !history.has_ancestors() {
-            // A readmitted member learns only from the rows how much of the earlier timeline the cluster has kept.
-            history.unlisted_index = history.unlisted_index.max(self.settings().recovered_index);
-        }
         history.begin_branch(nonce, self.index_at_startup.get(), absent_drives);
 
         if let Err(error) = history.write(directory).await {

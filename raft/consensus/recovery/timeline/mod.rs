@@ -1,15 +1,15 @@
 //! Tells whether one log has every write of another, even if the two were written independently. Uses no clock.
 //!
-//! Raft cannot tell that by itself. If a single node runs first on one set of disks and then on an older copy of them,
+//! Raft cannot tell that by itself. If a cluster runs first on one set of disks and then on older copies of them,
 //! both logs have entries with the same terms and indexes, but with different contents. So each log records the path
 //! that led to it, much as PostgreSQL's timeline history files do:
 //!
 //! - Each recovery begins a *timeline*, which has a random number. The cluster's first timeline is 0.
-//! - Each startup of the only voter begins a *branch* of its timeline, which has a random nonce.
+//! - Each startup of a node begins a *branch* of its timeline, which has a random nonce.
 //! - A [`TimelineHistory`] lists the earlier branches, each with the last entry that this log took over from it.
 //!
-//! A cluster needs no nonces, because its quorum keeps the timeline from forking, and version 0.4 wrote none. Their
-//! branches have the nonce 0. In doubt, two logs count as diverged, which asks an operator and deletes nothing.
+//! Each node has its own branches, so only the logs on one node's disks can be compared. Version 0.4 wrote no nonces,
+//! and its branches have the nonce 0. In doubt, two logs count as diverged, which asks an operator and deletes nothing.
 //!
 //! Invariant: a new branch is recorded in the history of a log directory before any other disk gets an entry of that
 //! branch.
@@ -27,7 +27,7 @@ pub const FILE_NAME: &str = "timeline";
 /// The most ancestors, and the most abandoned branches, in a history. With more, a manifest would not fit in its page.
 const BRANCHES_MAX: usize = 32;
 
-/// The part of a log that one process, or one cluster, has written. Field numbers are frozen.
+/// The part of a log that one process has written. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 struct Branch {
     #[prost(fixed64, tag = "1")]
@@ -43,6 +43,9 @@ struct Branch {
     /// For an ancestor: whether a drive has been absent since, so that it may return on this branch after many startups.
     #[prost(bool, tag = "5")]
     has_lost_a_drive: bool,
+    /// For an ancestor: whether it stands in for the branches of a history that was lost, whatever their nonces were.
+    #[prost(bool, tag = "6")]
+    is_stand_in: bool,
 }
 
 /// The branch that a log is on, and how it got there. Field numbers are frozen.
@@ -110,7 +113,7 @@ impl TimelineHistory {
         twin_page::write(directory, FILE_NAME, self).await
     }
 
-    /// Whether the log is on a branch of its own, as that of the only voter is.
+    /// Whether the present branch has a nonce, which version 0.4 did not write.
     pub fn has_nonce(&self) -> bool {
         self.nonce != 0
     }
@@ -120,8 +123,7 @@ impl TimelineHistory {
         !self.ancestors.is_empty()
     }
 
-    /// Begins a branch of the same timeline after the entry at `last_index`, while this many drives are absent. A member of
-    /// a cluster passes the nonce 0.
+    /// Begins a branch of the same timeline after the entry at `last_index`, while this many drives are absent.
     pub fn begin_branch(&mut self, nonce: u64, last_index: u64, absent_drives: u32) {
         if nonce == self.nonce {
             return;
@@ -132,12 +134,26 @@ impl TimelineHistory {
         self.absent_drives = absent_drives;
     }
 
-    /// Records that an operator has chosen this log over those of the `seen` tips that are on other timelines.
-    pub fn abandon_other_timelines(&mut self, seen: impl IntoIterator<Item = LogTip>) {
+    /// Records that a member without a history has got the log up to `last_index` from its cluster. That log has every
+    /// entry that the member's earlier runs committed, although their branches are unknown.
+    pub fn stand_in_for_unknown_branches(&mut self, last_index: u64) {
+        self.ancestors.push(Branch {
+            is_stand_in: true,
+            has_lost_a_drive: true,
+            ..self.present_branch(last_index)
+        });
+    }
+
+    /// Whether the present branch of `other` is this log's present branch, or one of its ancestors.
+    pub fn lists_branch_of(&self, other: &TimelineHistory) -> bool {
+        self.branches(0)
+            .any(|branch| branch.timeline == other.timeline && branch.nonce == other.nonce)
+    }
+
+    /// Records that an operator has chosen this log over the `seen` ones.
+    pub fn abandon_all(&mut self, seen: impl IntoIterator<Item = LogTip>) {
         for other in seen {
-            if other.history.timeline != self.timeline {
-                self.abandon(&other);
-            }
+            self.abandon(&other);
         }
     }
 
@@ -153,6 +169,7 @@ impl TimelineHistory {
         let as_seen = |branch: &Branch| Branch {
             is_from_manifest: other.is_from_manifest,
             has_lost_a_drive: false,
+            is_stand_in: false,
             ..*branch
         };
 
@@ -294,6 +311,7 @@ impl LogTip {
     /// | is of a timeline that is not listed | it ends by `unlisted_index` |
     /// | is of this timeline, and no nonces can be compared | this log is as long |
     /// | is listed | this log has taken over as many of the branch's entries |
+    /// | is not listed, but has a stand-in | the stand-in has as many entries |
     /// | is not listed | never |
     pub fn contains(&self, other: &LogTip) -> bool {
         let wanted = other.history.present_branch(other.last_index);
@@ -308,7 +326,8 @@ impl LogTip {
         if is_present_timeline && !self.history.has_nonce() && knows_no_branch {
             return other.committed_index <= self.last_index;
         }
-        let Some(shared) = same_timeline.find(|branch| branch.nonce == wanted.nonce) else {
+        let matches = |branch: &Branch| branch.nonce == wanted.nonce || branch.is_stand_in;
+        let Some(shared) = same_timeline.find(matches) else {
             return false;
         };
 

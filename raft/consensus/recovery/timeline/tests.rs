@@ -152,3 +152,14 @@ fn the_longest_history_fits_in_a_manifest() {
         Some(manifest)
     );
 }
+
+#[test]
+fn a_resynchronised_member_contains_its_forgotten_branches_up_to_where_it_caught_up() {
+    let mut history = TimelineHistory::default();
+    history.stand_in_for_unknown_branches(30);
+    history.begin_branch(9, 0, 0);
+    let resynchronised = LogTip::new(history, 100, 100);
+
+    assert!(resynchronised.contains(&restarted(&founded(10), 2, 30)));
+    assert!(!resynchronised.contains(&restarted(&founded(10), 2, 31)));
+}
