@@ -106,20 +106,26 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         ));
     }
 
+    let has_other_members = !recovery.others().is_empty();
     let result = recovery.run(Confirmation::Required)?;
     let contents = describe_contents(&result);
+    print_line(out, format_args!("\nrecovered {contents}. Next:"))?;
+
     let start = how_to_start(&flags.connection.data_dir);
-    print_line(
-        out,
-        format_args!(
-            "\nrecovered {contents}. Next:
-  1. {start}
-  2. for each other survivor, run `hamster token` here, and `hamster join --readmit --token TOKEN`
-     there. If its data directory is lost, add its --listen address and each --drive. Then start it
-  3. for each lost member, run `hamster remove --node NAME --force`
-  4. check `hamster damaged`, and then run `hamster recover --confirm`"
-        ),
-    )
+    let mut steps = vec![start.as_str()];
+    if has_other_members {
+        steps.push(
+            "for each other survivor, run `hamster token` here, and `hamster join --readmit --token TOKEN`
+     there. If its data directory is lost, add its --listen address and each --drive. Then start it",
+        );
+        steps.push("for each lost member, run `hamster remove --node NAME --force`");
+    }
+    steps.push("check `hamster damaged`, and then run `hamster recover --confirm`");
+
+    for (number, step) in (1..).zip(steps) {
+        print_line(out, format_args!("  {number}. {step}"))?;
+    }
+    Ok(())
 }
 
 fn holds_node(path: &Path) -> Result<bool> {
@@ -187,6 +193,12 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         Source::Local if is_complete => {
             lines.push(format!(
                 "- The metadata has every acknowledged write, up to {}.",
+                position.end
+            ));
+        }
+        Source::Local if recovery.others().is_empty() => {
+            lines.push(format!(
+                "- The metadata goes up to {}. Any later write is lost.",
                 position.end
             ));
         }
