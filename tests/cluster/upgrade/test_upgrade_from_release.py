@@ -1,4 +1,4 @@
-"""A cluster of the previous release, built from its own sources, is filled with all its features and upgraded under load."""
+"""A cluster of an earlier release, built from its own sources, is filled with all its features and upgraded under load."""
 
 import io
 import json
@@ -14,12 +14,13 @@ import urllib3
 from support.clients.access import ACCOUNT, at, fetch, key_command, new_key, outcome, policy, session, statement
 from support.clients.admin import call
 from support.clients.changes import Writers, caught_up, history, root, versioned
+from support.clients.history import moment, stamp, view_of
 from support.clients.replication import BOX, connect, contents, replicate, verify
 from support.clients.traffic import DataSet, Load
 from support.clients.values import value
 from support.faults import disk
-from support.nodes import previous_release
 from support.nodes.lab import MIB, Lab, Member, until
+from support.nodes.previous_release import PREVIOUS, RELEASE_0_3, RELEASE_0_4
 from support.nodes.server import ROOT, binary, temp_dir
 from support.services.receiver import Receiver, notify
 from support.services.tokens import public_key, token
@@ -27,7 +28,8 @@ from support.services.tokens import public_key, token
 pytestmark = [
     pytest.mark.serial,
     pytest.mark.skipif(
-        not previous_release.is_available(), reason="no history: the previous release is built from a commit"
+        not (RELEASE_0_3.is_available() and RELEASE_0_4.is_available()),
+        reason="no history: the previous release is built from a commit",
     ),
 ]
 
@@ -58,7 +60,7 @@ def without_transport(reply):
 
 
 class Features:
-    """All that the previous release stores besides a `DataSet`. `check` shows that each still is, and does, what it was."""
+    """All that version 0.3 stores besides a `DataSet`. `check` shows that each still is, and does, what it was."""
 
     def __init__(self, node):
         self.objects = []
@@ -235,8 +237,12 @@ class Features:
         )
         assert call(at(node, self.administrator), "get-status")[0] == 200
 
-    def check_expiry(self, node):
-        """The rule of the previous release must still be understood, and a change of the rules starts a scan."""
+    def finish(self, node):
+        """Makes the checks that change what is stored."""
+        self._check_expiry(node)
+
+    def _check_expiry(self, node):
+        """The rule of the earlier release must still be understood, and a change of the rules starts a scan."""
         s3 = root(node)
         s3.put_object(Bucket="settings", Key="expiring/key")
         rules = s3.get_bucket_lifecycle_configuration(Bucket="settings")["Rules"]
@@ -246,6 +252,78 @@ class Features:
         until(
             lambda: outcome(s3.head_object, Bucket="settings", Key="expiring/key") == "404", 60, "the object to expire"
         )
+
+
+class FeaturesOf04(Features):
+    """Adds what version 0.4 has begun to store."""
+
+    def __init__(self, node):
+        self._keep_a_history(node)
+        self._choose_classes(node)
+        super().__init__(node)
+
+        # These need the bucket and the form of `Features`, and the form has Signature Version 2.
+        self.prefix_reader = new_key(node, "--read", "settings/public/")
+        node.does("tune", "--signature-v2", "off")
+
+    def _keep_a_history(self, node):
+        s3 = root(node)
+        s3.create_bucket(Bucket="past")
+        node.does("history", "past", "--window", "7d", "--limit", "1GiB")
+        sizes = {"replaced": 300_000, "deleted": 100, "rewound": MIB}
+        self.past = {key: value(size, size) for key, size in sizes.items()}
+        for key, body in self.past.items():
+            s3.put_object(Bucket="past", Key=key, Body=body)
+        self.past_second = moment()
+
+        for key in ("replaced", "added"):
+            s3.put_object(Bucket="past", Key=key, Body=b"later")
+        for key in ("deleted", "rewound"):
+            s3.delete_object(Bucket="past", Key=key)
+        node.does("rewind", "past", "--to", stamp(self.past_second), "--prefix", "rewound", "--yes")
+        self.present = {"replaced": b"later", "added": b"later", "rewound": self.past["rewound"]}
+
+    def _choose_classes(self, node):
+        self.ssd = (node.drives[0], node)
+        node.does("drive", "class", node.drives[0], "ssd", "--yes")
+
+        node.does("bucket", "create", "hot", "--storage-class", "EXPRESS_ONEZONE")
+        transition = {"Days": 30, "StorageClass": "STANDARD_IA"}
+        rule = {"ID": "cool", "Status": "Enabled", "Filter": {"Prefix": ""}, "Transitions": [transition]}
+        root(node).put_bucket_lifecycle_configuration(Bucket="hot", LifecycleConfiguration={"Rules": [rule]})
+
+    def _read_facts(self, node):
+        facts = super()._read_facts(node)
+        facts["transitions"] = without_transport(root(node).get_bucket_lifecycle_configuration(Bucket="hot"))
+        report = node.report("history", "past")
+        for name in ("window_s", "from_s", "limit_bytes", "rewind"):
+            facts["past", name] = report[name]
+        return facts
+
+    def check(self, node):
+        super().check(node)
+        s3 = root(node)
+        assert bodies(s3, view_of(self.past_second, "past")) == self.past
+        assert bodies(s3, "past") == self.present
+
+        assert node.drive(*self.ssd)["class"] == "ssd"
+        s3.put_object(Bucket="hot", Key="new")
+        assert s3.head_object(Bucket="hot", Key="new")["StorageClass"] == "EXPRESS_ONEZONE"
+
+        reader = root(at(node, self.prefix_reader))
+        assert outcome(reader.get_object, Bucket="settings", Key="public/by policy") == "ok"
+        assert outcome(reader.get_object, Bucket="settings", Key="private") == "AccessDenied"
+        assert outcome(node.boto3(signature_version="s3").list_objects, Bucket="past") == "InvalidRequest"
+
+    def finish(self, node):
+        super().finish(node)
+        node.does("rewind", "past", "--to", stamp(self.past_second), "--yes")
+        assert bodies(root(node), "past") == self.past
+
+
+def bodies(s3, bucket):
+    keys = [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket)["Contents"]]
+    return {key: s3.get_object(Bucket=bucket, Key=key)["Body"].read() for key in keys}
 
 
 def restart_with(node, program, serve_args=None):
@@ -293,10 +371,10 @@ def form_cluster(lab, program):
 
 
 @pytest.mark.parametrize("damaged_offset", [None, 4096, 8192, 20480])
-def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab, damaged_offset):
+def test_the_store_of_version_0_3_is_converted_if_its_log_is_purged(lab, damaged_offset):
     """Damage to the journal is either reported, or cuts it silently. A cut before the recovery used to discard the log."""
     node = lab.node(drives=3)
-    node.binary = node.cli_binary = previous_release.build()
+    node.binary = node.cli_binary = RELEASE_0_3.build()
     node.start()
     node.set_up()
     objects = node.fill("early", 50, 100)
@@ -326,7 +404,7 @@ def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab
 
 
 def test_a_scrub_and_a_drain_work_among_mixed_versions_and_across_a_rollback(lab):
-    old = previous_release.build()
+    old = PREVIOUS.build()
     new = binary()
     for program in (old, new, new):
         node = lab.node()
@@ -358,18 +436,22 @@ def test_a_scrub_and_a_drain_work_among_mixed_versions_and_across_a_rollback(lab
     node.check(objects)
 
 
-def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollback(lab):
-    old = previous_release.build()
+@pytest.mark.parametrize(
+    ("release", "create_features"), [(RELEASE_0_3, Features), (RELEASE_0_4, FeaturesOf04)], ids=["0.3", "0.4"]
+)
+def test_a_cluster_of_an_earlier_release_is_upgraded_under_load_with_a_rollback(lab, release, create_features):
+    old = release.build()
     new = binary()
     kept = form_cluster(lab, old)
     leader = lab.leader()
     second = lab.follower()
     last = lab.follower(second)
-    features = Features(leader)
+    features = create_features(leader)
     receiver = Receiver()
     notify(root(leader), "settings", receiver.add_to(leader, "hook"), prefix="private")
     generation = leader.status()["generation"]
-    assert {member["version"] for member in leader.status()["members"]} == {previous_release.VERSION}
+    assert generation == release.generation
+    assert {member["version"] for member in leader.status()["members"]} == {release.version}
 
     def step(node, program):
         restart_with(node, program)
@@ -410,7 +492,7 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
     with lab.without(second):
         features.check(leader)
         kept.finish(last)
-    features.check_expiry(second)
+    features.finish(second)
     root(last).delete_object(Bucket="settings", Key="private")
     receiver.wait_for(1)
     receiver.stop()
@@ -448,7 +530,7 @@ def test_replication_goes_on_while_both_sites_are_upgraded(request, lab, first):
     for site in (lab, remote):
         for _ in range(3):
             node = site.node()
-            node.binary = node.cli_binary = previous_release.build()
+            node.binary = node.cli_binary = PREVIOUS.build()
             node.start()
         node.set_up()
         site.settle()
@@ -493,7 +575,7 @@ def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouche
     assert advice in old.run_command(*recover)[1]
     assert [path.name for path in old.data_dir.iterdir()] == ["lock"]
 
-    old.binary = old.cli_binary = previous_release.build()
+    old.binary = old.cli_binary = RELEASE_0_3.build()
     old.does(*recover)
     old.start()
     assert old.status()["generation"] == 7
@@ -510,7 +592,7 @@ def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouche
     assert advice in old.refusal()
 
     # The advice works, and the token is still unused.
-    old.binary = old.cli_binary = previous_release.build()
+    old.binary = old.cli_binary = RELEASE_0_3.build()
     old.start()
     old.does("remove", "--node", "absent", "--force", "--yes")
     until(lambda: old.status()["generation"] == 8)
