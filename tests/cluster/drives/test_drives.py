@@ -324,22 +324,21 @@ def test_a_node_starts_without_a_drive_whose_reads_hang(lab):
     writer.wait()
 
 
-def test_an_older_copy_of_the_data_directory_is_refused(lab):
+def test_an_older_copy_of_the_data_directory_is_brought_up_to_date_from_the_drives(lab):
     node = lab.add(drives=3)
-    old, current = node.data_dir.with_name("old"), node.data_dir.with_name("current")
+    old = node.data_dir.with_name("old")
     objects = mixed(node, "before")
     node.stop()
     shutil.copytree(node.data_dir, old)
     node.start()
     objects.update(mixed(node, "after"))
     node.kill()
-    node.data_dir.rename(current)
-    old.rename(node.data_dir)
-    started = subprocess.run(node.command(), env=node.env(), capture_output=True, text=True, timeout=30)
-    assert started.returncode != 0 and "older copy" in started.stderr
+
     shutil.rmtree(node.data_dir)
-    current.rename(node.data_dir)
+    old.rename(node.data_dir)
     node.start()
+
+    assert "the data directory is older than the metadata on the drive" in node.log_path.read_text()
     node.check(objects)
 
 
