@@ -85,9 +85,14 @@ def scrub_report(said):
 def test_the_scrub_reads_a_drive_from_front_to_back(lab, size, count):
     node, drive = add_node(lab)
     fill(node, size, count)
+    mirror_bytes = sum(path.stat().st_size for path in (drive.point / "metadata").rglob("*") if path.is_file())
+
     with reading_sequentially(drive, f"scrub of {count} x {size // KIB} KiB") as counts:
         assert scrub_report(node.does("scrub")) == (count, 0)
-    assert size * count <= counts.read_bytes <= (size + 8 * KIB) * count * 1.01 + MIB
+
+    # The scrub reads the drive's mirror of the metadata as it is, and again once the mirror has the scrub's new checkpoint.
+    shard_bytes_max = (size + 8 * KIB) * count * 1.01
+    assert size * count <= counts.read_bytes <= shard_bytes_max + 2 * mirror_bytes + MIB
 
 
 @pytest.mark.parametrize(
