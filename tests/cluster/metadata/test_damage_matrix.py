@@ -233,6 +233,9 @@ class Site:
             leader = self.lab.leader()
             leader.wait_down(self.victim)
             command += ["--token", leader.cli("token", "--data-dir", leader.data_dir).split()[-1]]
+        if "the disks hold two timelines" in error:
+            # An older record of the timeline looks like a second timeline, so the command asks for this flag. It must lose nothing.
+            command.append("--force")
         self.victim.does(*command)
         second_error = self.serve()
         assert not second_error, f"after {named[0]}: {second_error}"
