@@ -39,6 +39,16 @@ pub const SCRUB_INTERVAL: Duration =
     Duration::from_secs(if cfg!(sim) { 3600 } else { 14 * 24 * 3600 });
 /// Maximum number of rows that one read of a background job returns.
 pub const JOB_BATCH: usize = if cfg!(sim) { 7 } else { 256 };
+/// A client's copy shares a blob only if the blob has fewer owners than this. Repair edits the rows of all owners at once.
+pub const OWNERS_FOR_COPIES_MAX: usize = if cfg!(sim) { 3 } else { 8 };
+/// The same for a rewind that a key has started. The further owners are reserved, so that no client can use them up.
+pub const OWNERS_FOR_REWINDS_MAX: usize = if cfg!(sim) { 4 } else { 24 };
+/// The same for a rewind that was started on a node.
+pub const OWNERS_MAX: usize = if cfg!(sim) { 5 } else { 64 };
+/// Maximum number of blobs that one client's copy shares, and about the most that one command of a rewind touches.
+pub const SHARED_BLOBS_PER_COMMAND: usize = if cfg!(sim) { 4 } else { 1024 };
+/// Maximum number of keys in one command of a rewind.
+pub const REWIND_BATCH_KEYS: usize = if cfg!(sim) { 2 } else { 64 };
 /// Maximum number of counts in one row of the census.
 pub const CENSUS_ROW_COUNTS: usize = if cfg!(any(sim, test)) { 4 } else { 4096 };
 /// The number of groups after which a reader of the census releases its lock for the apply thread.
@@ -96,7 +106,7 @@ pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 /// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.
 pub const REPEATS_PROPOSALS: bool = cfg!(sim);
 /// The latest [generation](crate::state::generation) that this binary supports.
-pub const GENERATION: u32 = 9;
+pub const GENERATION: u32 = 10;
 /// How long the leader waits for progress from a snapshot transfer, or from a member that is
 /// catching up after one, before it gives up.
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });

@@ -45,6 +45,8 @@ pub const KEY_PREFIX_GENERATION: u32 = 9;
 pub const DRIVE_CLASS_GENERATION: u32 = 9;
 /// The generation that added the history of a bucket, and reserved the names of its views.
 pub const HISTORY_GENERATION: u32 = 9;
+/// The generation from which a blob can have several owners, so that copies and rewinds write only metadata.
+pub const SHARING_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

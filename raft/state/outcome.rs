@@ -122,6 +122,8 @@ pub enum Outcome {
     ReplicationNeedsVersioning,
     /// Refused: because of a bucket's history, or a change of it.
     HistoryRefused(HistoryRefusal),
+    /// Refused: the source of a copy is gone, or its blobs cannot be shared. The proposer copies the bytes instead.
+    CannotShare,
     /// Refused: the bucket name or the key can't be part of a row key.
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
@@ -171,6 +173,7 @@ impl fmt::Display for Outcome {
             Outcome::TargetRefused(_) => "the target cannot be used or changed",
             Outcome::ReplicaRefused(_) => "the replica was refused",
             Outcome::ReplicationNeedsVersioning => "replication needs versioning",
+            Outcome::CannotShare => "the source's bytes cannot be shared",
             Outcome::InvalidKey => "the bucket name or the key is invalid",
             Outcome::InvalidRecord => "the command's record is inconsistent",
             Outcome::HistoryRefused(refusal) => match refusal {

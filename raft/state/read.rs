@@ -9,7 +9,7 @@ use super::kv::Reader;
 use super::record::{
     BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
     MemberRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord,
-    VersionPointer, VersionRecord,
+    VersionIdentity, VersionPointer, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -81,6 +81,22 @@ pub(crate) fn version_row(
             }
         }
     }
+}
+
+/// Returns the key of the row of the version with this identity, and the record in it; `None` if the version has ended.
+pub(crate) fn version_with_identity(
+    reader: &impl Reader,
+    name: Name<'_>,
+    identity: VersionIdentity,
+) -> Result<Option<(Vec<u8>, VersionRecord)>> {
+    for row in [name.newest(), name.version(identity.id)] {
+        if let Some(version) = record::<VersionRecord>(reader, &row)?
+            && version.identity() == identity
+        {
+            return Ok(Some((row, version)));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the id of the version that has an alias; `None` if no version of the key has it.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft::state::command::{AccessVersion, Selector};
+use raft::state::command::{AccessVersion, BlobSource, Selector};
 use raft::state::record::VersionRecord;
 
 use super::authorise::Check;
@@ -31,6 +31,15 @@ pub(crate) struct AuthorisedSource {
 }
 
 impl AuthorisedSource {
+    /// Names all blobs of the source.
+    pub(crate) fn blobs(&self) -> BlobSource {
+        BlobSource::all_of(
+            &self.bucket.record.name,
+            self.name.key.as_str(),
+            &self.version,
+        )
+    }
+
     pub(crate) fn access_version(&self) -> AccessVersion {
         AccessVersion {
             name: self.bucket.record.name.clone(),

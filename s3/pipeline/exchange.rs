@@ -287,8 +287,14 @@ impl<'r, 'w> Exchange<'r, 'w> {
     /// Returns about how many bytes a command makes every node write.
     pub(crate) fn cost_bytes(&self, kind: &CommandKind) -> usize {
         let mut bytes = kind.encoded_len();
-        if let CommandKind::ChangeBucket(_) = kind.operation() {
-            bytes += self.bucket_bytes();
+        match kind.operation() {
+            CommandKind::ChangeBucket(_) => bytes += self.bucket_bytes(),
+            // Each shared blob makes apply write the rows of its old and its new owner, and its index row.
+            CommandKind::CopyVersion(copy) => {
+                let row_bytes = 128 + copy.key.len() + copy.source.key.len();
+                bytes += 3 * row_bytes * copy.source.count as usize;
+            }
+            _ => {}
         }
         bytes
     }

@@ -30,6 +30,11 @@ impl Exchange<'_, '_> {
                     .await?;
                 self.authorise_condition(put.precondition.as_ref()).await
             }
+            CommandKind::CopyVersion(copy) => {
+                self.authorise_new_object(copy.version.tags.as_ref(), copy.version.lock)
+                    .await?;
+                self.authorise_condition(copy.precondition.as_ref()).await
+            }
             CommandKind::CreateUpload(create) => {
                 self.authorise_new_object(create.upload.tags.as_ref(), create.upload.lock)
                     .await?;
@@ -67,6 +72,7 @@ impl Exchange<'_, '_> {
             },
             // The action of the operation is all that these need.
             CommandKind::PutPart(_)
+            | CommandKind::CopyPart(_)
             | CommandKind::AbortUpload(_)
             | CommandKind::DeleteBucket(_) => Ok(()),
             // No handler passes these to `commit`.

@@ -10,7 +10,7 @@
 //! - A version has one `w/` row per blob if it has several blobs, and otherwise none.
 //! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
 //! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
-//! - Each blob (the bytes of one PUT or part) is referenced by exactly one version, part or `x/` row, is queued for reclaim in a
+//! - Each blob (the bytes of one PUT or part) is referenced by the versions, parts and `x/` rows that its `p/` row lists, is queued for reclaim in a
 //!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. The blobs of a stale
 //!   command stay with its proposer.
 //! - The version ids of a key increase in log order, whatever the clocks do, and no id is used twice. Only a replica brings its
@@ -135,6 +135,7 @@ impl Applier {
             passed_ms: 0,
             is_from_member: true,
             released: Vec::new(),
+            unowned: BTreeMap::new(),
             dirty_incarnations: Vec::new(),
             requester: None,
             begins_check: false,
@@ -157,6 +158,8 @@ pub struct Transaction<'a, R> {
     pub(super) is_from_member: bool,
     /// Blobs that the current entry released and that are not yet in a reclaim row.
     pub(super) released: Vec<ReleasedBlob>,
+    /// The shared blobs whose last owner the current command has removed, by data id.
+    pub(super) unowned: BTreeMap<Bytes16, BlobRecord>,
     /// The nodes whose incarnation records changed.
     pub(super) dirty_incarnations: Vec<u16>,
     /// The request that has made the command, if its bucket logs changes.
@@ -183,7 +186,12 @@ impl<R: Reader> Transaction<'_, R> {
         self.command_id = command.command_id;
         self.requester = None;
         let kind = command.kind.ok_or_else(Error::later_version)?;
-        kind.apply(self, changes).map(Some)
+        let outcome = kind.apply(self, changes)?;
+
+        if !self.unowned.is_empty() {
+            self.release_unowned(changes)?;
+        }
+        Ok(Some(outcome))
     }
 
     /// Returns a view of the rows that includes this transaction's changes.

@@ -125,7 +125,7 @@ impl<R: Reader> Transaction<'_, R> {
             let blobs = read::with_blobs(&self.rows, name, version.clone())?.blobs;
             for (position, mut blob) in (0..).zip(blobs) {
                 let row = name.version_part(version.version_id, position);
-                if self.regroup(&row, &mut blob, class) {
+                if self.regroup(&row, &mut blob, class, changes)? {
                     self.rows.put(row, blob.to_row());
                     has_changed = true;
                 }
@@ -133,7 +133,7 @@ impl<R: Reader> Transaction<'_, R> {
         } else {
             let owner = name.version(version.version_id);
             for blob in &mut version.blobs {
-                has_changed |= self.regroup(&owner, blob, class);
+                has_changed |= self.regroup(&owner, blob, class, changes)?;
             }
         }
         if has_changed {
@@ -146,20 +146,28 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Indexes a blob under the class of drives that a storage class chooses. Returns whether its record has changed.
+    /// Indexes a blob under the class of drives that a storage class chooses, which moves a shared blob for all its owners.
+    /// Returns whether its record has changed.
     fn regroup(
         &mut self,
         owner: &[u8],
         blob: &mut BlobRecord,
         storage_class: Option<&str>,
-    ) -> bool {
+        changes: &mut Vec<Change>,
+    ) -> Result<bool> {
         let has_other_class = self.has_other_class(storage_class, blob.size);
         if has_other_class == blob.has_other_class {
-            return false;
+            return Ok(false);
         }
-        self.unindex_blob(blob);
+
+        let old = blob.clone();
         blob.has_other_class = has_other_class;
-        self.index_blob(owner.to_vec(), blob);
-        true
+        if old.is_shared {
+            // This does nothing for the second part of an object that has the same blob twice.
+            self.replace_shared_placement(&old, blob, changes)?;
+        } else {
+            self.reindex_blob(&old, blob, vec![owner.to_vec()]);
+        }
+        Ok(true)
     }
 }

@@ -11,7 +11,9 @@ use engine::shard::{BlobRef, ShardAddress};
 
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
+use crate::state::cluster::index::find_in_owner;
 use crate::state::command::Outcome;
+use crate::state::generation::{OLDEST_GENERATION, SHARING_GENERATION};
 use crate::state::key;
 use crate::state::key::{Name, RowKey};
 use crate::state::kv::Reader;
@@ -68,6 +70,10 @@ pub struct BlobRecord {
     /// does. Set by apply. Since generation 9.
     #[prost(bool, tag = "15")]
     pub has_other_class: bool,
+    /// Whether other rows may reference the blob too, so that only its index row knows all owners. Set by apply. Since
+    /// generation 10.
+    #[prost(bool, tag = "16")]
+    pub is_shared: bool,
 }
 
 /// The number of partitions, which can never change.
@@ -148,6 +154,24 @@ impl BlobRecord {
         }
     }
 
+    /// Takes over where and how the bytes are stored from `other`, which is a record of the same bytes. The part number, the
+    /// digests and the wrapped key belong to each owner of a shared blob, so they stay.
+    fn take_placement(&mut self, other: &BlobRecord) {
+        if let Some(key) = &mut self.key
+            && other.data_id != self.data_id
+        {
+            key.encrypted_as.get_or_insert(self.data_id);
+        }
+
+        *self = BlobRecord {
+            part_number: self.part_number,
+            md5: self.md5,
+            checksum: std::mem::take(&mut self.checksum),
+            key: self.key.take(),
+            ..other.clone()
+        };
+    }
+
     /// Returns the blob's placement group; `None` if the blob is empty or a field is out of range.
     pub fn group(&self) -> Option<Group> {
         let BlobRef {
@@ -225,7 +249,8 @@ pub struct ChangeBlob {
     pub bucket: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that references the blob: a `u/`, `v/`, `w/` or `x/` row.
+    /// The key of the row that references the blob: a `u/`, `v/`, `w/` or `x/` row. A shared blob is changed in the rows of
+    /// all its owners instead.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
     /// The expected blob record.
@@ -237,6 +262,14 @@ pub struct ChangeBlob {
 }
 
 impl ChangeBlob {
+    pub(crate) fn generation(&self) -> u32 {
+        if self.old.is_shared {
+            SHARING_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
+    }
+
     pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
         // Only a re-encoded blob has a new id.
         (self.old.data_id != self.new.data_id).then_some(&self.new)
@@ -303,26 +336,22 @@ impl<R: Reader> Transaction<'_, R> {
                 .shards_not_in(&old)
                 .all(|shard| shard.drive == DriveId::NONE || self.exists(shard.drive))
             && (!is_reencoded || self.accept_blobs(std::slice::from_mut(&mut new)));
-        let mut replace = |blob: &mut BlobRecord| {
-            let is_expected = *blob == old;
-            if is_expected {
-                blob.clone_from(&new);
-            }
-            is_expected
-        };
-        let owner = if is_valid {
-            self.edit_blob(&bucket, &key, &row, &mut replace, changes)?
+        new.is_shared = old.is_shared;
+
+        let is_replaced = if !is_valid {
+            false
+        } else if old.is_shared {
+            self.replace_shared_placement(&old, &new, changes)?
         } else {
-            None
+            self.replace_blob(&bucket, &key, &row, (&old, &new), changes)?
         };
-        let Some(owner) = owner else {
+        if !is_replaced {
             engine::reach!("repaired-in-vain");
             self.release_shards(&new, new.shards_not_in(&old), changes);
             return Ok(Outcome::RecordChanged);
-        };
+        }
+
         self.applier.derived.moves += u64::from(new.shards_not_in(&old).next().is_some());
-        self.unindex_blob(&old);
-        self.index_blob(owner, &new);
         match new.shards_not_in(&old).next() {
             Some(successor) if !is_reencoded => {
                 self.release_replaced(&old, &new, successor.stored_as, changes)
@@ -330,6 +359,72 @@ impl<R: Reader> Transaction<'_, R> {
             _ => self.release_shards(&old, old.shards_not_in(&new), changes),
         }
         Ok(Outcome::Done)
+    }
+
+    /// Replaces the record of a blob that has one owner. Returns false if `row` no longer has the `old` record.
+    fn replace_blob(
+        &mut self,
+        bucket: &str,
+        key: &str,
+        row: &[u8],
+        (old, new): (&BlobRecord, &BlobRecord),
+        changes: &mut Vec<Change>,
+    ) -> Result<bool> {
+        let mut replace = |blob: &mut BlobRecord| {
+            let is_expected = blob == old;
+            if is_expected {
+                blob.clone_from(new);
+            }
+            is_expected
+        };
+        let Some(owner) = self.edit_blob(bucket, key, row, &mut replace, changes)? else {
+            return Ok(false);
+        };
+
+        self.reindex_blob(old, new, vec![owner]);
+        Ok(true)
+    }
+
+    /// Gives every owner of a shared blob the placement of `new`. Returns false if the blob is gone, or no longer has the
+    /// placement of `old`. Owners may have come and gone, so that no client can keep a repair from succeeding.
+    pub(crate) fn replace_shared_placement(
+        &mut self,
+        old: &BlobRecord,
+        new: &BlobRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<bool> {
+        let record = self.index_record(old)?;
+        let Some(record) = record.filter(|it| it.is_shared && it.stored_as == old.stored_as) else {
+            return Ok(false);
+        };
+        let owners = record.into_owners();
+        engine::reach!("shared-blob-changed", owners.len() > 1);
+
+        for owner in &owners {
+            // The recount reports an owner whose row is missing.
+            if let Some((row, _)) = find_in_owner(&self.rows, owner, old.data_id)? {
+                self.edit_blob_in(&row, |blob| blob.take_placement(new), changes)?;
+            }
+        }
+        self.reindex_blob(old, new, owners);
+        Ok(true)
+    }
+
+    /// Edits the blob that a row references.
+    pub(crate) fn edit_blob_in(
+        &mut self,
+        row: &[u8],
+        mut edit: impl FnMut(&mut BlobRecord),
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let mut edit = |blob: &mut BlobRecord| {
+            edit(blob);
+            true
+        };
+        if let Some(name) = key::object_name(row) {
+            self.edit_blob(name.bucket(), name.key(), row, &mut edit, changes)?;
+        }
+        Ok(())
     }
 
     /// Replaces a data key that is still wrapped by the retiring master key.

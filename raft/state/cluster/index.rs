@@ -2,6 +2,12 @@
 //!
 //! Apply keeps one `p/` row for each non-empty blob that a version, a part or a history references, in the same batch as that record.
 //! The rows are ordered by partition, then group, then data id. The `c/` rows count the blobs of each group.
+//!
+//! A row that references a blob is an *owner* of the blob. Copies and rewinds add owners, which makes the blob *shared*.
+//! Invariants:
+//! - The `p/` row of a shared blob lists all its owners, and the census counts the blob once.
+//! - Every owner has a whole record of the blob, with [`BlobRecord::is_shared`] set and with the same placement.
+//! - Only a blob that is marked as shared makes apply read its `p/` row, so other writes cost nothing more.
 
 use std::ops::ControlFlow;
 
@@ -34,6 +40,38 @@ pub struct IndexRecord {
     /// See [`crate::state::record::BlobRecord::stored_as`].
     #[prost(message, repeated, tag = "3")]
     pub stored_as: Vec<Bytes16>,
+    /// The further owners of a shared blob. They follow `owner` in ascending order. Since generation 10.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub other_owners: Vec<Vec<u8>>,
+    /// See [`BlobRecord::is_shared`].
+    #[prost(bool, tag = "5")]
+    pub is_shared: bool,
+}
+
+impl IndexRecord {
+    /// Returns the record of a blob with one owner, and any number of further ones.
+    pub fn new(blob: &BlobRecord, mut owner: Vec<u8>, mut others: Vec<Vec<u8>>) -> IndexRecord {
+        if !others.is_empty() {
+            others.push(owner);
+            others.sort_unstable();
+            owner = others.remove(0);
+        }
+
+        IndexRecord {
+            owner,
+            size: blob.size,
+            stored_as: blob.stored_as.clone(),
+            other_owners: others,
+            is_shared: blob.is_shared,
+        }
+    }
+
+    /// Returns the keys of all rows that reference the blob.
+    pub fn into_owners(self) -> Vec<Vec<u8>> {
+        let mut owners = self.other_owners;
+        owners.insert(0, self.owner);
+        owners
+    }
 }
 
 impl Record for IndexRecord {
@@ -124,42 +162,40 @@ impl IndexEntry {
     /// # Errors
     /// The store fails, or the record is missing.
     pub fn resolve(&self, reader: &impl Reader) -> Result<ReferencedBlob> {
-        let owner = &self.record.owner;
-        let referenced_blob = match key::decode(owner)? {
-            RowKey::Version(name, _) => match self.find_in_version(reader, name.newest())? {
-                None => self.find_in_version(reader, owner.clone())?,
-                referenced_blob => referenced_blob,
-            },
-            RowKey::VersionPart(..) => {
-                read::record(reader, owner)?.map(|blob| (owner.clone(), blob))
-            }
-            RowKey::Part(..) => {
-                read::record::<PartRecord>(reader, owner)?.map(|part| (owner.clone(), part.blob))
-            }
-            RowKey::RetainedBlob(..) => read::record::<RetainedBlob>(reader, owner)?
-                .map(|retained| (owner.clone(), retained.blob)),
-            _ => None,
-        };
-        referenced_blob
-            .filter(|(_, blob)| blob.data_id == self.data_id)
+        find_in_owner(reader, &self.record.owner, self.data_id)?
             .ok_or(corrupt(IndexRecord::NAME, "its blob's record is missing"))
     }
+}
 
-    /// Returns this entry's blob if the version in `row` references it.
-    fn find_in_version(
-        &self,
-        reader: &impl Reader,
-        row: Vec<u8>,
-    ) -> Result<Option<ReferencedBlob>> {
-        let Some(version) = read::record::<VersionRecord>(reader, &row)? else {
-            return Ok(None);
-        };
-        let blob = version
-            .blobs
-            .into_iter()
-            .find(|blob| blob.data_id == self.data_id);
-        Ok(blob.map(|blob| (row, blob)))
-    }
+/// Reads the record of a blob from one of its owners, which is given as in [`IndexRecord::owner`].
+pub(crate) fn find_in_owner(
+    reader: &impl Reader,
+    owner: &[u8],
+    data_id: Bytes16,
+) -> Result<Option<ReferencedBlob>> {
+    let blob = match key::decode(owner)? {
+        RowKey::Version(name, id) => {
+            // Another version of the same key may share the blob, so the id must match too.
+            for row in [name.newest(), owner.to_vec()] {
+                if let Some(mut version) = read::record::<VersionRecord>(reader, &row)?
+                    && version.version_id == id
+                {
+                    let blob = version.blobs.pop().filter(|blob| blob.data_id == data_id);
+                    return Ok(blob.map(|blob| (row, blob)));
+                }
+            }
+            None
+        }
+        RowKey::VersionPart(..) => read::record::<BlobRecord>(reader, owner)?,
+        RowKey::Part(..) => read::record::<PartRecord>(reader, owner)?.map(|part| part.blob),
+        RowKey::RetainedBlob(..) => {
+            read::record::<RetainedBlob>(reader, owner)?.map(|retained| retained.blob)
+        }
+        _ => None,
+    };
+
+    let blob = blob.filter(|blob| blob.data_id == data_id);
+    Ok(blob.map(|blob| (owner.to_vec(), blob)))
 }
 
 /// Reads the entries of the included groups from the row `start` (inclusive) to `end` (exclusive),
@@ -347,38 +383,124 @@ impl<R: Reader> Transaction<'_, R> {
             let has_usual_profile = blob
                 .to_ref()
                 .is_some_and(|blob| layout.is_usual_profile(blob.profile, blob.size));
+            blob.is_shared = false;
             blob.is_provisional = !layout.drives().is_empty() && !has_usual_profile;
         }
         true
     }
 
-    /// Adds a blob that the row `owner` references; see [`IndexRecord::owner`].
-    pub(crate) fn index_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
-        let Some(group) = blob.group() else { return };
-        self.put_index_row(&group, owner, blob);
-        self.count(group, |count| *count += BlobCount::one(blob.size));
+    /// Adds the row `owner` to the owners of a blob; see [`IndexRecord::owner`].
+    pub(crate) fn index_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) -> Result<()> {
+        let Some(group) = blob.group() else {
+            return Ok(());
+        };
+        let others = self.owners_if_shared(blob)?;
+        let is_new = others.is_empty();
+
+        self.put_index_row(&group, blob, owner, others);
+        if is_new {
+            self.count(group, |count| *count += BlobCount::one(blob.size));
+        }
+        Ok(())
     }
 
-    /// Records that an indexed blob has moved to the row `owner`.
-    pub(crate) fn set_owner(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
-        if let Some(group) = blob.group() {
-            self.put_index_row(&group, owner, blob);
+    /// Records that a blob has moved from the row `old_owner` to the row `new_owner`. The old owner is needed only for a
+    /// shared blob.
+    pub(crate) fn move_owner(
+        &mut self,
+        old_owner: impl FnOnce() -> Vec<u8>,
+        new_owner: Vec<u8>,
+        blob: &BlobRecord,
+    ) -> Result<()> {
+        let Some(group) = blob.group() else {
+            return Ok(());
+        };
+        let mut others = self.owners_if_shared(blob)?;
+        if blob.is_shared {
+            let old_owner = old_owner();
+            others.retain(|other| *other != old_owner);
+        }
+
+        self.put_index_row(&group, blob, new_owner, others);
+        Ok(())
+    }
+
+    /// Removes the row `owner` from the owners of a blob. Returns whether that was the last owner, so that the blob has
+    /// left the index. The owner is needed only for a shared blob.
+    pub(crate) fn unindex_blob(
+        &mut self,
+        owner: impl FnOnce() -> Vec<u8>,
+        blob: &BlobRecord,
+    ) -> Result<bool> {
+        let Some(group) = blob.group() else {
+            return Ok(!blob.is_shared);
+        };
+
+        if blob.is_shared {
+            let mut owners = self.owners_if_shared(blob)?;
+            let owner = owner();
+            // If the index does not list this owner, the rows are damaged. Then keep the shards, and leave it to the recount.
+            let Some(position) = owners.iter().position(|other| *other == owner) else {
+                return Ok(false);
+            };
+            owners.remove(position);
+            if let Some(remaining) = owners.pop() {
+                engine::reach!("shared-blob-outlives-an-owner");
+                self.put_index_row(&group, blob, remaining, owners);
+                return Ok(false);
+            }
+        }
+
+        self.delete_index_row(group, blob);
+        Ok(true)
+    }
+
+    /// Replaces the index row of `old` with one for `new`, which has these `owners`.
+    pub(crate) fn reindex_blob(
+        &mut self,
+        old: &BlobRecord,
+        new: &BlobRecord,
+        mut owners: Vec<Vec<u8>>,
+    ) {
+        if let Some(group) = old.group() {
+            self.delete_index_row(group, old);
+        }
+        if let (Some(group), Some(owner)) = (new.group(), owners.pop()) {
+            self.put_index_row(&group, new, owner, owners);
+            self.count(group, |count| *count += BlobCount::one(new.size));
         }
     }
 
-    fn put_index_row(&mut self, group: &Group, owner: Vec<u8>, blob: &BlobRecord) {
-        let record = IndexRecord {
-            owner,
-            size: blob.size,
-            stored_as: blob.stored_as.clone(),
-        };
+    /// Reads the index row of a blob; `None` if the blob is empty, or no blob with its id and group is indexed.
+    pub(crate) fn index_record(&self, blob: &BlobRecord) -> Result<Option<IndexRecord>> {
+        match blob.group() {
+            Some(group) => self.record(&key::index(&group, blob.data_id)),
+            None => Ok(None),
+        }
+    }
+
+    #[inline]
+    fn owners_if_shared(&self, blob: &BlobRecord) -> Result<Vec<Vec<u8>>> {
+        if !blob.is_shared {
+            return Ok(Vec::new());
+        }
+        let record = self.index_record(blob)?;
+        Ok(record.map(IndexRecord::into_owners).unwrap_or_default())
+    }
+
+    fn put_index_row(
+        &mut self,
+        group: &Group,
+        blob: &BlobRecord,
+        owner: Vec<u8>,
+        other_owners: Vec<Vec<u8>>,
+    ) {
+        let record = IndexRecord::new(blob, owner, other_owners);
         self.rows
             .put(key::index(group, blob.data_id), record.to_row());
     }
 
-    /// Removes a blob that its row no longer references in this form.
-    pub(crate) fn unindex_blob(&mut self, blob: &BlobRecord) {
-        let Some(group) = blob.group() else { return };
+    fn delete_index_row(&mut self, group: Group, blob: &BlobRecord) {
         self.rows.delete(key::index(&group, blob.data_id));
         self.count(group, |count| *count -= BlobCount::one(blob.size));
     }

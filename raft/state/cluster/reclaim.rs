@@ -95,10 +95,35 @@ pub struct Reclaimed {
 const MAX_BLOBS_PER_ROW: usize = if cfg!(any(sim, test)) { 3 } else { 256 };
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Takes a blob that its row no longer references out of the placement index, and queues it for reclaim.
-    pub(crate) fn release(&mut self, blob: &BlobRecord, changes: &mut Vec<Change>) {
-        self.unindex_blob(blob);
-        self.release_shards(blob, blob.shards(), changes);
+    /// Records that the row `owner` no longer references a blob. If no other row does, queues the blob for reclaim.
+    pub(crate) fn release(
+        &mut self,
+        owner: impl FnOnce() -> Vec<u8>,
+        blob: &BlobRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        if !self.unindex_blob(owner, blob)? {
+            return Ok(());
+        }
+
+        if blob.is_shared {
+            self.unowned.insert(blob.data_id, blob.clone());
+        } else {
+            self.release_shards(blob, blob.shards(), changes);
+        }
+        Ok(())
+    }
+
+    /// Queues the shared blobs for reclaim that the command has left without an owner. This waits for the end of the command,
+    /// because a command may remove a blob's last owner before it adds a new one, as a copy onto its own source does.
+    pub(crate) fn release_unowned(&mut self, changes: &mut Vec<Change>) -> Result<()> {
+        while let Some((_, blob)) = self.unowned.pop_first() {
+            if self.index_record(&blob)?.is_none() {
+                engine::reach!("shared-blob-released");
+                self.release_shards(&blob, blob.shards(), changes);
+            }
+        }
+        Ok(())
     }
 
     /// Queues some shards of a blob for reclaim. No other shard with the same id may remain.

@@ -3,6 +3,7 @@
 //! Apply changes those three in one batch, so a lost or an outdated row makes them disagree. That reveals damage
 //! without another replica. The memory depends on the placement groups, not on the rows.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use engine::placement::group::BlobCount;
@@ -18,11 +19,23 @@ use crate::state::record::{
 };
 use crate::{Error, Result};
 
+/// The one field of an [`IndexRecord`] that the recount needs of most blobs. Decoding a `p/` row as this allocates nothing.
+#[derive(Clone, Copy, prost::Message)]
+struct SharedFlag {
+    #[prost(bool, tag = "5")]
+    is_shared: bool,
+}
+
+impl Record for SharedFlag {
+    const NAME: &'static str = IndexRecord::NAME;
+}
+
 /// The state of one pass over all rows.
 #[derive(Default)]
 pub struct Recount {
     hash: u64,
-    /// The sum of the hashes of the index's keys, minus those of the keys that the blobs should have.
+    /// The sum of the hashes of the index's keys, minus those of the keys that the blobs should have. A shared blob has
+    /// one hash for each of its owners.
     index_balance: u64,
     groups: GroupCounts,
     totals: Totals,
@@ -37,16 +50,35 @@ impl Recount {
         if row != key::BACKUP {
             self.hash = xxh3_64_with_seed(value, xxh3_64_with_seed(row, self.hash));
         }
-        self.count(row, value).map(drop).map_err(inconsistent)
+
+        let counted = if row.first() == Some(&TAG_INDEX) {
+            self.count_index_row(row, value)
+        } else {
+            self.count(row, value).map(drop)
+        };
+        counted.map_err(inconsistent)
+    }
+
+    /// Counts a `p/` row. A shared blob is added to its group here, because it has one such row however many owners it has.
+    fn count_index_row(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
+        if !SharedFlag::from_row(value)?.is_shared {
+            self.index_balance = self.index_balance.wrapping_add(xxh3_64(row));
+            return Ok(());
+        }
+
+        let (group, _) = key::decode_index(row)?;
+        let record = IndexRecord::from_row(value)?;
+        self.groups.add(group, BlobCount::one(record.size));
+        for owner in record.into_owners() {
+            let hash = xxh3_64_with_seed(&owner, xxh3_64(row));
+            self.index_balance = self.index_balance.wrapping_add(hash);
+        }
+        Ok(())
     }
 
     /// Returns the blobs that the row references.
     fn count(&mut self, row: &[u8], value: &[u8]) -> Result<Vec<BlobRecord>> {
         let mut blobs = Vec::new();
-        if row.first() == Some(&TAG_INDEX) {
-            self.index_balance = self.index_balance.wrapping_add(xxh3_64(row));
-            return Ok(blobs);
-        }
         match key::decode(row)? {
             RowKey::Bucket(_) => self.totals.buckets += 1,
             RowKey::Newest(_) | RowKey::Version(..) => {
@@ -62,9 +94,13 @@ impl Recount {
         }
         for blob in &blobs {
             let Some(group) = blob.group() else { continue };
-            let hash = xxh3_64(&key::index(&group, blob.data_id));
+            let mut hash = xxh3_64(&key::index(&group, blob.data_id));
+            if blob.is_shared {
+                hash = xxh3_64_with_seed(&owner_of(row, value)?, hash);
+            } else {
+                self.groups.add(group, BlobCount::one(blob.size));
+            }
             self.index_balance = self.index_balance.wrapping_sub(hash);
-            self.groups.add(group, BlobCount::one(blob.size));
         }
         Ok(blobs)
     }
@@ -89,6 +125,14 @@ impl Recount {
         };
         Err(Error::Inconsistent(difference))
     }
+}
+
+/// Returns the name of a row with a blob in [`IndexRecord::owner`].
+fn owner_of(row: &[u8], value: &[u8]) -> Result<Vec<u8>> {
+    Ok(match key::decode(row)? {
+        RowKey::Newest(name) => name.version(VersionRecord::from_row(value)?.version_id),
+        _ => row.to_vec(),
+    })
 }
 
 fn inconsistent(error: Error) -> Error {
@@ -118,28 +162,33 @@ pub fn check(rows: &impl Reader) -> Result<u64> {
 pub fn reindex(rows: &impl Reader) -> Result<Batch> {
     let mut batch = Batch::default();
     let mut recount = Recount::default();
+    let mut shared: BTreeMap<Vec<u8>, IndexRecord> = BTreeMap::new();
     rows.scan(&[0], &[0xff], &mut |row, value| {
         if row[0] == TAG_CENSUS || (row[0] == TAG_INDEX && is_dangling(rows, row, value)?) {
             batch.delete(row);
         }
+
         for blob in recount.count(row, value)? {
             let Some(group) = blob.group() else { continue };
-            let owner = match key::decode(row)? {
-                RowKey::Newest(name) => name.version(VersionRecord::from_row(value)?.version_id),
-                _ => row.to_vec(),
-            };
             let index_row = key::index(&group, blob.data_id);
-            let record = IndexRecord {
-                owner,
-                size: blob.size,
-                stored_as: blob.stored_as,
-            };
-            if rows.get(&index_row)? != Some(record.to_row().into()) {
+            let others = shared.remove(&index_row).map(IndexRecord::into_owners);
+            let record = IndexRecord::new(&blob, owner_of(row, value)?, others.unwrap_or_default());
+            if blob.is_shared {
+                shared.insert(index_row, record);
+            } else if rows.get(&index_row)? != Some(record.to_row().into()) {
                 batch.put(index_row, record.to_row());
             }
         }
         Ok(ControlFlow::Continue(()))
     })?;
+
+    // Only now are all owners of the shared blobs known.
+    for (index_row, record) in shared {
+        let value = record.to_row();
+        recount.count_index_row(&index_row, &value)?;
+        batch.put(index_row, value);
+    }
+
     let mut census = Census::default();
     census.totals = recount.totals;
     let counts: Vec<_> = recount.groups.iter().cloned().collect();

@@ -18,6 +18,7 @@ pub use table::{Authorised, Command, CommandKind};
 pub use super::catalog::access_key::{ChangeKey, RecordKeyUse};
 pub use super::catalog::authority::{AccessVersion, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
+pub use super::catalog::copy::{BlobSource, CopyPart, CopyVersion};
 pub use super::catalog::encryption::ChangeEncryption;
 pub use super::catalog::history::command::{
     ChangeHistory, ExpireHistory, PurgeHistory, SaveRewind, SealHistory,

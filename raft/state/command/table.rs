@@ -23,6 +23,7 @@ use crate::Result;
 use crate::state::apply::{Change, Transaction};
 use crate::state::generation::{
     CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION, MINIO_GENERATION,
+    SHARING_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
@@ -213,7 +214,7 @@ commands! {
     Join(Box<Join>) = 26, since 8, Cluster, Internal, known, no_blob, described
         => transaction.join(*command, changes);
     /// Updates a blob's record after repair: [`Outcome::Done`].
-    ChangeBlob(Box<ChangeBlob>) = 27, since 8, Key(command), Internal, known, blob, undescribed
+    ChangeBlob(Box<ChangeBlob>) = 27, since varies, Key(command), Internal, known, blob, undescribed
         => transaction.change_blob(*command, changes);
     /// Changes a member's state: [`Outcome::Done`].
     ChangeMember(ChangeMember) = 28, since 8, Cluster, Internal, known, no_blob, undescribed
@@ -312,6 +313,12 @@ commands! {
     /// Starts a rewind, or saves its progress: [`Outcome::Done`].
     SaveRewind(Box<SaveRewind>) = 60, since HISTORY_GENERATION, Cluster, Internal, checked, no_blob, described
         => transaction.save_rewind(*command);
+    /// Adds a version that shares the blobs of another: [`Outcome::Written`].
+    CopyVersion(Box<CopyVersion>) = 61, since SHARING_GENERATION, Key(command), S3, known, no_blob, described
+        => transaction.copy_version(*command, changes);
+    /// Adds or replaces a part that shares a blob of a version: [`Outcome::Done`].
+    CopyPart(Box<CopyPart>) = 62, since SHARING_GENERATION, Key(command), S3, known, no_blob, described
+        => transaction.copy_part(*command, changes);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

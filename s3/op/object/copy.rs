@@ -1,20 +1,24 @@
-//! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy"): the server reads the source
-//! and writes the copy as a stream. A copy onto itself that only changes metadata moves no bytes.
+//! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy").
+//!
+//! A copy of a large object, or of exactly one of its parts, shares the source's blobs and moves no bytes. So does a copy onto
+//! itself that only changes metadata. In all other cases the server reads the source, and writes the copy as a stream.
 
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::hash::{ChecksumAlgorithm, Plan};
+use engine::hash::{Checksum, ChecksumAlgorithm, Plan};
 use engine::io::{self, Permit};
 use engine::limits::SMALL_BLOB_BYTES;
 use raft::state::command::{
-    ChangeVersion, CommandKind, NewMetadata, Outcome, Precondition, Selector, VersionChange,
+    BlobSource, ChangeVersion, CommandKind, CopyPart, CopyVersion, NewMetadata, Outcome,
+    Precondition, Selector, VersionChange,
 };
-use raft::state::generation::FAILOVER_GENERATION;
+use raft::state::generation::{FAILOVER_GENERATION, SHARING_GENERATION};
 use raft::state::record::{
-    BucketRecord, Bytes16, ObjectHeaders, ObjectLock, StorageClass, Tags, VersionRecord, Versioning,
+    BlobRecord, BucketRecord, Bytes16, ChecksumType, ObjectHeaders, ObjectLock, PartRecord,
+    StorageClass, Tags, UploadRecord, VersionRecord, Versioning,
 };
 
 use crate::conn::object_stream::{BlobAccess, Reclaimed};
@@ -28,6 +32,7 @@ use crate::pipeline::{Exchange, expiry, headers, outcome};
 use crate::request::copy_source::CopySource;
 use crate::request::encryption::{self, CustomerKey};
 use crate::request::object_headers::{self, MetadataDirective};
+use crate::request::part_number::PartNumber;
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
 use crate::service::Service;
@@ -45,7 +50,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let onto_itself = request.source.bucket.as_str() == ex.bucket()?
         && request.source.key.as_str() == ex.key()?;
     if !onto_itself {
-        return request.copy_bytes(ex).await;
+        return request.copy(ex).await;
     }
     let reencrypts = request.customer_key.is_some()
         || encryption::is_requested(ex.head)
@@ -68,7 +73,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     {
         return Ok(reply);
     }
-    request.copy_bytes(ex).await
+    request.copy(ex).await
 }
 
 /// Returns the headers of a copy's source. As at AWS, its website redirect is not copied: the request must give one.
@@ -198,7 +203,7 @@ impl CopyRequest {
         Ok(Some(self.reply(ex, &version, source_id.as_deref())))
     }
 
-    /// Whether the stored bytes of `source` can serve as its copy. Two versions never share a blob.
+    /// Whether the stored bytes of `source` can serve as its copy, in the same version.
     fn can_keep_bytes(&self, service: &Service, source: &VersionRecord) -> bool {
         let has_checksum = self.algorithm.is_none()
             || (source.part_count == 0 && self.algorithm == algorithm_of(source));
@@ -208,11 +213,78 @@ impl CopyRequest {
             .precondition
             .as_ref()
             .is_none_or(|checked| checked.base_version == Some(source.write_id()));
+        // Another class of drives would move a shared blob for its other owners too.
+        let old_class = StorageClass::from_stored(source.storage_class.as_deref());
+        let moves_shared_blob = old_class.drive_class() != self.storage_class().drive_class()
+            && source.blobs.iter().any(|blob| blob.is_shared);
+
         source.is_replaced_by_writes(&self.bucket)
+            && !moves_shared_blob
             && self.lock.is_none()
             && has_checksum
             && is_encrypted == service.master_key().is_some()
             && meets_precondition
+    }
+
+    /// Adds a version with the source's bytes.
+    async fn copy(self, ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+        if may_share(ex, self.customer_key.as_ref())?
+            && let Some(reply) = Box::pin(self.share_blobs(ex)).await?
+        {
+            return Ok(reply);
+        }
+        self.copy_bytes(ex).await
+    }
+
+    /// Adds a version that shares the source's blobs, and so keeps its parts, its ETag and its checksum. Returns `None` if the
+    /// bytes must be copied after all.
+    async fn share_blobs(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
+        let source = find_source(ex, &self.source, None).await?;
+        whole_source(&source)?;
+
+        // A client that names an algorithm expects the checksum of the whole object.
+        let is_full_object = source
+            .checksum
+            .as_ref()
+            .is_some_and(|checksum| checksum.kind() == ChecksumType::FullObject);
+        let has_checksum =
+            self.algorithm.is_none() || (is_full_object && self.algorithm == algorithm_of(&source));
+        if source.size <= SMALL_BLOB_BYTES as u64 || !has_checksum {
+            return Ok(None);
+        }
+
+        let source_id =
+            headers::reported_version_id(ex, self.source.bucket.as_str(), &source).await?;
+        let metadata = self.metadata(ex, &source).await?;
+        let version = VersionRecord {
+            version_id: ex.service.new_id(ex.now_ms).into(),
+            size: source.size,
+            md5: source.md5,
+            part_count: source.part_count,
+            checksum: source.checksum.clone(),
+            headers: metadata.headers,
+            storage_class: metadata.storage_class,
+            lock: self.lock,
+            tags: metadata.tags,
+            grants: metadata.grants,
+            ..VersionRecord::default()
+        };
+        let copy = CommandKind::CopyVersion(Box::new(CopyVersion {
+            bucket: ex.bucket()?.to_owned(),
+            key: ex.key()?.to_owned(),
+            version,
+            precondition: self.precondition.clone(),
+            source: source_blobs(ex)?,
+        }));
+
+        let outcome = ex.try_commit(copy, None).await?;
+        if outcome == Outcome::CannotShare {
+            return Ok(None);
+        }
+        let Outcome::Written { version } = outcome::to_result(outcome)? else {
+            return Err(Code::InternalError.into());
+        };
+        Ok(Some(self.reply(ex, &version, source_id.as_deref())))
     }
 
     /// Writes the source's bytes as a new version.
@@ -284,6 +356,19 @@ impl CopyRequest {
         write_source_id(&mut lines, source_id);
         reply
     }
+}
+
+/// Whether the copy may share blobs with its source. With a client's key on either side, the ETag depends on the object's name.
+fn may_share(ex: &Exchange<'_, '_>, customer_key: Option<&CustomerKey>) -> S3Result<bool> {
+    let has_source_key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
+    let has_generation = ex.service.metadata.generation() >= SHARING_GENERATION;
+    Ok(has_generation && customer_key.is_none() && !has_source_key)
+}
+
+/// Names all blobs of the source that [`find_source`] has found last.
+fn source_blobs(ex: &Exchange<'_, '_>) -> S3Result<BlobSource> {
+    let source = ex.access.source.as_ref().ok_or(Code::InternalError)?;
+    Ok(source.blobs())
 }
 
 fn algorithm_of(version: &VersionRecord) -> Option<ChecksumAlgorithm> {
@@ -364,6 +449,19 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
+
+    let part_copy = PartCopy {
+        source: &source_name,
+        range,
+        upload: &upload,
+        number,
+    };
+    if may_share(ex, customer_key.as_ref())?
+        && let Some(reply) = Box::pin(part_copy.share_blob(ex)).await?
+    {
+        return Ok(reply);
+    }
+
     let early_lines = early_headers(ex, None, customer_key.as_ref());
     let source = Source::open(ex, &source_name, &early_lines, |version| {
         part_of_source(version, range)
@@ -388,6 +486,91 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     encryption::write_headers(part.blob.key.as_deref(), customer_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
+}
+
+/// The parameters of an UploadPartCopy.
+struct PartCopy<'a> {
+    source: &'a CopySource,
+    range: Option<ByteRange>,
+    upload: &'a UploadRecord,
+    number: PartNumber,
+}
+
+impl PartCopy<'_> {
+    /// Adds a part that shares the blob of the source which the range covers exactly. Returns `None` if the bytes must be
+    /// copied after all.
+    async fn share_blob(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
+        let source = find_source(ex, self.source, None).await?;
+        let range = part_of_source(&source, self.range)?;
+        let found = blob_at(&source, &range).filter(|_| source.size > SMALL_BLOB_BYTES as u64);
+        let Some((position, blob)) = found else {
+            return Ok(None);
+        };
+
+        // The digests of an object that a PUT has written are in its version, and not in its blob.
+        let (md5, stored_checksum) = match (blob.md5, &source.checksum) {
+            (Some(md5), _) => (md5, &blob.checksum[..]),
+            (None, Some(checksum)) => (source.md5, &checksum.value[..]),
+            (None, None) => (source.md5, &[][..]),
+        };
+        let requested = self.upload.checksum.and_then(|spec| spec.algorithm());
+        let algorithm = requested.unwrap_or(checksum::DEFAULT);
+        let checksum = Checksum::new(algorithm, stored_checksum)
+            .filter(|_| algorithm_of(&source) == Some(algorithm));
+        if requested.is_some() && checksum.is_none() {
+            return Ok(None);
+        }
+
+        let source_id =
+            headers::reported_version_id(ex, self.source.bucket.as_str(), &source).await?;
+        let modified_ms = io::unix_ms();
+        let part = PartRecord {
+            number: self.number.into(),
+            size: blob.size,
+            md5,
+            modified_ms,
+            checksum: checksum.map_or(Vec::new(), |value| value.as_bytes().to_vec()),
+            ..PartRecord::default()
+        };
+        let copy = CommandKind::CopyPart(Box::new(CopyPart {
+            bucket: ex.bucket()?.to_owned(),
+            key: ex.key()?.to_owned(),
+            upload_id: self.upload.upload_id,
+            part,
+            source: BlobSource {
+                first: position,
+                count: 1,
+                ..source_blobs(ex)?
+            },
+        }));
+
+        let outcome = ex.try_commit(copy, None).await?;
+        if outcome == Outcome::CannotShare {
+            return Ok(None);
+        }
+        outcome::to_result(outcome)?;
+
+        let checksum = requested.and(checksum);
+        let mut reply = Reply::xml(|out| {
+            xml::multipart::part_copied(&md5.to_hex(), modified_ms, checksum.as_ref(), out);
+        });
+        let mut lines = reply.lines();
+        encryption::write_headers(blob.key.as_deref(), None, &mut lines);
+        write_source_id(&mut lines, source_id.as_deref());
+        Ok(Some(reply))
+    }
+}
+
+/// Returns the blob of a version that has exactly the bytes in `range`, and its position.
+fn blob_at<'a>(version: &'a VersionRecord, range: &Range<u64>) -> Option<(u32, &'a BlobRecord)> {
+    let mut start = 0;
+    for (position, blob) in (0..).zip(&version.blobs) {
+        if *range == (start..start + blob.size) {
+            return Some((position, blob));
+        }
+        start += blob.size;
+    }
+    None
 }
 
 /// The source of a copy.

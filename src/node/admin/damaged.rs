@@ -162,7 +162,7 @@ pub(super) async fn list(
             let (blobs, next_key) = admin.metadata.blobs_of(&group, Some(start)).await?;
             next_cursor = next_key;
             for (entry, resolved) in blobs {
-                if now() >= deadline {
+                if now() >= deadline || lookups.len() >= DAMAGED_PAGE_BLOBS {
                     next_cursor = Some(key::index(&group, entry.data_id));
                     break;
                 }
@@ -179,11 +179,9 @@ pub(super) async fn list(
                         Some(Damage::Lost) => {}
                     }
                 }
-                lookups.push(spawn(describe(
-                    admin.metadata.clone(),
-                    entry.record.owner,
-                    damage,
-                )));
+                for owner in entry.record.into_owners() {
+                    lookups.push(spawn(describe(admin.metadata.clone(), owner, damage)));
+                }
             }
         }
         if next_cursor.is_some() {

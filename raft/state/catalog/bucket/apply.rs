@@ -260,7 +260,9 @@ impl<R: Reader> Transaction<'_, R> {
             self.rows
                 .scan(prefix, &key::prefix_end(prefix), &mut |row, value| {
                     match key::decode(row)? {
-                        RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
+                        RowKey::Part(..) => {
+                            blobs.push((row.to_vec(), PartRecord::from_row(value)?.blob))
+                        }
                         RowKey::Upload(_, upload_id) => ended.push(Change::Upload {
                             upload_id,
                             open: false,
@@ -280,8 +282,8 @@ impl<R: Reader> Transaction<'_, R> {
         for row in rows {
             self.rows.delete(row);
         }
-        for blob in &blobs {
-            self.release(blob, changes);
+        for (owner, blob) in blobs {
+            self.release(|| owner, &blob, changes)?;
         }
         changes.append(&mut ended);
         self.rows.delete(row);

@@ -3,6 +3,7 @@
 use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SaveRewind, SealHistory};
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::version::apply::owner_of_blob;
 use crate::state::command::{HistoryRefusal, Outcome};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
@@ -108,7 +109,7 @@ impl<R: Reader> Transaction<'_, R> {
                 blob: blob.clone(),
                 until_s: snapshot_s,
             };
-            self.set_owner(row.clone(), blob);
+            self.move_owner(|| owner_of_blob(name, version, position), row.clone(), blob)?;
             self.rows.put(row, retained.to_row());
             history.count(blob.size, u64::wrapping_add);
         }
@@ -217,7 +218,7 @@ impl<R: Reader> Transaction<'_, R> {
                         && retained.until_s < history.oldest_s
                     {
                         engine::reach!("history-expired");
-                        self.release_retained(row, &retained, &mut history, changes);
+                        self.release_retained(row, &retained, &mut history, changes)?;
                     }
                 }
                 _ => {}
@@ -255,7 +256,7 @@ impl<R: Reader> Transaction<'_, R> {
                     };
                     // The version may have ended after the key's snapshots were purged.
                     if self.is_purged(name, retained.until_s)? {
-                        self.release_retained(row, &retained, &mut history, changes);
+                        self.release_retained(row, &retained, &mut history, changes)?;
                     }
                 }
                 _ => {}
@@ -271,10 +272,10 @@ impl<R: Reader> Transaction<'_, R> {
         retained: &RetainedBlob,
         history: &mut HistoryRecord,
         changes: &mut Vec<Change>,
-    ) {
+    ) -> Result<()> {
         history.count(retained.blob.size, u64::wrapping_sub);
         self.rows.delete(row.to_vec());
-        self.release(&retained.blob, changes);
+        self.release(|| row.to_vec(), &retained.blob, changes)
     }
 
     fn running_rewind(&self, bucket: &str) -> Result<Option<RewindRecord>> {

@@ -77,7 +77,8 @@ impl<'a, R: Reader> BucketView<'a, R> {
             return Ok(None);
         }
         object.has_blob_list = false;
-        if let Some(version) = self.existing_version(name, &object)? {
+        if let Some((_, version)) = read::version_with_identity(self.rows, name, object.identity())?
+        {
             engine::reach!("view-of-an-existing-version");
             object.blobs = read::with_blobs(self.rows, name, version)?.blobs;
         } else {
@@ -90,22 +91,6 @@ impl<'a, R: Reader> BucketView<'a, R> {
         }
         object.check().map_err(|why| corrupt("snapshot", why))?;
         Ok(Some(object))
-    }
-
-    /// Returns the version of which a snapshot was taken, unless it has ended.
-    fn existing_version(
-        &self,
-        name: Name<'_>,
-        snapshot: &VersionRecord,
-    ) -> Result<Option<VersionRecord>> {
-        for row in [name.newest(), name.version(snapshot.version_id)] {
-            if let Some(version) = read::record::<VersionRecord>(self.rows, &row)?
-                && version.identity() == snapshot.identity()
-            {
-                return Ok(Some(version));
-            }
-        }
-        Ok(None)
     }
 
     /// Returns the first `max` keys that have `h/` rows or their tombstones in a range. Each costs at most two seeks.

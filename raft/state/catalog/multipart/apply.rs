@@ -107,25 +107,47 @@ impl<R: Reader> Transaction<'_, R> {
         }
         let row = name.part(command.upload_id, number);
         let replaced = self.record::<PartRecord>(&row)?;
-        let replaced_bytes = replaced.as_ref().map_or(0, |replaced| replaced.size);
-        if !self.fits_quota(&command.bucket, 0, part.size.saturating_sub(replaced_bytes)) {
+        if !self.part_fits_quota(name, part.size, replaced.as_ref()) {
             return Ok(self.refuse(Outcome::QuotaExceeded, new_blobs, changes));
         }
-        self.count_part(
-            &command.bucket,
-            part.size.wrapping_sub(replaced_bytes),
-            u64::wrapping_add,
-        );
-        if let Some(replaced) = replaced {
-            engine::reach!("part-replaced");
-            self.release(&replaced.blob, changes);
-        }
+
         let mut part = command.part;
         part.blob.has_other_class =
             self.has_other_class(upload.storage_class.as_deref(), part.blob.size);
-        self.index_blob(row.clone(), &part.blob);
-        self.rows.put(row, part.to_row());
+        self.write_part(name, row, &part, replaced, changes)?;
         Ok(Outcome::Done)
+    }
+
+    /// Whether a bucket's quota allows a part of `size` bytes in place of the `replaced` one.
+    pub(crate) fn part_fits_quota(
+        &self,
+        name: Name<'_>,
+        size: u64,
+        replaced: Option<&PartRecord>,
+    ) -> bool {
+        let replaced_bytes = replaced.map_or(0, |replaced| replaced.size);
+        self.fits_quota(name.bucket(), 0, size.saturating_sub(replaced_bytes))
+    }
+
+    /// Writes and indexes the row of a part, and releases the part that it replaces.
+    pub(crate) fn write_part(
+        &mut self,
+        name: Name<'_>,
+        row: Vec<u8>,
+        part: &PartRecord,
+        replaced: Option<PartRecord>,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        if let Some(replaced) = replaced {
+            engine::reach!("part-replaced");
+            self.count_part(name.bucket(), replaced.size, u64::wrapping_sub);
+            self.release(|| row.clone(), &replaced.blob, changes)?;
+        }
+
+        self.count_part(name.bucket(), part.size, u64::wrapping_add);
+        self.index_blob(row.clone(), &part.blob)?;
+        self.rows.put(row, part.to_row());
+        Ok(())
     }
 
     pub(crate) fn abort_upload(
@@ -143,7 +165,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::NoSuchUpload);
         }
         let parts = self.parts(name, command.upload_id)?;
-        self.end_upload(name, command.upload_id, &parts, |_| true, changes);
+        self.end_upload(name, command.upload_id, &parts, |_| true, changes)?;
         Ok(Outcome::Done)
     }
 
@@ -186,7 +208,7 @@ impl<R: Reader> Transaction<'_, R> {
         // Both lists ascend by number.
         let mut kept = chosen_parts.iter().map(|part| part.number).peekable();
         let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
-        self.end_upload(name, command.upload_id, &parts, unused, changes);
+        self.end_upload(name, command.upload_id, &parts, unused, changes)?;
         let version = self.add_version(
             name,
             &bucket,
@@ -277,24 +299,27 @@ impl<R: Reader> Transaction<'_, R> {
         parts: &[PartRecord],
         mut unused: impl FnMut(&PartRecord) -> bool,
         changes: &mut Vec<Change>,
-    ) {
+    ) -> Result<()> {
         self.rows.delete(name.upload(upload_id));
         for part in parts {
             let number =
                 u16::try_from(part.number).expect("apply stores part numbers up to 10,000 only");
             self.rows.delete(name.part(upload_id, number));
             self.count_part(name.bucket(), part.size, u64::wrapping_sub);
+
+            let owner = || name.part(upload_id, number);
             if unused(part) {
-                self.release(&part.blob, changes);
+                self.release(owner, &part.blob, changes)?;
             } else {
                 // The blob is indexed again when the new version's row is written.
-                self.unindex_blob(&part.blob);
+                self.unindex_blob(owner, &part.blob)?;
             }
         }
         changes.push(Change::Upload {
             upload_id,
             open: false,
         });
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::lock::Governance;
 use crate::state::catalog::object::precondition::refusal;
-use crate::state::catalog::version::apply::{modified_ms, target_of};
+use crate::state::catalog::version::apply::{KeyState, modified_ms, target_of};
 use crate::state::command::{
     ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
     VersionChange,
@@ -55,14 +55,8 @@ impl<R: Reader> Transaction<'_, R> {
             }
             version.alias = has_aliases.then_some(version.version_id);
         }
-        if version.lock.is_some() && record.object_lock.is_none() {
-            return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
-        }
-        if version.grants != 0 && !record.has_acls() {
-            return Ok(self.refuse(Outcome::AclsDisabled, &version.blobs, changes));
-        }
-        if !self.object_fits_quota(&bucket, version.size, state.replaced()) {
-            return Ok(self.refuse(Outcome::QuotaExceeded, &version.blobs, changes));
+        if let Some(outcome) = self.refuse_object(&record, &version, &state) {
+            return Ok(self.refuse(outcome, &version.blobs, changes));
         }
         if !self.are_encrypted(&version.blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, &version.blobs, changes));
@@ -76,6 +70,25 @@ impl<R: Reader> Transaction<'_, R> {
         }
         let version = self.add_version(name, &record, state, version, EventKind::Put, changes)?;
         Ok(Outcome::Written { version })
+    }
+
+    /// Returns the refusal if a bucket does not accept the lock, the ACL or the size of a new object.
+    #[inline]
+    pub(crate) fn refuse_object(
+        &self,
+        bucket: &BucketRecord,
+        object: &VersionRecord,
+        state: &KeyState,
+    ) -> Option<Outcome> {
+        if object.lock.is_some() && bucket.object_lock.is_none() {
+            Some(Outcome::NoObjectLock)
+        } else if object.grants != 0 && !bucket.has_acls() {
+            Some(Outcome::AclsDisabled)
+        } else if !self.object_fits_quota(&bucket.name, object.size, state.replaced()) {
+            Some(Outcome::QuotaExceeded)
+        } else {
+            None
+        }
     }
 
     /// Executes a simple or permanent delete (AWS, "Deleting object versions from a versioning-enabled bucket").

@@ -231,7 +231,7 @@ impl<R: Reader> Transaction<'_, R> {
             }
         }
         self.log_write(bucket, name, kind, &mut version, Standing::Current)?;
-        self.put_rows(name, name.newest(), &mut version);
+        self.put_rows(name, name.newest(), &mut version)?;
         let version = Arc::new(version);
         announce(name, Some(version.clone()), changes);
         Ok(version)
@@ -287,7 +287,7 @@ impl<R: Reader> Transaction<'_, R> {
         name: Name<'_>,
         own_row: Vec<u8>,
         version: &mut VersionRecord,
-    ) {
+    ) -> Result<()> {
         self.count_object(name, version, u64::wrapping_add);
         if let Some(alias) = version.alias {
             let version_id = version.version_id;
@@ -298,19 +298,20 @@ impl<R: Reader> Transaction<'_, R> {
         if !version.has_blob_list {
             self.rows.put(own_row, version.to_row());
             for blob in &version.blobs {
-                self.index_blob(name.version(version.version_id), blob);
+                self.index_blob(name.version(version.version_id), blob)?;
             }
-            return;
+            return Ok(());
         }
         let blobs = std::mem::take(&mut version.blobs);
         self.rows.put(own_row, version.to_row());
         for (position, blob) in (0..).zip(&blobs) {
             let row = name.version_part(version.version_id, position);
-            self.index_blob(row.clone(), blob);
+            self.index_blob(row.clone(), blob)?;
             self.rows.put(row, blob.to_row());
         }
         version.blobs = blobs;
         version.has_blob_list = false;
+        Ok(())
     }
 
     /// Adds a version to the totals and to its bucket's usage, or subtracts it.
@@ -505,10 +506,20 @@ impl<R: Reader> Transaction<'_, R> {
         if snapshot_s != 0 && self.retain_blobs(name, version, snapshot_s, blobs)? {
             return Ok(());
         }
-        for blob in blobs {
-            self.release(blob, changes);
+        for (position, blob) in (0..).zip(blobs) {
+            self.release(|| owner_of_blob(name, version, position), blob, changes)?;
         }
         Ok(())
+    }
+}
+
+/// Returns the owner, as the placement index names it, of the blob at this position in a version. `version` must be the
+/// record as stored in its row.
+pub(crate) fn owner_of_blob(name: Name<'_>, version: &VersionRecord, position: u16) -> Vec<u8> {
+    if version.has_blob_list {
+        name.version_part(version.version_id, position)
+    } else {
+        name.version(version.version_id)
     }
 }
 

@@ -135,7 +135,7 @@ impl<R: Reader> Transaction<'_, R> {
             let record = VersionPointer { version_id: id };
             self.rows.put(name.null(), record.to_row());
         }
-        self.put_rows(name, name.version(id), &mut version);
+        self.put_rows(name, name.version(id), &mut version)?;
         Ok(Arc::new(version))
     }
 }

@@ -336,7 +336,10 @@ impl Restorer {
             Plan::default(),
         )?;
         let master = || metadata.encryption().map(|settings| settings.master);
-        let mut new = old.clone();
+        let mut new = BlobRecord {
+            is_shared: false,
+            ..old.clone()
+        };
         if let Some(key) = &mut new.key {
             key.encrypted_as.get_or_insert(old.data_id);
         } else if let Some((encryptor, key)) = new_data_key(&self.keys, master(), None, data_id)
