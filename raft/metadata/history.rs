@@ -1,6 +1,6 @@
 //! Reads the views of a bucket, and scans its history for the jobs. Times are seconds since 1970.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +10,18 @@ use super::{ListQuery, Metadata};
 use crate::Result;
 use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
-use crate::state::catalog::history::view::{self, BucketView, Difference};
+use crate::state::catalog::copy::{BlobSource, OwnedBlob};
+use crate::state::catalog::history::changes::{KeyChange, SnapshotFields};
+use crate::state::catalog::history::difference::Difference;
+use crate::state::catalog::history::view::{self, BucketView};
 use crate::state::catalog::list::{self, Cursor, ListedObject, Page};
 use crate::state::command::{CommandKind, SealHistory};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::{Reader, ScanBudget};
 use crate::state::read;
-use crate::state::record::{HistoryRecord, Record, RetainedBlob, RewindRecord, VersionRecord};
+use crate::state::record::{
+    DroppedSpan, HistoryRecord, Record, RetainedBlob, RewindRecord, VersionRecord,
+};
 
 /// A reader waits for a second that begins within this time, milliseconds, because its clock may be a little ahead.
 const CLOCK_SKEW_MS: u64 = 2000;
@@ -39,6 +44,8 @@ pub enum ViewRefusal {
     NoWindow,
     /// The second is not in this window.
     Outside(Window),
+    /// An operator has dropped this span, which has the second.
+    Dropped(DroppedSpan),
     /// The history's clock is still ahead after a wrong time, so the view may lack changes. They are dated up to this second.
     Misdated(u64),
 }
@@ -52,21 +59,43 @@ pub struct HistoryState {
     pub record: Option<HistoryRecord>,
     /// The latest rewind.
     pub rewind: Option<RewindRecord>,
+    /// The spans that an operator has dropped.
+    pub dropped_spans: Vec<DroppedSpan>,
 }
 
 impl HistoryState {
-    /// Returns the window by this node's clock. Rows outlive it until they are expired, but only a rewind may count on them.
+    /// Returns the window by this node's clock. It reaches back to the views that rewinds hold.
     pub fn window(&self) -> Option<Window> {
         if self.window_s == 0 {
             return None;
         }
         let record = self.record?;
-        let now_s = unix_ms() / 1000;
+
+        let held = self.rewind.iter().flat_map(RewindRecord::held_seconds);
+        let from_s = held.fold(self.expired_before_s(), u64::min);
         Some(Window {
-            from_s: record.oldest_s.max(now_s.saturating_sub(self.window_s)),
-            to_s: record.clock_s.max(now_s),
+            from_s: record.oldest_s.max(from_s),
+            to_s: record.clock_s.max(unix_ms() / 1000),
         })
     }
+
+    /// Returns the second before which views are gone unless a rewind holds them, by this node's clock.
+    pub fn expired_before_s(&self) -> u64 {
+        (unix_ms() / 1000).saturating_sub(self.window_s)
+    }
+}
+
+/// Chooses among the changes in a bucket's history.
+#[derive(Clone, Debug)]
+pub struct ChangeFilter {
+    /// The bucket.
+    pub bucket: String,
+    /// The prefix of the keys.
+    pub prefix: String,
+    /// Whether `prefix` is a whole key.
+    pub is_whole_key: bool,
+    /// The seconds.
+    pub seconds: RangeInclusive<u64>,
 }
 
 /// Some keys of `h/` and `x/` rows, and the row at which their scan continues.
@@ -88,27 +117,30 @@ impl Metadata {
                     window_s: record.history_window_s,
                     record: view::history(rows, &bucket)?,
                     rewind: read::record(rows, &key::rewind(&bucket))?,
+                    dropped_spans: record.dropped_spans,
                 })
             })
             .await?;
         Ok(state)
     }
 
-    /// Returns the buckets with a running rewind, as this node has applied the log.
+    /// Returns the buckets whose latest rewind is running or holds a view, with that rewind, as this node has applied the log.
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn rewinding_buckets(&self) -> Result<Vec<String>> {
+    pub async fn unfinished_rewinds(&self) -> Result<Vec<(String, RewindRecord)>> {
         let scan = |rows: &View<'_>| {
-            let mut buckets = Vec::new();
+            let mut rewinds = Vec::new();
             let end = key::prefix_end(key::REWINDS);
             rows.scan(key::REWINDS, &end, &mut |row, value| {
-                if RewindRecord::from_row(value)?.is_running() {
-                    buckets.push(String::from_utf8_lossy(&row[key::REWINDS.len()..]).into_owned());
+                let rewind = RewindRecord::from_row(value)?;
+                if rewind.held_seconds().next().is_some() {
+                    let bucket = String::from_utf8_lossy(&row[key::REWINDS.len()..]);
+                    rewinds.push((bucket.into_owned(), rewind));
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
-            Ok(buckets)
+            Ok(rewinds)
         };
         self.0.readers.background(scan).await
     }
@@ -133,6 +165,9 @@ impl Metadata {
             }
             if !(window.from_s..=window.to_s).contains(&second) {
                 return Ok(Err(ViewRefusal::Outside(window)));
+            }
+            if let Some(span) = state.dropped_spans.iter().find(|it| it.contains(second)) {
+                return Ok(Err(ViewRefusal::Dropped(*span)));
             }
             if record.is_stale(second, unix_ms() / 1000) {
                 return Ok(Err(ViewRefusal::Misdated(record.clock_s)));
@@ -217,7 +252,7 @@ impl Metadata {
     }
 
     /// Compares the next keys of `rewind` with its view, as this node has applied the log. Also returns the next
-    /// [`RewindRecord::after`], unless no key is left. [`Difference::is_recent`] refers to its start.
+    /// [`RewindRecord::after`], unless no key is left.
     ///
     /// # Errors
     /// [`crate::Error::NoView`], or the store can't be read.
@@ -231,34 +266,103 @@ impl Metadata {
         let readers = &self.0.readers;
         readers
             .background(move |rows| {
-                let view = BucketView::open(rows, &bucket, rewind.to_s)?;
-                view.differences(&rewind.prefix, &rewind.after, rewind.started_s)
+                BucketView::open(rows, &bucket, rewind.to_s)?.differences(&rewind)
             })
             .await
     }
 
-    /// Reads the next rows of a bucket's history from `start` on, and returns those before the second `before_s`.
+    /// Compares one key with the view of `rewind`, as this node has applied the log.
+    ///
+    /// # Errors
+    /// [`crate::Error::NoView`], or the store can't be read.
+    pub async fn difference(
+        &self,
+        bucket: &str,
+        key: &str,
+        rewind: &RewindRecord,
+    ) -> Result<Option<Difference>> {
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
+        let rewind = rewind.clone();
+        let compare = move |rows: &View<'_>| {
+            BucketView::open(rows, &bucket, rewind.to_s)?;
+            let record = read::bucket(rows, &bucket)?.ok_or(crate::Error::NoView)?;
+            Difference::find(rows, &record, Name::new(&bucket, &key)?, &rewind)
+        };
+        self.0.readers.background(compare).await
+    }
+
+    /// Reads the blobs that still exist of each source, as this node has applied the log.
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn expired_history(
+    pub async fn blobs_of_sources(&self, sources: Vec<BlobSource>) -> Result<Vec<Vec<OwnedBlob>>> {
+        let read = move |rows: &View<'_>| sources.iter().map(|source| source.read(rows)).collect();
+        self.0.readers.background(read).await
+    }
+
+    /// Reads the next changes in a bucket's history, by key and then by time, from the row `start` on. Also returns the next
+    /// `start`, unless the scan has ended. An empty `start` stands for the beginning.
+    ///
+    /// # Errors
+    /// The bucket's name is invalid, or the store can't be read.
+    pub async fn changes_in_history(
+        &self,
+        filter: ChangeFilter,
+        start: Vec<u8>,
+    ) -> Result<(Vec<KeyChange>, Option<Vec<u8>>)> {
+        key::check_bucket(&filter.bucket)?;
+        let mut prefix = key::in_bucket(key::TAG_SNAPSHOT, &filter.bucket);
+        prefix.extend_from_slice(filter.prefix.as_bytes());
+        if filter.is_whole_key {
+            prefix.push(0);
+        }
+        let end = key::prefix_end(&prefix);
+        let start = start.max(prefix);
+
+        let scan = move |rows: &View<'_>| {
+            let mut changes = Vec::new();
+            let mut next = None;
+            let resume = ScanBudget::default().scan(rows, &start, &end, &mut |row, value| {
+                if changes.len() == JOB_BATCH {
+                    next = Some(row.to_vec());
+                    return Ok(ControlFlow::Break(()));
+                }
+                if let RowKey::Snapshot(name, second) = key::decode(row)?
+                    && filter.seconds.contains(&second)
+                {
+                    changes.extend(KeyChange::of_snapshot(name.key(), second, value)?);
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+            Ok((changes, next.or(resume)))
+        };
+        self.0.readers.background(scan).await
+    }
+
+    /// Reads the next rows of a bucket's history from `start` on, and returns those whose second is wanted. The second of a
+    /// retained blob is that of its version's last snapshot.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn history_of_seconds(
         &self,
         bucket: &str,
         start: Option<Vec<u8>>,
-        before_s: u64,
+        is_wanted: impl Fn(u64) -> bool + Send + 'static,
     ) -> Result<HistoryRows> {
         let snapshots = key::in_bucket(key::TAG_SNAPSHOT, bucket);
         let blobs = key::in_bucket(key::TAG_RETAINED_BLOB, bucket);
         self.history_rows([snapshots, blobs], start, move |row, value| {
-            Ok(match key::decode(row)? {
-                RowKey::Snapshot(_, second) => second < before_s,
-                _ => RetainedBlob::from_row(value)?.until_s < before_s,
-            })
+            Ok(is_wanted(match key::decode(row)? {
+                RowKey::Snapshot(_, second) => second,
+                _ => RetainedBlob::from_row(value)?.until_s,
+            }))
         })
         .await
     }
 
-    /// Reads the next rows of a key's history from `start` on, and returns those that hold a part of an object.
+    /// Reads the next rows of a key's history from `start` on, and returns those that a purge erases.
     ///
     /// # Errors
     /// The store can't be read.
@@ -269,8 +373,11 @@ impl Metadata {
     ) -> Result<HistoryRows> {
         let prefixes = [name.snapshots(), name.all_retained_blobs()];
         self.history_rows(prefixes, start, |row, value| {
-            let is_snapshot = row[0] == key::TAG_SNAPSHOT;
-            Ok(!is_snapshot || !VersionRecord::from_row(value)?.is_delete_marker())
+            if row[0] != key::TAG_SNAPSHOT {
+                return Ok(true);
+            }
+            let fields = SnapshotFields::from_row(value)?;
+            Ok(fields.had_object() || fields.change.is_some())
         })
         .await
     }
@@ -282,6 +389,9 @@ impl Metadata {
         start: Option<Vec<u8>>,
         is_wanted: impl Fn(&[u8], &[u8]) -> Result<bool> + Send + 'static,
     ) -> Result<HistoryRows> {
+        // A cursor that a caller has sent may be that of another bucket or key.
+        let start =
+            start.filter(|start| start.starts_with(&snapshots) || start.starts_with(&blobs));
         let start = start.unwrap_or_else(|| snapshots.clone());
         let (end, next_table) = if start.starts_with(&snapshots) {
             (key::prefix_end(&snapshots), Some(blobs))

@@ -47,7 +47,7 @@ use engine::placement::DriveId;
 use engine::placement::{home_core, partition_of_key};
 use engine::shard::{Lane, Responder, ShardStore, SmallBlob};
 use hashbrown::HashMap;
-pub use history::{HistoryState, ViewRefusal, Window};
+pub use history::{ChangeFilter, HistoryState, ViewRefusal, Window};
 pub use index::IndexCursor;
 pub use keys::KeyTable;
 pub use listing::ListQuery;

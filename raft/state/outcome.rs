@@ -6,6 +6,7 @@ use std::sync::Arc;
 use engine::placement::Profile;
 use engine::placement::group::BlobCount;
 
+use super::catalog::history::rewind::KeyOutcome;
 use super::command::CommandKind;
 use super::record::{Bytes16, VersionRecord};
 
@@ -32,6 +33,8 @@ pub enum Outcome {
         /// An object or version existed, and was deleted or hidden by a delete marker.
         existed: bool,
     },
+    /// The keys of a rewind were handled. The outcomes are in the order of the keys.
+    Rewound(Vec<KeyOutcome>),
     /// Not executed: an access key or a bucket has changed since the write was authorised. The
     /// write is handed back. Unlike after a refusal, its new blob is not released: the proposer
     /// authorises and proposes the write again, or deletes the blob.
@@ -138,6 +141,7 @@ impl fmt::Display for Outcome {
             Outcome::Cancelled => "the command was withdrawn",
             Outcome::Written { .. } => "the version was written",
             Outcome::Deleted { .. } => "the version was deleted",
+            Outcome::Rewound(_) => "the keys were rewound",
             Outcome::Stale(_) => "the permissions changed before the write was executed",
             Outcome::CredentialsExpired => "the credentials have expired",
             Outcome::NoSuchBucket => "the bucket does not exist",
@@ -181,6 +185,10 @@ impl fmt::Display for Outcome {
                 HistoryRefusal::NoWindow => "the bucket keeps no history",
                 HistoryRefusal::NoView => "the time is not in the bucket's window",
                 HistoryRefusal::WouldShorten => "the window would become shorter",
+                HistoryRefusal::WouldRaiseLimit => "the history's limit would become higher",
+                HistoryRefusal::SettingsChanged => "a setting of the bucket has changed",
+                HistoryRefusal::ViewIsHeld => "an incomplete rewind holds a view in that span",
+                HistoryRefusal::TooManySpans => "the window has too many dropped spans",
                 HistoryRefusal::RewindRunning => "another rewind of the bucket is running",
                 HistoryRefusal::HasHistory => "the bucket has a history",
                 HistoryRefusal::NameOfView => "the name is reserved for a view",
@@ -209,6 +217,14 @@ pub enum HistoryRefusal {
     NoView,
     /// The window would become shorter, and the command does not allow that.
     WouldShorten,
+    /// The limit would become higher, and the command does not allow that.
+    WouldRaiseLimit,
+    /// A setting would harm the restored objects, and the operator has not agreed to its last change.
+    SettingsChanged,
+    /// A span to drop has the view of a rewind that has neither succeeded nor been given up.
+    ViewIsHeld,
+    /// The bucket's record has no room for another dropped span.
+    TooManySpans,
     /// Another rewind of the bucket is running.
     RewindRunning,
     /// The bucket cannot be deleted, because it has a window or the rows of one.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use raft::state::command::{AccessVersion, Authority};
-use raft::state::record::KeyRecord;
+use raft::state::record::{Caller, CallerKind, KeyRecord};
 use serde_json::json;
 
 use super::ACCOUNT_ID;
@@ -308,6 +308,24 @@ impl Principal {
                 .unwrap_or_default(),
             expires_ms: identity.and_then(|identity| identity.expires_ms),
             ..Authority::default()
+        }
+    }
+
+    /// Describes the sender for the record of a change.
+    pub fn caller(&self) -> Caller {
+        /// An identity provider chooses the name of a person, and each snapshot stores it.
+        const PERSON_CHARS_MAX: usize = 128;
+
+        let Some(name) = self.name() else {
+            return Caller::new(CallerKind::Anonymous, "");
+        };
+        let session_caller = self.session().map(|session| session.caller.as_str());
+        let person = self.person_name().or(session_caller);
+        let person = person.filter(|person| *person != name).unwrap_or_default();
+
+        Caller {
+            person: person.chars().take(PERSON_CHARS_MAX).collect(),
+            ..Caller::new(CallerKind::Key, name)
         }
     }
 

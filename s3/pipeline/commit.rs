@@ -11,10 +11,11 @@ use std::time::Duration;
 use engine::blob::write::Finished;
 use engine::io;
 use raft::state::command::{Authority, CommandKind, Outcome};
-use raft::state::record::{EventKind, Requester};
+use raft::state::generation::CALLER_GENERATION;
+use raft::state::record::{Caller, CallerKind, EventKind, Requester};
 
 use super::exchange::poll_alongside;
-use super::{Exchange, outcome};
+use super::{Exchange, import, outcome};
 use crate::error::{Code, S3Result};
 use crate::operation::Operation;
 use crate::service::audit;
@@ -148,8 +149,35 @@ impl Exchange<'_, '_> {
             requester: bucket
                 .is_some_and(|bucket| bucket.record.logs_changes())
                 .then(|| self.requester()),
+            caller: self.records_caller().then(|| self.caller()),
             ..self.access.principal.authority()
         }
+    }
+
+    /// Whether apply records who makes the request's write: in the bucket's history, or with the changed setting.
+    fn records_caller(&self) -> bool {
+        let bucket = self.access.bucket.as_ref();
+        let keeps_history = bucket.is_some_and(|bucket| bucket.record.keeps_history());
+        (keeps_history || self.is_change_of_a_bucket())
+            && self.service.metadata.generation() >= CALLER_GENERATION
+    }
+
+    /// Whether the request changes its bucket, and not the objects in it.
+    fn is_change_of_a_bucket(&self) -> bool {
+        let changes_objects = matches!(
+            self.route.operation,
+            Operation::DeleteObjects | Operation::PostObject
+        );
+        self.route.key.is_none() && !changes_objects
+    }
+
+    fn caller(&self) -> Box<Caller> {
+        let mut caller = self.access.principal.caller();
+        // Only a caller that may replicate gets past this check, so that nobody else can pose as replication.
+        if import::fields(self).is_ok_and(|fields| fields.is_some_and(|it| it.is_replica)) {
+            caller.set_kind(CallerKind::Replication);
+        }
+        Box::new(caller)
     }
 
     /// Describes the request for the event of its write.

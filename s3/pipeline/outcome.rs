@@ -62,6 +62,7 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::InvalidRecord
         | Outcome::Cancelled
         | Outcome::CannotShare
+        | Outcome::Rewound(_)
         | Outcome::RecordChanged
         | Outcome::NotExpired
         | Outcome::ExpiryUnconfirmed
@@ -78,7 +79,7 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
     match refusal {
         HistoryRefusal::Full => Code::QuotaExceeded.with(
             "The bucket's history has reached its limit, so objects cannot be replaced, changed or \
-             deleted. Wait until some of it expires, or raise the limit with `hamster history`.",
+             deleted. Wait until some of it expires, or raise the limit with `hamster history` on a node.",
         ),
         HistoryRefusal::HasHistory => Code::BucketNotEmpty.with(
             "The bucket has a history. Run `hamster history BUCKET --window off` on a node, and \
@@ -90,6 +91,10 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
         HistoryRefusal::NoWindow
         | HistoryRefusal::NoView
         | HistoryRefusal::WouldShorten
+        | HistoryRefusal::WouldRaiseLimit
+        | HistoryRefusal::SettingsChanged
+        | HistoryRefusal::ViewIsHeld
+        | HistoryRefusal::TooManySpans
         | HistoryRefusal::RewindRunning => Code::InternalError.into(),
     }
 }

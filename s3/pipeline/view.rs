@@ -78,6 +78,13 @@ impl View {
                 iso8601_seconds(window.from_s),
                 iso8601_seconds(window.to_s)
             ),
+            Err(ViewRefusal::Dropped(span)) => format!(
+                "The bucket {name} has no view of {}. An operator has dropped its history after {} \
+                 and up to {}.",
+                iso8601_seconds(self.second),
+                iso8601_seconds(span.after_s),
+                iso8601_seconds(span.until_s)
+            ),
             Err(ViewRefusal::Misdated(newest_s)) => format!(
                 "The bucket {name} has no reliable view of {}. The clock was wrong, so its latest \
                  changes are dated shortly before {}.",

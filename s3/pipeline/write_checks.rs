@@ -95,6 +95,8 @@ impl Exchange<'_, '_> {
             | CommandKind::ExpireHistory(_)
             | CommandKind::PurgeHistory(_)
             | CommandKind::SaveRewind(_)
+            | CommandKind::RewindKeys(_)
+            | CommandKind::DropHistory(_)
             | CommandKind::Join(_)
             | CommandKind::RecordKeyUse(_)
             | CommandKind::ChangeTarget(_)

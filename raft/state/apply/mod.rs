@@ -40,8 +40,9 @@ use super::command::{Command, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, ChangeLog, EncryptionRecord, IncarnationRecord, KeyRecord,
-    Member, ReclaimEntry, Record, ReleasedBlob, Requester, SettingsRecord, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, Caller, ChangeLog, EncryptionRecord, IncarnationRecord,
+    KeyRecord, Member, ReclaimEntry, Record, ReleasedBlob, Requester, SettingsRecord,
+    VersionRecord,
 };
 use crate::{Error, Result};
 
@@ -138,6 +139,7 @@ impl Applier {
             unowned: BTreeMap::new(),
             dirty_incarnations: Vec::new(),
             requester: None,
+            caller: None,
             begins_check: false,
             change_logs: BTreeMap::new(),
         }
@@ -164,6 +166,8 @@ pub struct Transaction<'a, R> {
     pub(super) dirty_incarnations: Vec<u16>,
     /// The request that has made the command, if its bucket logs changes.
     pub(super) requester: Option<Requester>,
+    /// Who has made the command, if that may have to be recorded.
+    pub(super) caller: Option<Box<Caller>>,
     /// Whether a command has asked for a check of the rows, so that the batch must end with its entry.
     pub(crate) begins_check: bool,
     /// The change logs that this transaction has changed, by bucket.
@@ -185,6 +189,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.load_derived()?;
         self.command_id = command.command_id;
         self.requester = None;
+        self.caller = None;
         let kind = command.kind.ok_or_else(Error::later_version)?;
         let outcome = kind.apply(self, changes)?;
 

@@ -9,20 +9,27 @@
 
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Authorised, CommandKind, Outcome, Scope};
-use crate::state::generation::{ADMIN_AUTHORITY_GENERATION, OLDEST_GENERATION, is_legacy};
+use crate::state::generation::{
+    ADMIN_AUTHORITY_GENERATION, CALLER_GENERATION, OLDEST_GENERATION, is_legacy,
+};
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{BlobRecord, Bytes16, Requester};
+use crate::state::record::{BlobRecord, Bytes16, Caller, Requester};
 use crate::{Error, Result};
 
 impl Authorised {
     pub(crate) fn generation(&self) -> u32 {
-        match &self.kind {
+        let of_write = match &self.kind {
             Some(write) if write.is_s3_write() && self.authority.member_key.is_none() => {
                 write.generation()
             }
             Some(change) => change.generation().max(ADMIN_AUTHORITY_GENERATION),
             None => OLDEST_GENERATION,
+        };
+
+        match self.authority.caller {
+            Some(_) => of_write.max(CALLER_GENERATION),
+            None => of_write,
         }
     }
 
@@ -72,6 +79,10 @@ pub struct Authority {
     /// The public key of the other member that has asked for an admin operation. Since generation 9.
     #[prost(bytes = "vec", optional, tag = "6")]
     pub member_key: Option<Vec<u8>>,
+    /// Who makes the change. It is given only if the bucket keeps a history, or the write changes one of its settings. Since
+    /// generation 10.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub caller: Option<Box<Caller>>,
 }
 
 /// An access key or a bucket, as a node saw it.
@@ -135,6 +146,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(self.refuse(Outcome::CredentialsExpired, new_blobs, changes));
         }
         self.requester = authority.requester.map(|requester| *requester);
+        self.caller = authority.caller;
         kind.apply(self, changes)
     }
 
@@ -161,8 +173,8 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(false);
         }
-        // No policy of a bucket applies to an admin operation.
-        if !write.is_s3_write() {
+        // No policy of a bucket applies to an admin operation, or to the writes of a rewind.
+        if !write.is_s3_write() || authority.caller.as_deref().is_some_and(Caller::is_rewind) {
             return Ok(true);
         }
         let Some(bucket) = write.scope().bucket() else {

@@ -15,7 +15,8 @@ use crate::state::generation::{DRIVE_CLASS_GENERATION, OLDEST_GENERATION};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::record::{
-    Bytes16, EventKind, Record, StorageClass, Tag, Tags, VersionRecord, Versioning,
+    Bytes16, Caller, CallerKind, EventKind, Record, StorageClass, Tag, Tags, VersionRecord,
+    Versioning,
 };
 use crate::state::{key, read};
 
@@ -476,6 +477,8 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(refusal) = self.refuse_full_history(&bucket) {
             return Ok(refusal);
         }
+
+        self.act_for(due.map(|(_, rule)| rule));
         if bucket.versioning() == Versioning::Unversioned {
             self.remove_unversioned(name, &bucket, &version, EventKind::Expire, changes)?;
         } else if command.was_current && !version.is_delete_marker() {
@@ -523,10 +526,22 @@ impl<R: Reader> Transaction<'_, R> {
         if target_at(command.seen_ms.min(self.passed_ms)) != Some(target) {
             return Ok(Outcome::ExpiryUnconfirmed);
         }
+
+        self.act_for(rules.enabled().find(|rule| {
+            command.key.starts_with(rule.key_prefix())
+                && rule.matches(&version)
+                && rule.transitions.iter().any(|it| it.target() == target)
+        }));
         self.set_storage_class(name, &mut version, target.to_stored(), changes)?;
         self.rewrite(name, &bucket, version, EventKind::Transition, changes)?;
         engine::reach!("version-transitioned");
         Ok(Outcome::Done)
+    }
+
+    /// Makes a lifecycle rule the caller that the bucket's history records for this command.
+    fn act_for(&mut self, rule: Option<&LifecycleRule>) {
+        let id = rule.map_or("", |rule| &rule.id);
+        self.caller = Some(Box::new(Caller::new(CallerKind::Lifecycle, id)));
     }
 
     fn refuse_expiry(&self, due_ms: Option<u64>, seen_ms: u64) -> Option<Outcome> {

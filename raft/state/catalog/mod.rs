@@ -6,6 +6,7 @@
 pub(crate) mod access_key;
 pub(crate) mod authority;
 pub(crate) mod bucket;
+pub(crate) mod caller;
 pub mod copy;
 pub(crate) mod encryption;
 pub mod history;

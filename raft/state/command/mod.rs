@@ -21,7 +21,8 @@ pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBuck
 pub use super::catalog::copy::{BlobSource, CopyPart, CopyVersion};
 pub use super::catalog::encryption::ChangeEncryption;
 pub use super::catalog::history::command::{
-    ChangeHistory, ExpireHistory, PurgeHistory, SaveRewind, SealHistory,
+    ChangeHistory, DropHistory, ExpireHistory, KeyToRewind, PurgeHistory, RewindKeys, SaveRewind,
+    SealHistory,
 };
 pub use super::catalog::lifecycle::{Expire, SaveLifecycle, Transition};
 pub use super::catalog::minio::ChangeMinioPolicy;

@@ -23,7 +23,7 @@ use crate::Result;
 use crate::state::apply::{Change, Transaction};
 use crate::state::generation::{
     CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION, MINIO_GENERATION,
-    SHARING_GENERATION,
+    REWIND_GENERATION, SHARING_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
@@ -311,7 +311,7 @@ commands! {
     PurgeHistory(PurgeHistory) = 59, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, described
         => transaction.purge_history(&command, changes);
     /// Starts a rewind, or saves its progress: [`Outcome::Done`].
-    SaveRewind(Box<SaveRewind>) = 60, since HISTORY_GENERATION, Cluster, Internal, checked, no_blob, described
+    SaveRewind(Box<SaveRewind>) = 60, since varies, Cluster, Internal, checked, no_blob, described
         => transaction.save_rewind(*command);
     /// Adds a version that shares the blobs of another: [`Outcome::Written`].
     CopyVersion(Box<CopyVersion>) = 61, since SHARING_GENERATION, Key(command), S3, known, no_blob, described
@@ -319,6 +319,12 @@ commands! {
     /// Adds or replaces a part that shares a blob of a version: [`Outcome::Done`].
     CopyPart(Box<CopyPart>) = 62, since SHARING_GENERATION, Key(command), S3, known, no_blob, described
         => transaction.copy_part(*command, changes);
+    /// Makes some keys equal to the view of the running rewind: [`Outcome::Rewound`].
+    RewindKeys(RewindKeys) = 63, since REWIND_GENERATION, AllCores, Internal, known, no_blob, undescribed
+        => transaction.rewind_keys(&command, changes);
+    /// Drops the history of a span of time for an operator: [`Outcome::Done`].
+    DropHistory(DropHistory) = 64, since REWIND_GENERATION, Bucket(command.bucket), Internal, known, no_blob, described
+        => transaction.drop_history(&command, changes);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

@@ -17,10 +17,14 @@ pub use bytes16::Bytes16;
 pub use super::catalog::access_key::{ClaimRule, KeyPair, KeyRecord, KeyUseRecord, WebIdentity};
 pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};
+pub use super::catalog::bucket::setting_change::{SettingChange, SettingKind};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use super::catalog::bucket::website::{Redirect, RoutingRule, Website};
+pub use super::catalog::caller::{Caller, CallerKind};
 pub use super::catalog::encryption::{EncryptionRecord, WrappedKey};
-pub use super::catalog::history::record::{HistoryRecord, RetainedBlob, RewindRecord, RewindState};
+pub use super::catalog::history::record::{
+    DroppedSpan, HeldView, HistoryRecord, RetainedBlob, RewindRecord, RewindState,
+};
 pub use super::catalog::lifecycle::{
     ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position, TransitionAction,
 };

@@ -1,19 +1,21 @@
-//! `hamster history`: shows and sets the window of a bucket, and purges the history of a key.
+//! `hamster history`: shows and sets the window of a bucket, lists its changes, and erases parts of its history.
 
 use std::time::Duration;
 
 use hamster_node::admin::api::{
-    ChangeHistory, HistoryReport, HistoryRequest, PurgeHistory, PurgeRequest, UsageReport,
+    ChangeHistory, DropHistory, DropRequest, HistoryReport, HistoryRequest, PurgeHistory,
+    PurgeRequest, UsageReport,
 };
 use hamster_node::error::{Error, Result};
 use hamster_node::text::{bytes, duration, quoted};
 use s3::http::time::iso8601_seconds;
 
+use super::{changes, rewind};
 use crate::cli::Out;
 use crate::cli::access::quota;
 use crate::cli::cluster::status::page::Page;
 use crate::cli::remote::Remote;
-use crate::cli::values::{parse_window, size_or};
+use crate::cli::values::{parse_time, parse_window, size_or};
 
 /// The flags of `history`.
 #[derive(clap::Args)]
@@ -25,12 +27,24 @@ pub struct Flags {
     /// How long to keep the history, such as 7d, or off
     #[arg(long, value_name = "DURATION", requires = "bucket", value_parser = parse_window)]
     window: Option<u64>,
-    /// Size of the history from which objects cannot be replaced or deleted, such as 500GiB, or none
+    /// Size of the history from which objects cannot be replaced or deleted, such as 500GiB, or none. Raising it works only on a node
     #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = size_or("none"))]
     limit: Option<u64>,
     /// Erase the earlier objects of this key from all views
     #[arg(long, value_name = "KEY", requires = "bucket", conflicts_with_all = ["window", "limit"])]
     purge: Option<String>,
+    /// Destroy the views after this time, and the objects that only they show, such as an attacker's junk
+    #[arg(long, value_name = "TIME", requires = "bucket", value_parser = parse_time,
+        conflicts_with_all = ["window", "limit", "purge"])]
+    drop_after: Option<u64>,
+    /// Last second whose view --drop-after destroys [default: now]
+    #[arg(long, value_name = "TIME", requires = "drop_after", value_parser = parse_time)]
+    drop_until: Option<u64>,
+    /// List who has changed which key and when, and end with the command that undoes the worst of it
+    #[arg(long, requires = "bucket", conflicts_with_all = ["window", "limit", "purge", "drop_after"])]
+    changes: bool,
+    #[command(flatten)]
+    filter: changes::Filter,
     /// Do not ask before destroying history
     #[arg(long)]
     yes: bool,
@@ -46,6 +60,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             .retain(|usage| usage.history_bytes.is_some());
         return remote.print(out, &listing, &table(&listing.buckets));
     };
+    if flags.changes {
+        return changes::run(remote, &bucket, &flags.filter, out);
+    }
+
     let mut request = HistoryRequest {
         bucket: bucket.clone(),
         ..HistoryRequest::default()
@@ -59,6 +77,18 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         remote.confirm(out, &report, &question, flags.yes)?;
         return purge(remote, bucket, key, out);
     }
+    if let Some(after_s) = flags.drop_after {
+        let until = flags.drop_until.map_or("now".to_owned(), iso8601_seconds);
+        let question = format!(
+            "Destroy the views of the bucket {bucket} after {} and up to {until}, with the objects \
+             that only they show and the record of who changed them?",
+            iso8601_seconds(after_s)
+        );
+        remote.confirm(out, &report, &question, flags.yes)?;
+        drop_span(remote, &bucket, after_s, flags.drop_until)?;
+        report = remote.call::<ChangeHistory>(&request)?;
+    }
+
     if let Some(window_s) = flags.window
         && window_s < report.window_s
     {
@@ -76,6 +106,23 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         report = remote.call::<ChangeHistory>(&request)?;
     }
     remote.print(out, &report, &describe(&report))
+}
+
+fn drop_span(remote: &Remote, bucket: &str, after_s: u64, until_s: Option<u64>) -> Result<()> {
+    let mut request = DropRequest {
+        bucket: bucket.to_owned(),
+        after_s,
+        until_s,
+        cursor: Vec::new(),
+    };
+    loop {
+        let report = remote.call::<DropHistory>(&request)?;
+        if report.cursor.is_empty() {
+            return Ok(());
+        }
+        request.until_s = Some(report.until_s);
+        request.cursor = report.cursor;
+    }
 }
 
 fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<()> {
@@ -120,6 +167,11 @@ fn describe(report: &HistoryReport) -> String {
         page.paragraph("covers", &span);
         page.paragraph("newest", &s3::view_name(&report.bucket, to_s));
     }
+    for span in &report.dropped_spans {
+        let after = iso8601_seconds(span.after_s);
+        let until = iso8601_seconds(span.until_s);
+        page.paragraph("dropped", &format!("after {after} and up to {until}"));
+    }
     if let Some(to_s) = report.misdated_to_s {
         let warning = format!(
             "the clock was wrong, so some views up to {} may show an earlier state",
@@ -135,7 +187,12 @@ fn describe(report: &HistoryReport) -> String {
     };
     page.paragraph("size", &size);
     if let Some(rewind) = &report.rewind {
-        page.paragraph("rewind", &super::rewind::summary(rewind));
+        page.paragraph("rewind", &rewind::summary(rewind));
+    }
+    if report.rewind.as_ref().is_some_and(|it| !it.is_running) {
+        for held in &report.held_views {
+            page.paragraph("held", &rewind::describe_held(&report.bucket, held));
+        }
     }
     page.text
 }

@@ -1,6 +1,7 @@
 //! The commands that manage buckets, copy objects, or follow their changes.
 
 pub(super) mod bucket;
+mod changes;
 pub(super) mod history;
 pub(super) mod import;
 pub(super) mod replication;

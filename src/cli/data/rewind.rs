@@ -1,11 +1,13 @@
 //! `hamster rewind`: shows what a rewind would change, starts it, and follows it.
 
+use std::io::IsTerminal;
 use std::thread::park_timeout;
 
 use engine::io::now;
 use hamster_node::admin::api::{
-    AffectedKey, BucketRequest, CancelRewind, ChangeHistory, GetStatus, HistoryReport,
-    HistoryRequest, PreviewRewind, RewindReport, RewindRequest, StartRewind, StatusRequest,
+    AffectedKey, CancelRequest, CancelRewind, ChangeHistory, ChangedSetting, HeldViewReport,
+    HistoryReport, HistoryRequest, PreviewRewind, RewindReport, RewindRequest, SkippedKey,
+    StartRewind,
 };
 use hamster_node::error::{Error, Result};
 use hamster_node::text::{bytes, counted, quoted};
@@ -32,16 +34,22 @@ pub struct Flags {
     /// Restore only the keys with this prefix
     #[arg(long, value_name = "TEXT", requires = "to")]
     prefix: Option<String>,
+    /// Bring back only what was deleted or replaced, and keep the objects that were added later
+    #[arg(long, requires = "to")]
+    keep_new: bool,
     /// Change nothing, and list every key that would return, change or go
     #[arg(long, requires = "to")]
     dry_run: bool,
-    /// Do not ask
-    #[arg(long, requires = "to", conflicts_with = "dry_run")]
+    /// Do not ask, except about the settings of --accept-settings
+    #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
+    /// Restore even if settings that changed after that time would lock, expire or replicate the objects
+    #[arg(long, requires = "to", conflicts_with = "dry_run")]
+    accept_settings: bool,
     /// Start the rewind, and do not wait for it
     #[arg(long, requires = "to", conflicts_with = "dry_run")]
     detach: bool,
-    /// Stop the running rewind; what it has restored stays
+    /// Stop the running rewind; what it has restored stays. On a node, also give up the views that rewinds hold
     #[arg(long, conflicts_with = "to")]
     cancel: bool,
 }
@@ -60,6 +68,13 @@ struct Preview {
     returning: Tally,
     changing: Tally,
     going: Tally,
+    /// The keys that clients have changed since the preview began.
+    skipped: Vec<SkippedKey>,
+    settings: Vec<ChangedSetting>,
+    #[serde(skip)]
+    settings_ms: u64,
+    obstacles: Vec<String>,
+    warnings: Vec<String>,
     /// By how much the history would grow.
     history_bytes: u64,
     /// The second whose state was compared.
@@ -94,16 +109,32 @@ impl Preview {
         let mut preview = Preview::default();
         loop {
             let page = remote.call::<PreviewRewind>(&request)?;
+            // A node of version 0.4 would ignore the option, and delete the new objects.
+            if request.keeps_new && page.totals.is_none() {
+                return Err(Error::failed(
+                    "cannot rewind with --keep-new, because the node does not know it: upgrade all nodes first",
+                ));
+            }
+
             preview.returning.add(page.returning, keys_max);
             preview.changing.add(page.changing, keys_max);
             preview.going.add(page.going, keys_max);
+            preview.skipped.extend(page.skipped);
             preview.history_bytes += page.history_bytes;
-            preview.since_s = page.since_s;
-            request.since_s = Some(page.since_s);
+
             let Some(after) = page.next else {
-                return Ok(preview);
+                return Ok(Preview {
+                    since_s: page.since_s,
+                    settings: page.settings,
+                    settings_ms: page.settings_ms,
+                    obstacles: page.obstacles,
+                    warnings: page.warnings,
+                    ..preview
+                });
             };
             request.after = after;
+            request.since_s = Some(page.since_s);
+            request.totals = page.totals;
         }
     }
 
@@ -111,20 +142,38 @@ impl Preview {
         self.returning.objects + self.changing.objects + self.going.objects
     }
 
-    /// Returns the size that the history would need, if that exceeds its limit.
-    fn excess_history(&self, history: &HistoryReport) -> Option<u64> {
-        let needed = history.bytes + self.history_bytes;
-        let replaces_objects = self.changing.objects + self.going.objects > 0;
-        (replaces_objects && needed >= history.limit_bytes?).then_some(needed)
+    fn has_hazards(&self) -> bool {
+        self.settings.iter().any(|setting| setting.hazard.is_some())
     }
 
     fn text(&self) -> String {
-        let lines = [
+        let mut lines = [
             self.returning.lines("return"),
             self.changing.lines("change"),
             self.going.lines("be deleted"),
-        ];
-        lines.concat().join("\n")
+        ]
+        .concat();
+
+        if !self.settings.is_empty() {
+            lines.push("These settings have changed since, and are not restored:".to_owned());
+        }
+        for changed in &self.settings {
+            let time = iso8601_seconds(changed.changed_s);
+            lines.push(format!(
+                "  {}, at {time} by {}",
+                changed.setting, changed.caller
+            ));
+            lines.extend(changed.hazard.iter().map(|it| format!("    WARNING: {it}")));
+        }
+
+        if let Some(first) = self.skipped.first() {
+            lines.push(format!(
+                "warning: {} is changing objects right now, and a rewind leaves those alone. Stop it first",
+                first.caller
+            ));
+        }
+        lines.extend(self.warnings.iter().map(|it| format!("warning: {it}")));
+        lines.join("\n")
     }
 }
 
@@ -139,104 +188,136 @@ fn read_history(remote: &Remote, bucket: &str) -> Result<HistoryReport> {
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let bucket = flags.bucket.as_str();
-    if flags.cancel {
-        let name = bucket.to_owned();
-        let mut history = remote.call::<CancelRewind>(&BucketRequest { name })?;
-        let rewind = history.rewind.take().unwrap_or_default();
-        return remote.print(out, &rewind, &conclusion(&history, &rewind));
-    }
     let mut history = read_history(remote, bucket)?;
+    if flags.cancel {
+        return cancel(&flags, history, out);
+    }
+
     let latest = history.rewind.take();
     let Some(to_s) = flags.to else {
         let rewind = latest.ok_or_else(|| {
             Error::failed(format!(
-                "the bucket {bucket} has had no rewind: give --to TIME"
+                "the bucket {bucket} has had no rewind: give --to TIME. To find the time, run \
+                 `hamster history {bucket} --changes`"
             ))
         })?;
         return follow(remote, history, rewind, out);
     };
-    let mut request = RewindRequest {
+    let request = RewindRequest {
         bucket: bucket.to_owned(),
         to_s,
         prefix: flags.prefix.clone().unwrap_or_default(),
+        keeps_new: flags.keep_new,
         ..RewindRequest::default()
     };
+
+    // Repeating the command of a running rewind follows it.
     if let Some(rewind) = latest
         && rewind.is_running
         && rewind.to_s == to_s
         && rewind.prefix == request.prefix
+        && rewind.keeps_new == request.keeps_new
         && !flags.dry_run
     {
         return follow_unless_detached(&flags, history, rewind, out);
     }
+    preview_and_start(&flags, &history, request, out)
+}
+
+/// Shows what a rewind would do, asks, and starts it.
+fn preview_and_start(
+    flags: &Flags,
+    history: &HistoryReport,
+    mut request: RewindRequest,
+    out: Out<'_>,
+) -> Result<()> {
+    let remote = &flags.remote;
+    let bucket = flags.bucket.as_str();
     let keys_max = if flags.dry_run { usize::MAX } else { EXAMPLES };
     let preview = Preview::read(remote, request.clone(), keys_max)?;
-    let view = s3::view_name(bucket, to_s);
+    let view = s3::view_name(bucket, request.to_s);
     let scope = of_prefix(&request.prefix);
-    if preview.objects() == 0 {
-        return remote.print(
-            out,
-            &preview,
-            &format!("no object{scope} differs from {view}"),
-        );
+
+    // A rewind that holds this view must still succeed once, even if nothing is left to do.
+    let is_held = |held: &HeldViewReport| {
+        held.to_s == request.to_s && held.prefix.starts_with(&request.prefix)
+    };
+    let releases_view = !flags.dry_run && history.held_views.iter().any(is_held);
+    if preview.objects() == 0 && preview.skipped.is_empty() && !releases_view {
+        let text = format!("no object{scope} differs from {view}");
+        return remote.print(out, &preview, &text);
     }
+
     let mut text = format!("Compared with {view}:\n{}", preview.text());
-    for warning in warnings(remote, &history, to_s, &preview)? {
-        text += &format!("\nwarning: {warning}");
-    }
-    let excess = preview.excess_history(&history);
     if flags.dry_run {
-        if let Some(needed) = excess {
-            text += &format!(
-                "\nwarning: the history would grow to {}, beyond its limit",
-                bytes(needed)
-            );
+        for obstacle in &preview.obstacles {
+            text += &format!("\nThe rewind would fail: {obstacle}");
         }
         return remote.print(out, &preview, &text);
     }
     remote.say(out, &text)?;
-    if let Some(needed) = excess {
+    if !preview.obstacles.is_empty() {
         return Err(Error::failed(format!(
-            "cannot rewind the bucket {bucket}: its history keeps what a rewind replaces, and would \
-             grow to {}. Raise its limit with `hamster history {bucket} --limit`",
-            bytes(needed)
+            "cannot rewind the bucket {bucket}, so nothing was changed: {}",
+            preview.obstacles.join(". Also, ")
         )));
     }
-    let time = iso8601_seconds(to_s);
+
+    if preview.has_hazards() && !flags.accept_settings {
+        if flags.yes || !std::io::stdin().is_terminal() {
+            return Err(Error::failed(
+                "nothing was changed, because settings that have changed since would lock, expire \
+                 or replicate the restored objects: change them back, or pass --accept-settings",
+            ));
+        }
+        let question = "Restore the objects under these settings?";
+        remote.confirm(out, &preview, question, flags.accept_settings)?;
+    }
+    let time = iso8601_seconds(request.to_s);
     let question = format!("Rewind the objects{scope} in the bucket {bucket} to {time}?");
     remote.confirm(out, &preview, &question, flags.yes)?;
+
     request.expected = preview.objects();
     request.since_s = Some(preview.since_s);
-    let rewind = remote.call::<StartRewind>(&request)?.rewind;
-    follow_unless_detached(&flags, history, rewind.unwrap_or_default(), out)
+    request.accepted_settings_ms = preview.settings_ms;
+    let mut history = remote.call::<StartRewind>(&request)?;
+    let rewind = history.rewind.take().unwrap_or_default();
+    follow_unless_detached(flags, history, rewind, out)
 }
 
-/// Returns the reasons to think twice about a rewind.
-fn warnings(
-    remote: &Remote,
-    history: &HistoryReport,
-    to_s: u64,
-    preview: &Preview,
-) -> Result<Vec<String>> {
-    let mut warnings = Vec::new();
-    if history.misdated_to_s.is_some_and(|last_s| to_s <= last_s) {
-        let warning =
-            "the clock was wrong within the window, so this view may be older than its name";
-        warnings.push(warning.to_owned());
+/// Stops the running rewind. On a node, also gives up the held views, and asks first if that destroys history.
+fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()> {
+    let remote = &flags.remote;
+    let mut request = CancelRequest {
+        name: flags.bucket.clone(),
+        gives_up: false,
+    };
+    let is_running = history.rewind.as_ref().is_some_and(|it| it.is_running);
+    if is_running || history.held_views.is_empty() {
+        history = remote.call::<CancelRewind>(&request)?;
     }
-    let copied = preview.returning.bytes + preview.changing.bytes;
-    let room = remote
-        .call::<GetStatus>(&StatusRequest::default())?
-        .data
-        .usable_bytes;
-    if copied > room {
-        warnings.push(format!(
-            "the copies take {}, but the cluster has room for {}",
-            bytes(copied),
-            bytes(room)
-        ));
+
+    // With an S3 credential, stopping a rewind is all that works. Trying more would only add an error.
+    let may_give_up = remote.connection.endpoint.is_none() || !is_running;
+    if may_give_up && !history.held_views.is_empty() {
+        if let Some(held) = history.held_views.iter().find(|it| it.is_outside_window) {
+            let question = format!(
+                "No rewind is running now. The view of {} has left the window, so what was not \
+                 restored from it is destroyed if you give it up. Give it up?",
+                iso8601_seconds(held.to_s)
+            );
+            remote.confirm(out, &history, &question, flags.yes)?;
+        }
+        request.gives_up = true;
+        history = remote.call::<CancelRewind>(&request)?;
     }
-    Ok(warnings)
+
+    let rewind = history.rewind.take().unwrap_or_default();
+    let mut text = conclusion(&history, &rewind);
+    if request.gives_up {
+        text += "\nits view is given up, and expires with the window";
+    }
+    remote.print(out, &rewind, &text)
 }
 
 fn follow_unless_detached(
@@ -289,19 +370,116 @@ fn follow(
             shown_at = now();
         }
     }
-    remote.print(out, &rewind, &conclusion(&history, &rewind))?;
-    if rewind.is_cancelled {
-        return Err(Error::failed("the rewind was cancelled"));
+
+    conclude(remote, &history, rewind, out)
+}
+
+/// The result of `hamster rewind` with `--json`.
+#[derive(Serialize)]
+struct Conclusion {
+    #[serde(flatten)]
+    rewind: RewindReport,
+    /// The keys that clients have changed during the rewind, and that still differ from its view.
+    skipped_keys: Vec<SkippedKey>,
+}
+
+/// Prints the result of a rewind that has ended, and the keys that it has skipped. Fails unless it has restored every key.
+fn conclude(
+    remote: &Remote,
+    history: &HistoryReport,
+    rewind: RewindReport,
+    out: Out<'_>,
+) -> Result<()> {
+    let mut text = conclusion(history, &rewind);
+    let skipped_keys = skipped_keys(remote, &history.bucket, &rewind).unwrap_or_else(|error| {
+        text += &format!("\ncannot list the skipped keys: {error}");
+        Vec::new()
+    });
+    for skipped in &skipped_keys {
+        text += &format!(
+            "\nskipped {}, changed at {} by {}",
+            quoted(&skipped.key),
+            iso8601_seconds(skipped.changed_s),
+            skipped.caller
+        );
     }
-    if rewind.failed > 0 {
-        return Err(Error::failed(format!(
-            "{} could not be rewound, the last being {}. The leader's log names them all. Fix \
-             the cause, and run the command again",
+
+    let result = Conclusion {
+        rewind,
+        skipped_keys,
+    };
+    remote.print(out, &result, &text)?;
+
+    let rewind = result.rewind;
+    let again = command(&history.bucket, rewind.to_s, &rewind.prefix);
+    let again = again + if rewind.keeps_new { " --keep-new" } else { "" };
+    let problem = if rewind.is_cancelled {
+        "the rewind was cancelled".to_owned()
+    } else if rewind.is_halted {
+        format!(
+            "the rewind has halted, because {}. To see what that would do to the remaining objects, \
+             run `{again}`",
+            rewind.error
+        )
+    } else if rewind.failed > 0 {
+        format!(
+            "{} could not be rewound, the last being {}. With --dry-run, `{again}` lists them all. \
+             Fix the cause, and run that command again",
             counted(rewind.failed, "object"),
             rewind.error
-        )));
+        )
+    } else if rewind.skipped > 0 {
+        format!(
+            "the rewind has skipped {} that clients changed meanwhile. To undo those changes too, \
+             stop the clients and run `{again}`",
+            counted(rewind.skipped, "key")
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::failed(problem))
+}
+
+/// Returns the keys that a rewind has left alone, and that still differ from its view.
+fn skipped_keys(remote: &Remote, bucket: &str, rewind: &RewindReport) -> Result<Vec<SkippedKey>> {
+    if rewind.skipped == 0 {
+        return Ok(Vec::new());
     }
-    Ok(())
+    let request = RewindRequest {
+        bucket: bucket.to_owned(),
+        to_s: rewind.to_s,
+        prefix: rewind.prefix.clone(),
+        since_s: Some(rewind.started_s),
+        keeps_new: rewind.keeps_new,
+        ..RewindRequest::default()
+    };
+
+    let mut keys = Preview::read(remote, request, 0)?.skipped;
+    keys.retain(|key| {
+        rewind
+            .ended_s
+            .is_none_or(|ended_s| key.changed_s <= ended_s)
+    });
+    Ok(keys)
+}
+
+/// Returns the command that rewinds the keys with a prefix to a second.
+pub(super) fn command(bucket: &str, to_s: u64, prefix: &str) -> String {
+    let mut command = format!("hamster rewind {bucket} --to {}", iso8601_seconds(to_s));
+    if !prefix.is_empty() {
+        command += &format!(" --prefix '{}'", prefix.replace('\'', r"'\''"));
+    }
+    command
+}
+
+/// Says that a view is held, and how to end that.
+pub(super) fn describe_held(bucket: &str, held: &HeldViewReport) -> String {
+    format!(
+        "the history from {} on is kept until `{}` has succeeded, or `hamster rewind {bucket} \
+         --cancel` on a node gives it up",
+        iso8601_seconds(held.to_s),
+        command(bucket, held.to_s, &held.prefix)
+    )
 }
 
 fn of_prefix(prefix: &str) -> String {
@@ -319,6 +497,8 @@ pub(super) fn summary(rewind: &RewindReport) -> String {
         format!("{done} of {} done", rewind.expected.max(done))
     } else if rewind.is_cancelled {
         "cancelled".to_owned()
+    } else if rewind.is_halted {
+        "halted".to_owned()
     } else {
         "finished".to_owned()
     };
@@ -345,20 +525,20 @@ pub(super) fn summary(rewind: &RewindReport) -> String {
 /// Describes the result of a rewind, and how to undo it.
 fn conclusion(history: &HistoryReport, rewind: &RewindReport) -> String {
     let bucket = &history.bucket;
-    let summary = summary(rewind);
-    let started = iso8601_seconds(rewind.started_s);
-    if history
+    let mut lines = vec![format!("rewind {}", summary(rewind))];
+
+    let can_undo = history
         .from_s
-        .is_none_or(|from_s| rewind.started_s < from_s)
-    {
-        return format!(
-            "rewind {summary}\nit cannot be undone: the history no longer covers {started}"
-        );
-    }
-    let prefix = if rewind.prefix.is_empty() {
-        String::new()
+        .is_some_and(|from_s| from_s <= rewind.started_s);
+    lines.push(if can_undo {
+        let undo = command(bucket, rewind.started_s, &rewind.prefix);
+        format!("to undo it: {undo}")
     } else {
-        format!(" --prefix '{}'", rewind.prefix.replace('\'', r"'\''"))
-    };
-    format!("rewind {summary}\nto undo it: hamster rewind {bucket} --to {started}{prefix}")
+        let started = iso8601_seconds(rewind.started_s);
+        format!("it cannot be undone: the history no longer covers {started}")
+    });
+
+    let held_views = history.held_views.iter();
+    lines.extend(held_views.map(|held| describe_held(bucket, held)));
+    lines.join("\n")
 }

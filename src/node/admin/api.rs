@@ -24,9 +24,12 @@ pub use super::differences::Differences;
 pub use super::drive_class::{DETECTED_CLASS, DriveClassReport, DriveClassRequest};
 pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
+pub use super::history::changes::{ChangeCount, HistoryChange, HistoryPage, ListHistoryRequest};
+pub use super::history::preview::{AffectedKey, ChangedSetting, RewindPreview, SkippedKey};
+pub use super::history::rewind::{CancelRequest, RewindRequest, RewindTotals};
 pub use super::history::{
-    AffectedKey, HistoryReport, HistoryRequest, PurgeReport, PurgeRequest, RewindPreview,
-    RewindReport, RewindRequest,
+    DropReport, DropRequest, HeldViewReport, HistoryReport, HistoryRequest, PurgeReport,
+    PurgeRequest, RewindReport, SpanReport,
 };
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
@@ -210,7 +213,11 @@ macro_rules! operations {
             kind: u16,
             body: &[u8],
         ) -> RpcResult<Vec<u8>> {
-            let admin = &Admin { authorise: caller.authorise.clone(), ..admin.clone() };
+            let admin = &Admin {
+                authorise: caller.authorise.clone(),
+                level: caller.level,
+                ..admin.clone()
+            };
             let is_poll = is_poll(admin, kind, body);
             match kind {
                 $($kind => {
@@ -374,7 +381,7 @@ operations! {
         minio::attach, Operate;
     /// Sets the class of a drive of the node that is asked.
     SetDriveClass = 117: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
-    /// Changes the given settings of a bucket's history, and reports it.
+    /// Changes the given settings of a bucket's history, and reports it. Only the level local can raise the limit.
     ChangeHistory = 119: HistoryRequest => HistoryReport, TIMEOUT, history::change,
         Observe,
         Operate if HistoryRequest::is_change => "it changes a setting",
@@ -382,14 +389,21 @@ operations! {
     /// Erases the next records of a key's history.
     PurgeHistory = 121: PurgeRequest => PurgeReport, TIMEOUT, history::purge, Local;
     /// Lists one page of the keys that a rewind would change. Changes no object.
-    PreviewRewind = 123: RewindRequest => RewindPreview, TIMEOUT, history::preview, Operate;
+    PreviewRewind = 123: RewindRequest => RewindPreview, TIMEOUT, history::preview::preview,
+        Operate;
     /// Starts to restore a bucket or a prefix to an earlier second.
     // The history keeps what a rewind replaces.
-    StartRewind = 125: RewindRequest => HistoryReport, TIMEOUT, history::start, Operate;
-    /// Stops the running rewind of a bucket.
-    CancelRewind = 127: BucketRequest => HistoryReport, TIMEOUT, history::cancel, Operate;
+    StartRewind = 125: RewindRequest => HistoryReport, TIMEOUT, history::rewind::start, Operate;
+    /// Stops the running rewind of a bucket, or gives up the views that its rewinds hold.
+    CancelRewind = 127: CancelRequest => HistoryReport, TIMEOUT, history::rewind::cancel,
+        Operate,
+        Local if CancelRequest::is_giving_up => "it gives up the views";
     /// Lets the node that is asked delete the unnamed shards of drives whose orphan sweep is held.
     ReleaseSweep = 129: ReleaseRequest => Empty, TIMEOUT, recovery::release, Local;
+    /// Lists or counts one page of the changes in a bucket's history, with their callers.
+    ListHistory = 131: ListHistoryRequest => HistoryPage, TIMEOUT, history::changes::list, Operate;
+    /// Drops the next records of a span of a bucket's history.
+    DropHistory = 133: DropRequest => DropReport, TIMEOUT, history::drop_span, Local;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -417,6 +431,9 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
         PreviewRewind::KIND => {
             RewindRequest::decode(body).is_ok_and(|request| !request.after.is_empty())
         }
+        ListHistory::KIND => {
+            ListHistoryRequest::decode(body).is_ok_and(|request| !request.cursor.is_empty())
+        }
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
         ReadChanges::KIND => {
             ChangesRequest::decode(body).is_ok_and(|request| request.cursor.is_some())
@@ -441,7 +458,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
         ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",
-        ChangeHistory::KIND..=CancelRewind::KIND => "history BUCKET",
+        ChangeHistory::KIND..=CancelRewind::KIND | DropHistory::KIND => "history BUCKET",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(

@@ -46,8 +46,9 @@ pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
 use raft::Metadata;
 use raft::state::command::{Authority, CommandKind, Outcome};
 use raft::state::generation::ADMIN_AUTHORITY_GENERATION;
-use raft::state::record::{Member, MemberState};
+use raft::state::record::{Caller, CallerKind, Member, MemberState};
 use s3::auth::sigv4::keys::Credentials;
+use s3::iam::principal::ROOT_NAME;
 
 use crate::changes::destination::Connector;
 use crate::cluster::join_server::{Admission, Candidate};
@@ -94,6 +95,8 @@ pub struct Admin {
     pub(crate) fetch_issuer_keys: FetchIssuerKeys,
     /// Checks the caller of the running operation; see [`api::Caller::authorise`].
     pub(crate) authorise: Option<level::Authorise>,
+    /// The level of that caller.
+    pub(crate) level: api::Level,
 }
 
 impl Admin {
@@ -173,6 +176,23 @@ impl Admin {
         }
         Err(ErrorCode::Unavailable
             .with("your key keeps changing, so the change was not made: try again"))
+    }
+
+    /// Whether the caller of the running operation has access to a node, and not just an S3 credential.
+    fn is_called_on_node(&self) -> bool {
+        self.level == api::Level::Local
+    }
+
+    /// Describes the caller of the running operation for the record of a change.
+    fn caller(&self) -> Caller {
+        if self.is_called_on_node() {
+            return Caller::new(CallerKind::Node, "");
+        }
+
+        // The root credential has no record.
+        let authority = self.authorise.as_ref().and_then(|authorise| authorise());
+        let key = authority.as_ref().and_then(|it| it.keys.first());
+        Caller::new(CallerKind::Key, key.map_or(ROOT_NAME, |key| &key.name))
     }
 
     /// Returns the check of the other member that has this public key.

@@ -405,6 +405,7 @@ fn new_admin(
         check_replica: Rc::new(replica_check(plan, &context.metadata)),
         fetch_issuer_keys: plan.outside.fetch_issuer_keys,
         authorise: None,
+        level: crate::admin::api::Level::Local,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::state::catalog::history::view::split_name;
 use crate::state::command::{
     ChangeBucket, CreateBucket, DeleteBucket, HistoryRefusal, Outcome, Setting,
 };
-use crate::state::generation::{HISTORY_GENERATION, is_legacy};
+use crate::state::generation::{CALLER_GENERATION, HISTORY_GENERATION, is_legacy};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -86,6 +86,7 @@ impl<R: Reader> Transaction<'_, R> {
         };
         let mut bucket = BucketRecord::clone(&old);
         let has_plain_settings = self.has_plain_settings();
+        let kind = setting.kind();
         match setting {
             Setting::Versioning(state) => match Versioning::try_from(state) {
                 Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
@@ -149,6 +150,14 @@ impl<R: Reader> Transaction<'_, R> {
                 }
             }
         }
+
+        if let Some(kind) = kind
+            && self.has_generation(CALLER_GENERATION)
+            && bucket != *old
+        {
+            let caller = self.caller.as_deref().cloned().unwrap_or_default();
+            bucket.record_change(kind, self.now_ms, caller);
+        }
         self.replace_bucket(&old, bucket, changes)
     }
 
@@ -159,7 +168,10 @@ impl<R: Reader> Transaction<'_, R> {
         mut new: BucketRecord,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        if !new.has_same_access(old) {
+        // A write that was authorised before the history began does not name its caller, so it must be proposed again.
+        let needs_callers =
+            new.keeps_history() && !old.keeps_history() && self.has_generation(CALLER_GENERATION);
+        if needs_callers || !new.has_same_access(old) {
             new.access_version = self.new_access_version();
         }
         self.put_bucket(new, changes)

@@ -4,7 +4,7 @@ use crate::state::command::AbortUpload;
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
-    PublicAccessBlock, Replication, StoredSetting, Tags, Versioning,
+    PublicAccessBlock, Replication, SettingKind, StoredSetting, Tags, Versioning,
 };
 
 /// Creates a bucket.
@@ -78,10 +78,10 @@ impl ChangeBucket {
     }
 
     pub(crate) fn describe(&self) -> Option<String> {
-        if let Some(Setting::DeleteFence(_)) = self.setting {
-            return None;
-        }
-        let setting = self.setting.as_ref().map_or(UNKNOWN_SETTING, Setting::name);
+        let setting = match &self.setting {
+            Some(setting) => setting.kind()?.name(),
+            None => SettingKind::Unknown.name(),
+        };
         Some(format!("change the {setting} of the bucket {}", self.name))
     }
 
@@ -143,33 +143,30 @@ pub enum Setting {
     Replication(Replication),
 }
 
-/// Stands for the name of a setting that only a later version knows.
-const UNKNOWN_SETTING: &str = "configuration";
-
 impl Setting {
-    /// The setting's name in a command's description.
-    fn name(&self) -> &'static str {
-        match self {
-            Setting::Versioning(_) => "versioning",
-            Setting::ObjectLock(_) => "Object Lock configuration",
-            Setting::LegacyTags(_) => "tags",
-            Setting::LegacyEncryption(_) => "default encryption",
-            Setting::DeleteFence(_) => "delete fence",
-            Setting::Policy(_) => "policy",
-            Setting::LegacyCors(_) => "CORS rules",
-            Setting::Lifecycle(_) => "lifecycle rules",
+    /// Returns which setting this is; `None` for the delete fence, which is no client's choice.
+    pub(super) fn kind(&self) -> Option<SettingKind> {
+        Some(match self {
+            Setting::DeleteFence(_) => return None,
+            Setting::Versioning(_) => SettingKind::Versioning,
+            Setting::ObjectLock(_) => SettingKind::ObjectLock,
+            Setting::LegacyTags(_) => SettingKind::Tags,
+            Setting::LegacyEncryption(_) => SettingKind::Encryption,
+            Setting::Policy(_) => SettingKind::Policy,
+            Setting::LegacyCors(_) => SettingKind::Cors,
+            Setting::Lifecycle(_) => SettingKind::Lifecycle,
             Setting::PublicAccessBlock(_) | Setting::NoPublicAccessBlock(_) => {
-                "public access block"
+                SettingKind::PublicAccessBlock
             }
-            Setting::Ownership(_) => "object ownership",
-            Setting::Grants(_) => "ACL",
-            Setting::Notifications(_) => "notification rules",
-            Setting::Replication(_) => "replication rules",
+            Setting::Ownership(_) => SettingKind::Ownership,
+            Setting::Grants(_) => SettingKind::Acl,
+            Setting::Notifications(_) => SettingKind::Notifications,
+            Setting::Replication(_) => SettingKind::Replication,
             Setting::Plain(stored) => stored
                 .setting
                 .as_ref()
-                .map_or(UNKNOWN_SETTING, PlainSetting::name),
-        }
+                .map_or(SettingKind::Unknown, PlainSetting::kind),
+        })
     }
 
     fn generation(&self) -> u32 {

@@ -1,7 +1,7 @@
 //! Plain bucket settings: the settings that apply stores without interpreting them.
 //!
 //! They share one command (`Setting::Plain`) and one field of the bucket record, so a new one
-//! changes only this file. A setting that decides who may access the bucket is not plain, because
+//! changes only this file and `SettingKind`. A setting that decides who may access the bucket is not plain, because
 //! a change of it must also change [`BucketRecord::access_version`].
 //!
 //! Before generation 8, tags, CORS rules and the encryption flag each had their own
@@ -9,7 +9,7 @@
 //! converted when it next changes, so readers accept both forms.
 
 use crate::state::generation::{DRIVE_CLASS_GENERATION, OLDEST_GENERATION};
-use crate::state::record::{BucketRecord, Cors, StorageClass, Tags, Website};
+use crate::state::record::{BucketRecord, Cors, SettingKind, StorageClass, Tags, Website};
 use std::mem::{discriminant, take};
 
 /// A plain setting with its value. An empty value deletes the setting. Tag numbers are frozen.
@@ -65,14 +65,14 @@ impl PlainSetting {
         }
     }
 
-    /// The setting's name in a command's description.
-    pub(super) fn name(&self) -> &'static str {
+    /// Returns which setting this is.
+    pub(super) fn kind(&self) -> SettingKind {
         match self {
-            PlainSetting::Tags(_) => "tags",
-            PlainSetting::Cors(_) => "CORS rules",
-            PlainSetting::EncryptionConfigured(_) => "default encryption",
-            PlainSetting::Website(_) => "website configuration",
-            PlainSetting::DefaultStorageClass(_) => "default storage class",
+            PlainSetting::Tags(_) => SettingKind::Tags,
+            PlainSetting::Cors(_) => SettingKind::Cors,
+            PlainSetting::EncryptionConfigured(_) => SettingKind::Encryption,
+            PlainSetting::Website(_) => SettingKind::Website,
+            PlainSetting::DefaultStorageClass(_) => SettingKind::StorageClass,
         }
     }
 

@@ -1,8 +1,8 @@
 //! The bucket record (`b/` row) and its versioning state.
 
 use crate::state::record::{
-    BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PublicAccessBlock, Record,
-    Replication, StoredSetting, Tags,
+    BucketLock, Bytes16, Cors, DroppedSpan, Lifecycle, Notifications, Ownership, PublicAccessBlock,
+    Record, Replication, SettingChange, StoredSetting, Tags,
 };
 
 /// Whether a bucket keeps replaced versions. Numbers are frozen.
@@ -63,7 +63,7 @@ pub struct BucketRecord {
     #[prost(uint32, tag = "14")]
     pub grants: u32,
     /// The id of the command that created it, or last changed its policy, public access block, ownership or ACL, or
-    /// whether it logs changes. See
+    /// whether it logs changes or keeps a history. See
     /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "15")]
     pub access_version: Option<Bytes16>,
@@ -82,12 +82,24 @@ pub struct BucketRecord {
     /// How long the bucket's history is kept, seconds; 0 if it keeps none. Since generation 9.
     #[prost(uint64, tag = "20")]
     pub history_window_s: u64,
+    /// The last change of each setting that has changed since generation 10, oldest first. Set by apply.
+    #[prost(message, repeated, tag = "21")]
+    pub setting_changes: Vec<SettingChange>,
+    /// The spans of the history that an operator has dropped, in ascending order. Since generation 10.
+    #[prost(message, repeated, tag = "22")]
+    pub dropped_spans: Vec<DroppedSpan>,
 }
 
 impl BucketRecord {
     /// Whether the bucket has a window of history.
     pub fn keeps_history(&self) -> bool {
         self.history_window_s > 0
+    }
+
+    /// Returns the dropped span that has taken the view of a second.
+    pub fn dropped_span(&self, second: u64) -> Option<DroppedSpan> {
+        let mut spans = self.dropped_spans.iter().copied();
+        spans.find(|span| span.contains(second))
     }
 
     /// Whether ACLs apply to the bucket and its objects.

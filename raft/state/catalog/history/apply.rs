@@ -1,15 +1,17 @@
 //! Writes a bucket's history as its keys change, and applies the commands that configure and trim it.
 
-use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SaveRewind, SealHistory};
+use super::changes::{RecordedChange, SnapshotFields};
+use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SealHistory};
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::version::apply::owner_of_blob;
 use crate::state::command::{HistoryRefusal, Outcome};
+use crate::state::generation::{CALLER_GENERATION, REWIND_GENERATION};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::record::{
-    BlobRecord, BucketRecord, HistoryRecord, Record, RetainedBlob, RewindRecord, VersionKind,
-    VersionRecord,
+    BlobRecord, BucketRecord, Caller, CallerKind, EventKind, HistoryRecord, Record, RetainedBlob,
+    VersionKind, VersionRecord,
 };
 
 /// Returns the value of the snapshot of a key with this newest version.
@@ -35,7 +37,7 @@ pub(super) fn snapshot_bytes(row: &[u8], value: &[u8]) -> u64 {
     (row.len() + value.len()) as u64
 }
 
-const fn refused(why: HistoryRefusal) -> Result<Outcome> {
+pub(super) const fn refused(why: HistoryRefusal) -> Result<Outcome> {
     Ok(Outcome::HistoryRefused(why))
 }
 
@@ -45,7 +47,11 @@ impl<R: Reader> Transaction<'_, R> {
         if !bucket.keeps_history() || !self.history(&bucket.name)?.is_full() {
             return None;
         }
-        Some(Outcome::HistoryRefused(HistoryRefusal::Full))
+
+        // Whoever has filled the history must not keep an operator from undoing the damage.
+        let kind = self.caller.as_deref().map(Caller::kind);
+        let is_exempt = kind == Some(CallerKind::RewindOnNode);
+        (!is_exempt).then_some(Outcome::HistoryRefused(HistoryRefusal::Full))
     }
 
     /// Call this before a key's newest version is replaced, removed or changed. Returns that version's new
@@ -56,9 +62,10 @@ impl<R: Reader> Transaction<'_, R> {
         name: Name<'_>,
         bucket: &BucketRecord,
         newest: Option<&VersionRecord>,
+        kind: EventKind,
     ) -> Result<u64> {
         if bucket.keeps_history()
-            && let Some(second) = self.write_snapshot(name, newest)?
+            && let Some(second) = self.write_snapshot(name, newest, kind)?
         {
             return Ok(second);
         }
@@ -70,20 +77,42 @@ impl<R: Reader> Transaction<'_, R> {
         &mut self,
         name: Name<'_>,
         newest: Option<&VersionRecord>,
+        kind: EventKind,
     ) -> Result<Option<u64>> {
         let Some(mut history) = self.history(name.bucket()) else {
             return Ok(None);
         };
         history.advance(self.now_ms / 1000);
         let row = name.snapshot(history.clock_s);
-        let is_first_change = self.rows.get(&row)?.is_none();
-        if is_first_change {
-            let value = snapshot_of(newest);
+        let existing = self.rows.get(&row)?;
+
+        let value = match &existing {
+            None => Some(snapshot_of(newest)),
+            Some(existing) if self.outranks_change_in(existing)? => {
+                history.count(snapshot_bytes(&row, existing), u64::wrapping_sub);
+                Some(VersionRecord::from_row(existing)?.to_row())
+            }
+            Some(_) => None,
+        };
+        if let Some(mut value) = value {
+            if self.has_generation(CALLER_GENERATION) {
+                let caller = self.caller.as_deref().cloned().unwrap_or_default();
+                let kind = kind.into();
+                RecordedChange { kind, caller }.append_to(&mut value);
+            }
             history.count(snapshot_bytes(&row, &value), u64::wrapping_add);
             self.rows.put(row, value);
         }
+
         self.set_history(name.bucket(), Some(history));
-        Ok(is_first_change.then_some(history.clock_s))
+        Ok(existing.is_none().then_some(history.clock_s))
+    }
+
+    /// Whether the current change must replace the one that a snapshot of the same second records. A rewind would otherwise
+    /// overlook a client's change that follows the change of a lifecycle rule.
+    fn outranks_change_in(&self, snapshot: &[u8]) -> Result<bool> {
+        let is_by_client = self.caller.as_deref().is_none_or(Caller::is_client);
+        Ok(is_by_client && !SnapshotFields::from_row(snapshot)?.is_by_client())
     }
 
     /// Keeps the blobs of a version that ends, if a view shows it. Returns whether it has kept them.
@@ -118,7 +147,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     /// Whether a key's snapshot of a second shows no object.
-    fn is_purged(&self, name: Name<'_>, second: u64) -> Result<bool> {
+    pub(super) fn is_purged(&self, name: Name<'_>, second: u64) -> Result<bool> {
         let snapshot = self.record::<VersionRecord>(&name.snapshot(second))?;
         Ok(snapshot.is_none_or(|snapshot| snapshot.is_delete_marker()))
     }
@@ -132,7 +161,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         };
         let window_s = command.window_s.unwrap_or(old.history_window_s);
-        if window_s < old.history_window_s && !command.may_shorten {
+        if window_s < old.history_window_s && !command.is_confirmed {
             return refused(HistoryRefusal::WouldShorten);
         }
         if window_s == 0 && command.limit_bytes.is_some_and(|limit| limit > 0) {
@@ -145,7 +174,15 @@ impl<R: Reader> Transaction<'_, R> {
             return refused(HistoryRefusal::RewindRunning);
         }
         let mut history = self.history(&command.bucket).unwrap_or_default();
-        history.limit_bytes = command.limit_bytes.unwrap_or(history.limit_bytes);
+        let limit_bytes = command.limit_bytes.unwrap_or(history.limit_bytes);
+        if history.is_raised_by(limit_bytes)
+            && !command.is_confirmed
+            && self.has_generation(REWIND_GENERATION)
+        {
+            return refused(HistoryRefusal::WouldRaiseLimit);
+        }
+
+        history.limit_bytes = limit_bytes;
         if window_s == 0 {
             // The rows of this second must not serve a window that is set again at once.
             history.clock_s += 1;
@@ -164,7 +201,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.replace_bucket(&old, new, changes)
     }
 
-    fn save_or_end_history(&mut self, bucket: &BucketRecord, history: HistoryRecord) {
+    pub(super) fn save_or_end_history(&mut self, bucket: &BucketRecord, history: HistoryRecord) {
         let is_needed = bucket.keeps_history() || history.rows > 0;
         self.set_history(&bucket.name, is_needed.then_some(history));
     }
@@ -197,8 +234,8 @@ impl<R: Reader> Transaction<'_, R> {
         if bucket.keeps_history() {
             let passed_s = command.seen_ms.min(self.passed_ms) / 1000;
             let mut start_s = passed_s.saturating_sub(bucket.history_window_s);
-            if let Some(rewind) = self.running_rewind(&bucket.name)? {
-                start_s = start_s.min(rewind.to_s);
+            if let Some(rewind) = self.latest_rewind(&bucket.name)? {
+                start_s = rewind.held_seconds().fold(start_s, u64::min);
             }
             history.oldest_s = history.oldest_s.max(start_s);
             history.clock_s = history.clock_s.max(history.oldest_s);
@@ -266,7 +303,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    fn release_retained(
+    pub(super) fn release_retained(
         &mut self,
         row: &[u8],
         retained: &RetainedBlob,
@@ -276,38 +313,5 @@ impl<R: Reader> Transaction<'_, R> {
         history.count(retained.blob.size, u64::wrapping_sub);
         self.rows.delete(row.to_vec());
         self.release(|| row.to_vec(), &retained.blob, changes)
-    }
-
-    fn running_rewind(&self, bucket: &str) -> Result<Option<RewindRecord>> {
-        let rewind = self.record(&key::rewind(bucket))?;
-        Ok(rewind.filter(RewindRecord::is_running))
-    }
-
-    pub(crate) fn save_rewind(&mut self, command: SaveRewind) -> Result<Outcome> {
-        let SaveRewind {
-            bucket,
-            rewind,
-            is_new,
-        } = command;
-        let Some(record) = self.bucket(&bucket)? else {
-            return Ok(Outcome::NoSuchBucket);
-        };
-        let history = match self.history(&bucket) {
-            Some(history) if record.keeps_history() => history,
-            _ => return refused(HistoryRefusal::NoWindow),
-        };
-        let running = self.running_rewind(&bucket)?;
-        if is_new {
-            if running.is_some() {
-                return refused(HistoryRefusal::RewindRunning);
-            }
-            if !history.has_view(rewind.to_s) || !history.has_view(rewind.started_s) {
-                return refused(HistoryRefusal::NoView);
-            }
-        } else if running.is_none_or(|running| running.id != rewind.id) {
-            return Ok(Outcome::RecordChanged);
-        }
-        self.rows.put(key::rewind(&bucket), rewind.to_row());
-        Ok(Outcome::Done)
     }
 }

@@ -1,6 +1,7 @@
 //! The commands that configure, seal and trim a bucket's history, and that record a rewind.
 
-use crate::state::record::{RewindRecord, RewindState};
+use crate::state::generation::{HISTORY_GENERATION, REWIND_GENERATION};
+use crate::state::record::{Bytes16, DroppedSpan, RewindRecord, RewindState};
 
 /// Changes the given settings of a bucket's history.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -14,9 +15,10 @@ pub struct ChangeHistory {
     /// See [`HistoryRecord::limit_bytes`](crate::state::record::HistoryRecord::limit_bytes).
     #[prost(uint64, optional, tag = "3")]
     pub limit_bytes: Option<u64>,
-    /// Whether the window may become shorter. No S3 credential can ask for that.
+    /// Whether an operator on a node has agreed. Only then may the window become shorter, or from generation 10 on, the limit
+    /// higher.
     #[prost(bool, tag = "4")]
-    pub may_shorten: bool,
+    pub is_confirmed: bool,
 }
 
 impl ChangeHistory {
@@ -64,6 +66,52 @@ impl PurgeHistory {
     }
 }
 
+/// Gives up the views of a span of time, and deletes those of the given rows that no other view needs. A key's snapshots must
+/// be given in order, and before its blobs.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct DropHistory {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The span, which must be sealed.
+    #[prost(message, required, tag = "2")]
+    pub span: DroppedSpan,
+    /// Keys of the bucket's `h/` and `x/` rows.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub rows: Vec<Vec<u8>>,
+}
+
+impl DropHistory {
+    pub(crate) fn describe(&self) -> Option<String> {
+        Some(format!("drop history of the bucket {}", self.bucket))
+    }
+}
+
+/// Makes some keys equal to the view of the running rewind, without moving any bytes.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RewindKeys {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The id of the rewind.
+    #[prost(message, required, tag = "2")]
+    pub rewind_id: Bytes16,
+    /// The keys: at most [`REWIND_BATCH_KEYS`](crate::limits::REWIND_BATCH_KEYS).
+    #[prost(message, repeated, tag = "3")]
+    pub keys: Vec<KeyToRewind>,
+}
+
+/// A key in [`RewindKeys`].
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct KeyToRewind {
+    /// The key.
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// The id of its new version or delete marker.
+    #[prost(message, required, tag = "2")]
+    pub version_id: Bytes16,
+}
+
 /// Starts a rewind if none is running, or updates the running one that has the same id.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveRewind {
@@ -76,9 +124,25 @@ pub struct SaveRewind {
     /// Whether it starts with this command.
     #[prost(bool, tag = "3")]
     pub is_new: bool,
+    /// Whether an operator on a node gives up all held views. The rewind need not be running for that. Since generation 10.
+    #[prost(bool, tag = "4")]
+    pub gives_up: bool,
 }
 
 impl SaveRewind {
+    pub(crate) fn generation(&self) -> u32 {
+        let rewind = &self.rewind;
+        let uses_additions = self.gives_up
+            || rewind.keeps_new
+            || rewind.caller.is_some()
+            || rewind.state() == RewindState::Halted;
+        if uses_additions {
+            REWIND_GENERATION
+        } else {
+            HISTORY_GENERATION
+        }
+    }
+
     pub(crate) fn describe(&self) -> Option<String> {
         self.is_new
             .then(|| format!("rewind the bucket {}", self.bucket))

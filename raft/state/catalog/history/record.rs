@@ -2,7 +2,7 @@
 //! row) is a [`VersionRecord`](crate::state::record::VersionRecord), or a delete marker if the key had no object.
 
 use crate::limits::HISTORY_LEAD_MAX_S;
-use crate::state::record::{BlobRecord, Bytes16, Record};
+use crate::state::record::{BlobRecord, Bytes16, Caller, CallerKind, Record};
 
 /// A history's clock that is ahead advances once in this many seconds. So the time catches up with it.
 const SLOW_TICK_S: u64 = 2;
@@ -45,6 +45,11 @@ impl HistoryRecord {
     /// Whether the history has reached its limit.
     pub fn is_full(&self) -> bool {
         self.limit_bytes > 0 && self.bytes >= self.limit_bytes
+    }
+
+    /// Whether a new limit, which is 0 for none, would let the history grow further than its present limit does.
+    pub fn is_raised_by(&self, limit_bytes: u64) -> bool {
+        self.limit_bytes > 0 && (limit_bytes == 0 || limit_bytes > self.limit_bytes)
     }
 
     /// Whether a wrong time has put the history's clock far ahead of `now_s`.
@@ -110,6 +115,35 @@ impl Record for RetainedBlob {
     }
 }
 
+/// A span of a history that an operator has dropped. The view of its start remains. Times are seconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct DroppedSpan {
+    /// The last second before the span, which still has a view.
+    #[prost(uint64, tag = "1")]
+    pub after_s: u64,
+    /// The last second that has no view.
+    #[prost(uint64, tag = "2")]
+    pub until_s: u64,
+}
+
+impl DroppedSpan {
+    /// Whether the view of a second is gone.
+    pub fn contains(self, second: u64) -> bool {
+        self.after_s < second && second <= self.until_s
+    }
+}
+
+/// A view that does not expire, because a rewind to it has not succeeded yet.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct HeldView {
+    /// The second of the view, since 1970.
+    #[prost(uint64, tag = "1")]
+    pub to_s: u64,
+    /// The prefix of that rewind's keys.
+    #[prost(string, tag = "2")]
+    pub prefix: String,
+}
+
 /// How far a rewind has come. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
@@ -120,6 +154,8 @@ pub enum RewindState {
     Finished = 1,
     /// An operator has stopped it.
     Cancelled = 2,
+    /// It has stopped, because a setting has changed that would harm the restored objects. Since generation 10.
+    Halted = 3,
 }
 
 /// The latest rewind of a bucket: a job that makes the keys with a prefix equal to a view.
@@ -128,11 +164,11 @@ pub struct RewindRecord {
     /// Tells the rewind from others.
     #[prost(message, required, tag = "1")]
     pub id: Bytes16,
-    /// The second of the view, which does not expire while the rewind runs.
+    /// The second of the view, which does not expire until the rewind has succeeded or is given up.
     #[prost(uint64, tag = "2")]
     pub to_s: u64,
-    /// The sealed second whose view the preview has compared, and which undoes the rewind. Keys that change from then on are left
-    /// alone.
+    /// The sealed second whose view the preview has compared, and which undoes the rewind. Keys that clients change from then on
+    /// are left alone.
     #[prost(uint64, tag = "3")]
     pub started_s: u64,
     /// Only the keys with this prefix are restored.
@@ -168,12 +204,50 @@ pub struct RewindRecord {
     /// Whether it is going over its keys again, because some have failed.
     #[prost(bool, tag = "14")]
     pub is_second_pass: bool,
+    /// Whether objects stay whose keys had none in the view. Since generation 10, like the rest.
+    #[prost(bool, tag = "15")]
+    pub keeps_new: bool,
+    /// The caller of the rewind's changes; `None` if the rewind has begun before generation 10.
+    #[prost(message, optional, tag = "16")]
+    pub caller: Option<Caller>,
+    /// The operator has agreed to the settings that have changed up to this time, milliseconds since 1970.
+    #[prost(uint64, tag = "17")]
+    pub accepted_settings_ms: u64,
+    /// The views of this rewind and of earlier ones that have neither succeeded nor been given up. Set by apply.
+    #[prost(message, repeated, tag = "18")]
+    pub held_views: Vec<HeldView>,
+    /// The history's second in which the rewind has ended; 0 while it runs. Set by apply.
+    #[prost(uint64, tag = "19")]
+    pub ended_s: u64,
 }
 
 impl RewindRecord {
     /// Whether the rewind has keys left.
     pub fn is_running(&self) -> bool {
         self.state() == RewindState::Running
+    }
+
+    /// Whether the rewind has made all its keys equal to its view.
+    pub fn has_succeeded(&self) -> bool {
+        self.state() == RewindState::Finished && self.failed == 0 && self.skipped == 0
+    }
+
+    /// Whether an operator has started the rewind on a node.
+    pub fn is_from_node(&self) -> bool {
+        let caller = self.caller.as_ref();
+        caller.is_some_and(|caller| caller.kind() == CallerKind::RewindOnNode)
+    }
+
+    /// Returns the caller that the history records for the rewind's changes.
+    pub fn caller_of_changes(&self) -> Caller {
+        let caller = self.caller.clone();
+        caller.unwrap_or_else(|| Caller::new(CallerKind::RewindByKey, "unknown"))
+    }
+
+    /// Returns the seconds whose views must not expire.
+    pub fn held_seconds(&self) -> impl Iterator<Item = u64> {
+        let own = self.is_running().then_some(self.to_s);
+        self.held_views.iter().map(|held| held.to_s).chain(own)
     }
 }
 

@@ -1,17 +1,15 @@
-//! Reads a bucket as it was at the start of a second, and compares that with its present state.
+//! Reads a bucket as it was at the start of a second.
 
 use std::ops::ControlFlow;
 
-use super::apply::{snapshot_bytes, snapshot_of};
+use super::difference::{Difference, first_snapshot};
 use crate::error::corrupt;
 use crate::limits::{JOB_BATCH, STEPS_BEFORE_SEEK};
-use crate::state::catalog::version::apply::target_of;
-use crate::state::command::Precondition;
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::{Reader, Slice, Visit, scan_with_changes};
 use crate::state::read;
 use crate::state::record::{
-    Bytes16, HistoryRecord, Record, RetainedBlob, UsageRecord, VersionRecord,
+    HistoryRecord, Record, RetainedBlob, RewindRecord, UsageRecord, VersionRecord,
 };
 use crate::{Error, Result};
 
@@ -56,7 +54,8 @@ impl<'a, R: Reader> BucketView<'a, R> {
     /// # Errors
     /// [`Error::NoView`] if these rows do not have it.
     pub(crate) fn open(rows: &'a R, bucket: &'a str, second: u64) -> Result<Self> {
-        let has_window = read::bucket(rows, bucket)?.is_some_and(|it| it.keeps_history());
+        let has_window = read::bucket(rows, bucket)?
+            .is_some_and(|it| it.keeps_history() && it.dropped_span(second).is_none());
         if !has_window || !history(rows, bucket)?.is_some_and(|it| it.has_view(second)) {
             return Err(Error::NoView);
         }
@@ -70,9 +69,10 @@ impl<'a, R: Reader> BucketView<'a, R> {
     /// Returns a key's object, with its blobs.
     pub(crate) fn object(&self, key: &str) -> Result<Option<VersionRecord>> {
         let name = Name::new(self.bucket, key)?;
-        let Some(mut object) = first_snapshot(self.rows, name, self.second)? else {
+        let Some((_, snapshot)) = first_snapshot(self.rows, name, self.second)? else {
             return read::current(self.rows, name);
         };
+        let mut object = VersionRecord::from_row(&snapshot)?;
         if object.is_delete_marker() {
             return Ok(None);
         }
@@ -134,82 +134,29 @@ impl<'a, R: Reader> BucketView<'a, R> {
         Ok(keys)
     }
 
-    /// Compares the next keys with a prefix, after the key `after`. Only keys that have a history are read. Also returns the next
-    /// `after`, unless no key is left.
-    ///
-    /// [`Difference::is_recent`] is set for the keys that have changed from the second `recent_s` on.
+    /// Compares the next keys of a rewind to this view, after [`RewindRecord::after`]. Only keys that have a history are read.
+    /// Also returns the next `after`, unless no key is left.
     pub(crate) fn differences(
         &self,
-        prefix: &str,
-        after: &str,
-        recent_s: u64,
+        rewind: &RewindRecord,
     ) -> Result<(Vec<Difference>, Option<String>)> {
         let mut start = key::in_bucket(key::TAG_SNAPSHOT, self.bucket);
-        start.extend_from_slice(prefix.as_bytes());
+        start.extend_from_slice(rewind.prefix.as_bytes());
         let end = key::prefix_end(&start);
-        if let Ok(name) = Name::new(self.bucket, after) {
+        if let Ok(name) = Name::new(self.bucket, &rewind.after) {
             start = start.max(key::prefix_end(&name.snapshots()));
         }
         let keys = self.key_histories(&start, &end, JOB_BATCH)?;
         let next = keys.get(JOB_BATCH - 1).map(|last| last.key.clone());
-        let bucket = read::bucket(self.rows, self.bucket)?;
-        let restores_grants = bucket.is_some_and(|bucket| bucket.accepts_grants());
+
+        let bucket = read::bucket(self.rows, self.bucket)?.ok_or(Error::NoView)?;
         let mut differences = Vec::new();
-        for KeyHistory { key, snapshot } in keys {
-            let Some(snapshot) = snapshot else { continue };
-            let name = Name::new(self.bucket, &key)?;
-            let mut snapshot = VersionRecord::from_row(&snapshot)?;
-            let newest = read::newest_row(self.rows, name)?;
-            let current = newest.as_ref().and_then(target_of);
-            if !restores_grants && current.is_some_and(|current| current.grants == 0) {
-                snapshot.grants = 0;
-            }
-            let (kind, size) = match (target_of(&snapshot), current) {
-                (Some(old), Some(new)) if !is_same_object(old, new) => {
-                    (DifferenceKind::Changed, old.size)
-                }
-                (Some(old), None) => (DifferenceKind::Deleted, old.size),
-                (None, Some(new)) => (DifferenceKind::Created, new.size),
-                (Some(_), Some(_)) | (None, None) => continue,
-            };
-            differences.push(Difference {
-                kind,
-                size,
-                present_size: current.map_or(0, |current| current.size),
-                snapshot_bytes: snapshot_bytes(&name.snapshot(0), &snapshot_of(current)),
-                base_version: Precondition::base_version_of(current),
-                is_recent: first_snapshot(self.rows, name, recent_s)?.is_some(),
-                key,
-            });
+        for changed in keys.iter().filter(|history| history.snapshot.is_some()) {
+            let name = Name::new(self.bucket, &changed.key)?;
+            differences.extend(Difference::find(self.rows, &bucket, name, rewind)?);
         }
         Ok((differences, next))
     }
-}
-
-/// Returns a key's first snapshot from a second on; `None` if the key has not changed since the start of that second.
-fn first_snapshot(
-    rows: &impl Reader,
-    name: Name<'_>,
-    second: u64,
-) -> Result<Option<VersionRecord>> {
-    let mut snapshot = None;
-    let end = key::prefix_end(&name.snapshots());
-    rows.scan(&name.snapshot(second), &end, &mut |_, value| {
-        snapshot = Some(VersionRecord::from_row(value)?);
-        Ok(ControlFlow::Break(()))
-    })?;
-    Ok(snapshot)
-}
-
-/// Whether two versions have the same bytes, headers, tags and ACL. The storage class does not count, or a rewind would copy all that
-/// a lifecycle rule has moved.
-fn is_same_object(old: &VersionRecord, new: &VersionRecord) -> bool {
-    old.size == new.size
-        && old.md5 == new.md5
-        && old.part_count == new.part_count
-        && old.headers == new.headers
-        && old.tags == new.tags
-        && old.grants == new.grants
 }
 
 /// Returns the key in another table that has the same components.
@@ -257,34 +204,4 @@ impl<R: Reader> Reader for BucketView<'_, R> {
         }
         Ok(())
     }
-}
-
-/// What has happened to a key since a view.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DifferenceKind {
-    /// Its object was deleted.
-    Deleted,
-    /// Its object has other bytes, headers, tags or grants.
-    Changed,
-    /// It had no object then.
-    Created,
-}
-
-/// A key whose present state differs from a view.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
-    /// The key.
-    pub key: String,
-    /// How it differs.
-    pub kind: DifferenceKind,
-    /// The size of its object in the view, or else of its present one, bytes.
-    pub size: u64,
-    /// The size of its present object, bytes.
-    pub present_size: u64,
-    /// What the snapshot of its present state would add to the history, bytes.
-    pub snapshot_bytes: u64,
-    /// The [`Precondition::base_version`] of its present state.
-    pub base_version: Bytes16,
-    /// Whether it has changed from the second on that the caller has given.
-    pub is_recent: bool,
 }

@@ -201,7 +201,7 @@ impl<R: Reader> Transaction<'_, R> {
         }
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
-        let snapshot_s = self.take_snapshot(name, bucket, state.newest.as_deref())?;
+        let snapshot_s = self.take_snapshot(name, bucket, state.newest.as_deref(), kind)?;
         if let Some(newest) = state.newest.as_deref() {
             if versioning != Versioning::Unversioned {
                 version.version_id = version.version_id.or_after(newest.version_id);
@@ -265,7 +265,7 @@ impl<R: Reader> Transaction<'_, R> {
         let newest = newest.filter(|newest| newest.version_id == version.version_id);
         let is_newest = newest.is_some();
         if is_newest && kind.changes_views() {
-            version.snapshot_s = self.take_snapshot(name, bucket, newest.as_ref())?;
+            version.snapshot_s = self.take_snapshot(name, bucket, newest.as_ref(), kind)?;
         }
         let (row, standing) = if is_newest {
             (name.newest(), Standing::Current)
@@ -346,7 +346,7 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.log_event(bucket, name, kind, version, Standing::Current)?;
-        let snapshot_s = self.take_snapshot(name, bucket, Some(version))?;
+        let snapshot_s = self.take_snapshot(name, bucket, Some(version), kind)?;
         self.release_blobs(name, version, snapshot_s, changes)?;
         self.rows.delete(name.newest());
         announce(name, None, changes);
@@ -367,7 +367,7 @@ impl<R: Reader> Transaction<'_, R> {
             .as_ref()
             .is_some_and(|newest| newest.version_id == version.version_id)
         {
-            let snapshot_s = self.take_snapshot(name, bucket, Some(version))?;
+            let snapshot_s = self.take_snapshot(name, bucket, Some(version), kind)?;
             self.release_blobs(name, version, snapshot_s, changes)?;
             newest = self.promote_older(name, version)?;
             let standing = newest

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use engine::io::random_u64;
 use raft::state::catalog::history::view::split_name;
 use raft::state::command::{self, Authority, CommandKind, HistoryRefusal, Outcome, Setting};
+use raft::state::generation::CALLER_GENERATION;
 use raft::state::record::BucketRecord;
 use s3::http::time::iso8601_string;
 use s3::iam::policy::{Holder, Policy};
@@ -128,6 +129,10 @@ pub(super) async fn authorise(
         None => Authority::default(),
     };
     authority.bucket = record.access_version;
+    if admin.metadata.generation() >= CALLER_GENERATION {
+        authority.caller = Some(Box::new(admin.caller()));
+    }
+
     let bucket = record.name.as_str();
     if let Some(key) = authority.keys.first() {
         let request = CheckRequest {

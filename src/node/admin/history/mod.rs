@@ -1,28 +1,27 @@
 //! The handlers of `hamster history` and `hamster rewind`. Times are seconds since 1970.
 
-use std::sync::Arc;
+pub(super) mod changes;
+pub(super) mod preview;
+pub(super) mod rewind;
+
 use std::time::Duration;
 
-use engine::ids::IdGenerator;
-use engine::io::{random_u128, unix_ms};
-use raft::metadata::ViewRefusal;
-use raft::state::catalog::history::view::DifferenceKind;
+use engine::io::unix_ms;
 use raft::state::command::{
-    ChangeHistory, CommandKind, HistoryRefusal, Outcome, PurgeHistory, SaveRewind,
+    ChangeHistory, CommandKind, DropHistory, HistoryRefusal, Outcome, PurgeHistory,
 };
-use raft::state::key::{MAX_KEY_BYTES, Name};
-use raft::state::record::{BucketRecord, RewindRecord, RewindState, Versioning};
+use raft::state::key::Name;
+use raft::state::record::{DroppedSpan, RewindRecord, RewindState};
 use s3::http::time::iso8601_seconds;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::buckets::{self, BucketRequest};
-use super::{Admin, needs_consent, unexpected};
+use super::{Admin, buckets, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::{duration, quoted};
 
 /// The longest window, seconds: ten years.
-const WINDOW_MAX_S: u64 = 3650 * 86_400;
+pub(super) const WINDOW_MAX_S: u64 = 3650 * 86_400;
 
 /// The request of [`super::api::ChangeHistory`]. An absent field stays as it is. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -79,6 +78,37 @@ pub struct HistoryReport {
     /// The clock was wrong, so some views up to this second may show an earlier state than their names say.
     #[prost(uint64, optional, tag = "8")]
     pub misdated_to_s: Option<u64>,
+    /// The views that do not expire, because a rewind to them has not succeeded.
+    #[prost(message, repeated, tag = "9")]
+    pub held_views: Vec<HeldViewReport>,
+    /// The spans within the window that an operator has dropped.
+    #[prost(message, repeated, tag = "10")]
+    pub dropped_spans: Vec<SpanReport>,
+}
+
+/// A view that a rewind holds. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct HeldViewReport {
+    /// The second of the view, since 1970.
+    #[prost(uint64, tag = "1")]
+    pub to_s: u64,
+    /// The prefix of the rewind's keys.
+    #[prost(string, tag = "2")]
+    pub prefix: String,
+    /// Whether the view is older than the window, so that it expires as soon as it is given up.
+    #[prost(bool, tag = "3")]
+    pub is_outside_window: bool,
+}
+
+/// A span of time that has no views. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct SpanReport {
+    /// The last second before the span, since 1970. It still has a view.
+    #[prost(uint64, tag = "1")]
+    pub after_s: u64,
+    /// The last second of the span.
+    #[prost(uint64, tag = "2")]
+    pub until_s: u64,
 }
 
 /// The progress of a rewind. The counts can miss a few keys if a node fails. Field numbers are frozen.
@@ -117,9 +147,18 @@ pub struct RewindReport {
     /// The keys that could not be restored or deleted.
     #[prost(uint64, tag = "11")]
     pub failed: u64,
-    /// The last of those keys, and the cause.
+    /// The last of those keys and the cause, or the reason for a halt.
     #[prost(string, tag = "12")]
     pub error: String,
+    /// Whether it has stopped by itself, because a setting has changed that would harm the restored objects.
+    #[prost(bool, tag = "13")]
+    pub is_halted: bool,
+    /// Whether it keeps the objects whose keys had none at its time.
+    #[prost(bool, tag = "14")]
+    pub keeps_new: bool,
+    /// The second in which it has ended; absent while it runs.
+    #[prost(uint64, optional, tag = "15")]
+    pub ended_s: Option<u64>,
 }
 
 impl From<RewindRecord> for RewindReport {
@@ -129,6 +168,9 @@ impl From<RewindRecord> for RewindReport {
             started_s: record.started_s,
             is_running: record.is_running(),
             is_cancelled: record.state() == RewindState::Cancelled,
+            is_halted: record.state() == RewindState::Halted,
+            keeps_new: record.keeps_new,
+            ended_s: (record.ended_s > 0).then_some(record.ended_s),
             expected: record.expected,
             restored: record.restored,
             restored_bytes: record.restored_bytes,
@@ -139,64 +181,6 @@ impl From<RewindRecord> for RewindReport {
             error: record.error,
         }
     }
-}
-
-/// The request of [`super::api::PreviewRewind`] and [`super::api::StartRewind`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct RewindRequest {
-    /// The bucket.
-    #[prost(string, tag = "1")]
-    pub bucket: String,
-    /// The second to restore, since 1970.
-    #[prost(uint64, tag = "2")]
-    pub to_s: u64,
-    /// Only the keys with this prefix are restored.
-    #[prost(string, tag = "3")]
-    pub prefix: String,
-    /// For a preview: `next` of the previous page.
-    #[prost(string, tag = "4")]
-    pub after: String,
-    /// For a start: the number of differences in the preview, which the progress is measured against.
-    #[prost(uint64, tag = "5")]
-    pub expected: u64,
-    /// `since_s` of the preview's first page: keys that change from this second on are left alone. Without it, that is now.
-    #[prost(uint64, optional, tag = "6")]
-    pub since_s: Option<u64>,
-}
-
-/// A key that a rewind would change. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct AffectedKey {
-    /// The key.
-    #[prost(string, tag = "1")]
-    pub key: String,
-    /// The size of the object that would be written, or else deleted, bytes.
-    #[prost(uint64, tag = "2")]
-    pub size: u64,
-}
-
-/// The response of [`super::api::PreviewRewind`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct RewindPreview {
-    /// The objects that were deleted, and would return.
-    #[prost(message, repeated, tag = "1")]
-    pub returning: Vec<AffectedKey>,
-    /// The objects that would get their earlier bytes, headers, tags and ACL.
-    #[prost(message, repeated, tag = "2")]
-    pub changing: Vec<AffectedKey>,
-    /// The objects that were created, and would be deleted.
-    #[prost(message, repeated, tag = "3")]
-    pub going: Vec<AffectedKey>,
-    /// `after` for the next page; absent on the last.
-    #[prost(string, optional, tag = "4")]
-    pub next: Option<String>,
-    /// The second whose state was compared, since 1970.
-    #[prost(uint64, tag = "5")]
-    pub since_s: u64,
-    /// By how much the history would grow, bytes.
-    #[prost(uint64, tag = "6")]
-    pub history_bytes: u64,
 }
 
 /// The request of [`super::api::PurgeHistory`]. Field numbers are frozen.
@@ -212,6 +196,36 @@ pub struct PurgeRequest {
     /// `cursor` of the previous response; empty at first.
     #[prost(bytes = "vec", tag = "3")]
     #[serde(skip_serializing)]
+    pub cursor: Vec<u8>,
+}
+
+/// The request of [`super::api::DropHistory`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DropRequest {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The last second before the span, since 1970. Its view stays.
+    #[prost(uint64, tag = "2")]
+    pub after_s: u64,
+    /// The last second of the span. Without it, the span includes all changes so far. Later calls must repeat the first response's.
+    #[prost(uint64, optional, tag = "3")]
+    pub until_s: Option<u64>,
+    /// `cursor` of the previous response; empty at first.
+    #[prost(bytes = "vec", tag = "4")]
+    #[serde(skip_serializing)]
+    pub cursor: Vec<u8>,
+}
+
+/// The response of [`super::api::DropHistory`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct DropReport {
+    /// The last second of the span, since 1970.
+    #[prost(uint64, tag = "1")]
+    pub until_s: u64,
+    /// Repeat the call with this, unless it is empty.
+    #[prost(bytes = "vec", tag = "2")]
     pub cursor: Vec<u8>,
 }
 
@@ -241,6 +255,25 @@ async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<
             "a rewind of the bucket {bucket} is running: follow it with `hamster rewind \
              {bucket}`, or add --cancel"
         ),
+        Outcome::HistoryRefused(HistoryRefusal::WouldRaiseLimit) => {
+            return Err(ErrorCode::Denied.with(format!(
+                "cannot raise the limit of the history of the bucket {bucket} with an S3 credential, \
+                 because a thief could then fill the cluster: run `hamster history {bucket} --limit` \
+                 on a node's machine, with --data-dir instead of --endpoint"
+            )));
+        }
+        Outcome::HistoryRefused(HistoryRefusal::ViewIsHeld) => format!(
+            "an incomplete rewind of the bucket {bucket} needs a view in that span: complete it, or \
+             give it up with `hamster rewind {bucket} --cancel`"
+        ),
+        Outcome::HistoryRefused(HistoryRefusal::TooManySpans) => format!(
+            "the window of the bucket {bucket} has too many dropped spans: drop one that joins some \
+             of them, or wait until one has left the window"
+        ),
+        Outcome::HistoryRefused(HistoryRefusal::SettingsChanged) => format!(
+            "cannot rewind the bucket {bucket}: a setting has changed that would lock, expire or \
+             replicate the restored objects. Preview the rewind again, and accept the settings"
+        ),
         changed @ (Outcome::HistoryRefused(_) | Outcome::NoSuchBucket | Outcome::RecordChanged) => {
             format!("cannot change the history of the bucket {bucket}: {changed}; try again")
         }
@@ -259,7 +292,21 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
         record.misdated_to_s
     };
     let is_misdated = window.is_some_and(|window| misdated_to_s >= window.from_s);
+
+    let held_views = state.rewind.iter().flat_map(|rewind| &rewind.held_views);
+    let held_views = held_views.map(|held| HeldViewReport {
+        to_s: held.to_s,
+        prefix: held.prefix.clone(),
+        is_outside_window: held.to_s < state.expired_before_s(),
+    });
+    let spans = state.dropped_spans.iter();
+    let spans = spans.filter(|span| window.is_some_and(|window| span.until_s >= window.from_s));
+    let dropped_spans =
+        spans.map(|&DroppedSpan { after_s, until_s }| SpanReport { after_s, until_s });
+
     Ok(HistoryReport {
+        held_views: held_views.collect(),
+        dropped_spans: dropped_spans.collect(),
         misdated_to_s: is_misdated.then_some(misdated_to_s),
         bucket,
         window_s: state.window_s,
@@ -286,152 +333,19 @@ pub(super) async fn change(admin: &Admin, request: HistoryRequest) -> RpcResult<
         )));
     }
     if request.is_change() {
+        // Access to a node is enough to raise the limit, but a shorter window needs consent too.
+        let keeps_window = request
+            .window_s
+            .is_none_or(|new| new >= bucket.history_window_s);
         let change = ChangeHistory {
             bucket: request.bucket.clone(),
             window_s: request.window_s,
             limit_bytes: request.limit_bytes,
-            may_shorten: request.confirmed,
+            is_confirmed: request.confirmed || (keeps_window && admin.is_called_on_node()),
         };
         commit(admin, &bucket.name, CommandKind::ChangeHistory(change)).await?;
     }
     report(admin, request.bucket).await
-}
-
-/// Fails unless the caller may rewind a bucket. A rewind is bound by no Deny of single objects, so the caller must be one who could
-/// remove such a Deny.
-async fn authorise_rewind(admin: &Admin, bucket: &str) -> RpcResult<Arc<BucketRecord>> {
-    let record = buckets::find(admin, bucket).await?;
-    for action in ["s3:ReadBucketHistory", "s3:PutBucketPolicy"] {
-        buckets::authorise(admin, &record, action).await?;
-    }
-    Ok(record)
-}
-
-/// Checks a request, and returns its bucket and the rewind that it describes.
-async fn prepare(
-    admin: &Admin,
-    request: RewindRequest,
-) -> RpcResult<(Arc<BucketRecord>, RewindRecord)> {
-    let RewindRequest {
-        bucket,
-        to_s,
-        prefix,
-        after,
-        expected,
-        since_s,
-    } = request;
-    if prefix.len() > MAX_KEY_BYTES || prefix.contains('\0') {
-        return Err(
-            ErrorCode::InvalidRequest.with(format!("no key can begin with {}", quoted(&prefix)))
-        );
-    }
-    let record = authorise_rewind(admin, &bucket).await?;
-    if record.versioning() == Versioning::Suspended {
-        return Err(ErrorCode::FailedPrecondition.with(format!(
-            "cannot rewind the bucket {bucket}: its versioning is suspended, so a write can destroy \
-             an older version for good. Enable versioning first"
-        )));
-    }
-    match admin.metadata.open_view(&bucket, to_s).await? {
-        Ok(()) => {}
-        Err(ViewRefusal::NoWindow) => return Err(no_window(&bucket)),
-        Err(ViewRefusal::Misdated(newest_s)) => {
-            return Err(ErrorCode::FailedPrecondition.with(format!(
-                "the bucket {bucket} has no reliable history of {}. The clock was wrong, so its \
-                 latest changes are dated shortly before {}: look for the time there",
-                iso8601_seconds(to_s),
-                iso8601_seconds(newest_s)
-            )));
-        }
-        Err(ViewRefusal::Outside(window)) => {
-            return Err(ErrorCode::FailedPrecondition.with(format!(
-                "the bucket {bucket} has no history of {}: give a time from {} to {}",
-                iso8601_seconds(to_s),
-                iso8601_seconds(window.from_s),
-                iso8601_seconds(window.to_s)
-            )));
-        }
-    }
-    let started_s = match since_s {
-        Some(since_s) => since_s,
-        None => {
-            let sealed_s = admin.metadata.seal_next_second(&bucket).await?;
-            sealed_s.ok_or_else(|| no_window(&bucket))?
-        }
-    };
-    let rewind = RewindRecord {
-        started_s,
-        id: IdGenerator::new().next(unix_ms(), random_u128()).into(),
-        to_s,
-        prefix,
-        after,
-        expected,
-        ..RewindRecord::default()
-    };
-    Ok((record, rewind))
-}
-
-pub(super) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<RewindPreview> {
-    let (bucket, rewind) = prepare(admin, request).await?;
-    let (differences, next) = admin.metadata.differences(&bucket.name, &rewind).await?;
-    let mut preview = RewindPreview {
-        next,
-        since_s: rewind.started_s,
-        ..RewindPreview::default()
-    };
-    for difference in differences {
-        if difference.is_recent {
-            continue;
-        }
-        preview.history_bytes += difference.snapshot_bytes;
-        if bucket.versioning() == Versioning::Unversioned {
-            preview.history_bytes += difference.present_size;
-        }
-        let list = match difference.kind {
-            DifferenceKind::Deleted => &mut preview.returning,
-            DifferenceKind::Changed => &mut preview.changing,
-            DifferenceKind::Created => &mut preview.going,
-        };
-        list.push(AffectedKey {
-            key: difference.key,
-            size: difference.size,
-        });
-    }
-    Ok(preview)
-}
-
-async fn save(admin: &Admin, save: SaveRewind) -> RpcResult<HistoryReport> {
-    let bucket = save.bucket.clone();
-    commit(admin, &bucket, CommandKind::SaveRewind(Box::new(save))).await?;
-    report(admin, bucket).await
-}
-
-pub(super) async fn start(admin: &Admin, request: RewindRequest) -> RpcResult<HistoryReport> {
-    let (bucket, mut rewind) = prepare(admin, request).await?;
-    rewind.after.clear();
-    let start = SaveRewind {
-        bucket: bucket.name.clone(),
-        rewind,
-        is_new: true,
-    };
-    save(admin, start).await
-}
-
-pub(super) async fn cancel(admin: &Admin, request: BucketRequest) -> RpcResult<HistoryReport> {
-    let bucket = request.name;
-    authorise_rewind(admin, &bucket).await?;
-    let latest = admin.metadata.local_history(&bucket).await?.rewind;
-    let Some(mut rewind) = latest.filter(RewindRecord::is_running) else {
-        return Err(ErrorCode::FailedPrecondition
-            .with(format!("no rewind of the bucket {bucket} is running")));
-    };
-    rewind.set_state(RewindState::Cancelled);
-    let cancel = SaveRewind {
-        bucket,
-        rewind,
-        is_new: false,
-    };
-    save(admin, cancel).await
 }
 
 pub(super) async fn purge(admin: &Admin, request: PurgeRequest) -> RpcResult<PurgeReport> {
@@ -443,10 +357,7 @@ pub(super) async fn purge(admin: &Admin, request: PurgeRequest) -> RpcResult<Pur
     buckets::find(admin, &bucket).await?;
     let name = Name::new(&bucket, &key)
         .map_err(|error| ErrorCode::InvalidRequest.with(format!("{}: {error}", quoted(&key))))?;
-    let is_own_cursor =
-        cursor.starts_with(&name.snapshots()) || cursor.starts_with(&name.all_retained_blobs());
-    let start = is_own_cursor.then_some(cursor);
-    let (rows, next) = admin.metadata.history_of_key(name, start).await?;
+    let (rows, next) = admin.metadata.history_of_key(name, Some(cursor)).await?;
     let erased = rows.len() as u64;
     if erased > 0 {
         let purge = PurgeHistory {
@@ -457,6 +368,51 @@ pub(super) async fn purge(admin: &Admin, request: PurgeRequest) -> RpcResult<Pur
     }
     Ok(PurgeReport {
         erased,
+        cursor: next.unwrap_or_default(),
+    })
+}
+
+pub(super) async fn drop_span(admin: &Admin, request: DropRequest) -> RpcResult<DropReport> {
+    let bucket = request.bucket;
+    buckets::find(admin, &bucket).await?;
+
+    // The span must be sealed, because a later change within it would have no snapshot.
+    let clock_s = admin.metadata.local_history(&bucket).await?.record;
+    let clock_s = clock_s.ok_or_else(|| no_window(&bucket))?.clock_s;
+    let until_s = match request.until_s {
+        Some(until_s) if until_s <= clock_s => until_s,
+        requested_s => {
+            let sealed_s = admin.metadata.seal_next_second(&bucket).await?;
+            let last_change_s = sealed_s.ok_or_else(|| no_window(&bucket))? - 1;
+            requested_s.map_or(last_change_s, |until_s| until_s.min(last_change_s))
+        }
+    };
+    let span = DroppedSpan {
+        after_s: request.after_s,
+        until_s,
+    };
+    if span.after_s >= span.until_s {
+        return Err(ErrorCode::InvalidRequest.with(format!(
+            "cannot drop the history after {} and up to {}, because that span is empty: give an \
+             earlier start",
+            iso8601_seconds(span.after_s),
+            iso8601_seconds(span.until_s)
+        )));
+    }
+
+    let metadata = &admin.metadata;
+    let rows = metadata.history_of_seconds(&bucket, Some(request.cursor), move |second| {
+        span.contains(second)
+    });
+    let (rows, next) = rows.await?;
+    let command = DropHistory {
+        bucket: bucket.clone(),
+        span,
+        rows,
+    };
+    commit(admin, &bucket, CommandKind::DropHistory(command)).await?;
+    Ok(DropReport {
+        until_s,
         cursor: next.unwrap_or_default(),
     })
 }

@@ -98,7 +98,7 @@ impl HistoryExpiry {
             return Ok(pass.oldest_s.is_some().then_some(pass));
         };
         let (rows, next_row) = metadata
-            .expired_history(&pass.bucket, pass.next_row, oldest_s)
+            .history_of_seconds(&pass.bucket, pass.next_row, move |second| second < oldest_s)
             .await?;
         if !rows.is_empty() {
             self.expire(&pass.bucket, rows).await?;

@@ -1,383 +1,199 @@
-//! Makes one key equal to a view, with the commands that a client's copy or delete would make. So locks, quotas, events and
-//! replication apply as usual, and the history keeps what is replaced.
-//!
-//! The blobs are copied as they are stored, part by part. The object keeps its ETag and checksum, and needs no client's key.
+//! Undoes a batch of a rewind's differences. Normally one command does that, and no bytes move. A key for which that is not
+//! possible is then tried on its own.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use engine::blob::read::BlobReader;
-use engine::blob::write::BlobWriter;
-use engine::crypto::KeyRing;
-use engine::hash::Plan;
-use engine::ids::IdGenerator;
-use engine::io::{random_u128, sleep, unix_ms};
-use engine::shard::Durable;
-use raft::CancellationToken;
-use raft::state::catalog::history::view::{Difference, DifferenceKind};
+use engine::io::sleep;
+use engine::placement::redundancy::State;
+use raft::state::catalog::copy::OwnedBlob;
+use raft::state::catalog::history::difference::Difference;
+use raft::state::catalog::history::rewind::KeyOutcome;
 use raft::state::command::{
-    AbortUpload, ChangeVersion, CommandKind, CompleteUpload, CompletedPart, CreateUpload,
-    DeleteVersion, Outcome, Precondition, PutPart, PutVersion, Selector, VersionChange,
+    BlobSource, CommandKind, KeyToRewind, Outcome, RewindKeys, RewrapKeys, RewrappedKey,
 };
-use raft::state::record::{
-    BlobRecord, Bytes16, Checksum, PartRecord, RewindRecord, StorageClass, UploadRecord,
-    VersionRecord, Versioning,
-};
-use s3::request::encryption::{KeyResolver, new_data_key, rewrap};
+use raft::state::generation::SHARING_GENERATION;
+use s3::request::encryption::rewrap;
 
-use crate::jobs::Context;
+use super::copy::{Copier, Failure, VERSIONING_SUSPENDED, new_version_id};
 
-/// The pauses between the attempts at a key whose bytes cannot be read or written.
+/// The pauses between the attempts at a key whose bytes cannot be read or written, or whose records keep changing.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_millis(100),
     Duration::from_secs(2),
     Duration::from_secs(8),
 ];
 
-/// Why a key was not restored.
-pub(super) enum Failure {
-    /// A client has changed it since the rewind began.
-    Overtaken,
-    /// The rewind has ended.
-    Cancelled,
-    /// The metadata is unavailable. That says nothing about this key, so the rewind must not pass it.
-    Interrupted(raft::Error),
-    /// Another attempt may succeed.
-    Transient(String),
-    /// Apply has refused it.
-    Refused(String),
-}
-
-impl From<raft::Error> for Failure {
-    fn from(error: raft::Error) -> Failure {
-        match error {
-            raft::Error::NoView => Failure::Cancelled,
-            raft::Error::Corrupt { .. } => Failure::Refused(error.to_string()),
-            other => Failure::Interrupted(other),
-        }
-    }
-}
-
-impl From<engine::Error> for Failure {
-    fn from(error: engine::Error) -> Failure {
-        Failure::Transient(error.to_string())
-    }
-}
-
-fn check(outcome: &Outcome) -> Result<(), Failure> {
-    match outcome {
-        Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => Ok(()),
-        Outcome::Conflict => Err(Failure::Overtaken),
-        Outcome::LayoutChanged | Outcome::NotEncrypted | Outcome::NoSuchUpload => {
-            Err(Failure::Transient(outcome.to_string()))
-        }
-        _ => Err(Failure::Refused(outcome.to_string())),
-    }
-}
-
-fn new_version_id() -> Bytes16 {
-    IdGenerator::new().next(unix_ms(), random_u128()).into()
+/// What has become of a key that has not failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The difference was undone.
+    Undone,
+    /// The key no longer differs.
+    Unchanged,
+    /// The key needs a copy of its bytes.
+    MustCopy,
 }
 
 /// Restores the keys of one rewind.
-pub(super) struct Restorer {
-    pub(super) context: Context,
-    /// This node's master keys.
-    pub(super) keys: Arc<KeyRing>,
-    pub(super) bucket: String,
-    pub(super) rewind: RewindRecord,
-}
+pub(super) struct Restorer(pub(super) Copier);
 
 impl Restorer {
-    /// Undoes a difference, unless its key changes meanwhile.
-    pub(super) async fn undo(&self, difference: &Difference) -> Result<(), Failure> {
-        if difference.is_recent {
+    /// Undoes as many of the differences as possible with one command. Returns a result for each of them, in order.
+    ///
+    /// # Errors
+    /// The metadata is unavailable.
+    pub(super) async fn share_all(
+        &self,
+        differences: &[Difference],
+    ) -> raft::Result<Vec<Result<Progress, Failure>>> {
+        let Copier {
+            context, bucket, ..
+        } = &self.0;
+        let mut results = Vec::from_iter(differences.iter().map(|_| Ok(Progress::MustCopy)));
+        if context.metadata.generation() < SHARING_GENERATION {
+            return Ok(results);
+        }
+
+        let source_of = |difference: &Difference| match &difference.earlier {
+            Some(earlier) => BlobSource::all_of(bucket, &difference.key, earlier),
+            None => BlobSource::default(),
+        };
+        let sources = differences.iter().map(source_of).collect();
+        let blobs = context.metadata.blobs_of_sources(sources).await?;
+
+        // Only reading a blob that counts as lost shows whether it is. Sharing it would report a success.
+        let topology = context.cluster.topology();
+        let is_lost = |owned: &OwnedBlob| {
+            let state = owned.blob.group().and_then(|it| topology.availability(&it));
+            state == Some(State::Lost)
+        };
+        let mut shareable = Vec::from_iter(0..differences.len());
+        shareable.retain(|index| !blobs[*index].iter().any(is_lost));
+
+        for owned in shareable.iter().flat_map(|index| &blobs[*index]) {
+            self.rewrap_if_retiring(owned).await?;
+        }
+
+        let keys = shareable.iter().map(|index| &differences[*index].key);
+        for (index, result) in shareable.iter().zip(self.commit(keys).await?) {
+            results[*index] = result;
+        }
+        Ok(results)
+    }
+
+    /// Completes a key that [`Restorer::share_all`] has left with this result.
+    pub(super) async fn finish(
+        &self,
+        key: &str,
+        mut result: Result<Progress, Failure>,
+    ) -> Result<Progress, Failure> {
+        if matches!(result, Ok(Progress::MustCopy)) {
+            result = self.attempt(key).await;
+        }
+
+        for delay in RETRY_DELAYS {
+            if !matches!(result, Err(Failure::Transient(_))) {
+                break;
+            }
+            sleep(delay).await;
+            result = self.attempt(key).await;
+        }
+        result
+    }
+
+    /// Compares a key with the view again, and undoes the difference in whichever way is possible.
+    async fn attempt(&self, key: &str) -> Result<Progress, Failure> {
+        let Copier {
+            context,
+            bucket,
+            rewind,
+            ..
+        } = &self.0;
+        let Some(difference) = context.metadata.difference(bucket, key, rewind).await? else {
+            return Ok(Progress::Unchanged);
+        };
+        if difference.overtaken_by.is_some() {
             return Err(Failure::Overtaken);
         }
-        for delay in RETRY_DELAYS {
-            match self.attempt(difference).await {
-                Err(Failure::Transient(_)) => sleep(delay).await,
-                result => return result,
+
+        let mut results = self.share_all(std::slice::from_ref(&difference)).await?;
+        match results.remove(0) {
+            Ok(Progress::MustCopy) => {
+                engine::reach!("rewind-copies-bytes");
+                self.0.undo(&difference).await?;
+                Ok(Progress::Undone)
             }
+            result => result,
         }
-        self.attempt(difference).await
     }
 
-    async fn attempt(&self, difference: &Difference) -> Result<(), Failure> {
-        let key = difference.key.as_str();
-        let metadata = &self.context.metadata;
-        let bucket = metadata.local_bucket(&self.bucket).await?;
-        let bucket = bucket.ok_or(Failure::Cancelled)?;
-        // A write would replace the null version, which no view has unless it is current.
-        if bucket.versioning() == Versioning::Suspended {
-            return Err(Failure::Refused("versioning is suspended".to_owned()));
+    /// Commits the command for some keys, and returns their results.
+    async fn commit(
+        &self,
+        keys: impl ExactSizeIterator<Item = &String>,
+    ) -> raft::Result<Vec<Result<Progress, Failure>>> {
+        let count = keys.len();
+        if count == 0 {
+            return Ok(Vec::new());
         }
-        let precondition = Some(Precondition {
-            base_version: Some(difference.base_version),
-            ..Precondition::default()
+        let keys = keys.map(|key| KeyToRewind {
+            key: key.clone(),
+            version_id: new_version_id(),
         });
-        if difference.kind == DifferenceKind::Created {
-            let delete = DeleteVersion {
-                bucket: self.bucket.clone(),
-                key: key.to_owned(),
-                selector: Some(Selector::Current(true)),
-                marker_version_id: new_version_id(),
-                precondition,
-                bypasses_governance: false,
-            };
-            return self
-                .commit(CommandKind::DeleteVersion(Box::new(delete)), None)
-                .await;
-        }
-        let object = metadata.resolve_in_view(&self.bucket, key, self.rewind.to_s);
-        // An operator has purged the key.
-        let mut object = Arc::unwrap_or_clone(object.await?.ok_or(Failure::Overtaken)?);
-        if !bucket.accepts_grants() {
-            object.grants = 0;
-        }
-        if bucket.has_acls() && bucket.versioning() == Versioning::Enabled {
-            self.restore_acl(key, &object).await?;
-        }
-        if object.blobs.len() <= 1 {
-            return self.put(key, object, precondition).await;
-        }
-        // An attempt that a crash has interrupted has left an upload with the same id.
-        let mut upload_id = self.rewind.id.to_bytes();
-        upload_id[8..].copy_from_slice(&object.version_id.to_bytes()[8..]);
-        let uploaded = self
-            .upload(key, upload_id.into(), object, precondition)
-            .await;
-        if uploaded.is_err() {
-            let abort = AbortUpload {
-                bucket: self.bucket.clone(),
-                key: key.to_owned(),
-                upload_id: upload_id.into(),
-            };
-            metadata.commit(CommandKind::AbortUpload(abort)).await?;
-        }
-        uploaded
-    }
+        let command = CommandKind::RewindKeys(RewindKeys {
+            bucket: self.0.bucket.clone(),
+            rewind_id: self.0.rewind.id,
+            keys: keys.collect(),
+        });
 
-    /// Gives the original version its ACL back, if it still exists. It would otherwise stay public under its id.
-    async fn restore_acl(&self, key: &str, object: &VersionRecord) -> Result<(), Failure> {
-        let selector = if object.null_version {
-            Selector::Null(true)
-        } else {
-            Selector::Id(object.version_id)
+        // A refusal means that the rewind has ended, or must halt.
+        let Outcome::Rewound(outcomes) = self.0.context.metadata.commit(command).await? else {
+            return Ok((0..count).map(|_| Err(Failure::Cancelled)).collect());
         };
-        let metadata = &self.context.metadata;
-        let original = metadata
-            .resolve(&self.bucket, key, selector.clone())
-            .await?;
-        let has_changed = original.is_some_and(|original| {
-            original.identity() == object.identity() && original.grants != object.grants
-        });
-        if !has_changed {
+        let result_of = |outcome| match outcome {
+            KeyOutcome::Restored | KeyOutcome::Deleted => Ok(Progress::Undone),
+            KeyOutcome::Unchanged => Ok(Progress::Unchanged),
+            KeyOutcome::Refused(Outcome::CannotShare) => Ok(Progress::MustCopy),
+            KeyOutcome::Refused(refusal) => Err(refusal.into()),
+            KeyOutcome::Overtaken => Err(Failure::Overtaken),
+            KeyOutcome::VersioningSuspended => {
+                Err(Failure::Refused(VERSIONING_SUSPENDED.to_owned()))
+            }
+        };
+        Ok(outcomes.into_iter().map(result_of).collect())
+    }
+
+    /// Does the key rotation's work for one blob ahead of time, because apply shares a blob only with a current key.
+    async fn rewrap_if_retiring(&self, owned: &OwnedBlob) -> raft::Result<()> {
+        let metadata = &self.0.context.metadata;
+        let Some(settings) = metadata.encryption() else {
             return Ok(());
-        }
-        let change = ChangeVersion {
-            bucket: self.bucket.clone(),
-            key: key.to_owned(),
-            selector: Some(selector),
-            change: Some(VersionChange::Grants(object.grants)),
-            ..ChangeVersion::default()
         };
-        self.commit(CommandKind::ChangeVersion(Box::new(change)), None)
-            .await
-    }
+        let wrapped_by = owned.blob.key.as_ref().and_then(|key| key.master());
+        let Some(retiring) = settings.retiring.filter(|old| wrapped_by == Some(*old)) else {
+            return Ok(());
+        };
 
-    /// Commits a command unless the rewind has ended. `blob` is the one that was written for it.
-    async fn commit(&self, command: CommandKind, blob: Option<Durable>) -> Result<(), Failure> {
-        let metadata = &self.context.metadata;
-        let latest = metadata.local_history(&self.bucket).await?.rewind;
-        if !latest.is_some_and(|latest| latest.id == self.rewind.id && latest.is_running()) {
-            if let Some(blob) = blob {
-                blob.discard().await;
-            }
-            return Err(Failure::Cancelled);
-        }
-        let outcome = match blob {
-            Some(blob) => {
-                metadata
-                    .commit_durable(blob, command, CancellationToken::NEVER)
-                    .await?
-            }
-            None => metadata.commit(command).await?,
+        // If this node lacks a master key, apply refuses the key of the rewind, and the rewind reports that.
+        let mut blob = owned.blob.clone();
+        rewrap(&self.0.keys, settings.master, &mut blob);
+        let key = blob.key.filter(|key| key.master() == Some(settings.master));
+        let (Some(key), Some(name)) = (key, raft::state::key::object_name(&owned.row)) else {
+            return Ok(());
         };
-        check(&outcome)
-    }
 
-    /// Writes an object that has at most one blob.
-    async fn put(
-        &self,
-        key: &str,
-        object: VersionRecord,
-        precondition: Option<Precondition>,
-    ) -> Result<(), Failure> {
-        let mut blobs = Vec::new();
-        let mut durable = None;
-        if let Some(old) = object.blobs.first() {
-            let (new, stored) = self.copy_blob(old, object.storage_class.as_deref()).await?;
-            blobs.push(new);
-            durable = stored;
-        }
-        let version = VersionRecord {
-            version_id: new_version_id(),
-            size: object.size,
-            md5: object.md5,
-            part_count: object.part_count,
-            headers: object.headers,
-            checksum: object.checksum,
-            blobs,
-            storage_class: object.storage_class,
-            tags: object.tags,
-            grants: object.grants,
-            ..VersionRecord::default()
+        engine::reach!("rewind-rewraps-a-key");
+        let command = RewrapKeys {
+            bucket: name.bucket().to_owned(),
+            key: name.key().to_owned(),
+            row: owned.row.clone(),
+            retiring,
+            new: RewrappedKey {
+                data_id: blob.data_id,
+                key: *key,
+            },
         };
-        let put = PutVersion {
-            bucket: self.bucket.clone(),
-            key: key.to_owned(),
-            version,
-            precondition,
-        };
-        self.commit(CommandKind::PutVersion(Box::new(put)), durable)
-            .await
-    }
-
-    /// Writes an object that has several blobs.
-    async fn upload(
-        &self,
-        key: &str,
-        upload_id: Bytes16,
-        object: VersionRecord,
-        precondition: Option<Precondition>,
-    ) -> Result<(), Failure> {
-        engine::reach!("rewind-uploads-parts");
-        let first_key = object.blobs.first().and_then(|blob| blob.key.as_deref());
-        let upload = UploadRecord {
-            upload_id,
-            bucket: self.bucket.clone(),
-            key: key.to_owned(),
-            created_ms: unix_ms(),
-            headers: object.headers,
-            checksum: object.checksum.as_ref().map(Checksum::spec),
-            storage_class: object.storage_class.clone(),
-            tags: object.tags,
-            customer_key: first_key.filter(|key| key.by_client).map(|key| key.by),
-            grants: object.grants,
-            ..UploadRecord::default()
-        };
-        let create = CommandKind::CreateUpload(Box::new(CreateUpload { upload }));
-        self.commit(create, None).await?;
-        let mut parts = Vec::new();
-        for old in &object.blobs {
-            let (blob, durable) = self.copy_blob(old, object.storage_class.as_deref()).await?;
-            let part = PartRecord {
-                number: old.part_number,
-                size: old.size,
-                md5: old.md5.unwrap_or_default(),
-                modified_ms: unix_ms(),
-                checksum: old.checksum.clone(),
-                blob,
-            };
-            parts.push(CompletedPart {
-                number: part.number,
-                md5: part.md5,
-                checksum: Vec::new(),
-            });
-            let put = PutPart {
-                bucket: self.bucket.clone(),
-                key: key.to_owned(),
-                upload_id,
-                part,
-            };
-            self.commit(CommandKind::PutPart(Box::new(put)), durable)
-                .await?;
-        }
-        let complete = CompleteUpload {
-            bucket: self.bucket.clone(),
-            key: key.to_owned(),
-            upload_id,
-            parts,
-            version_id: new_version_id(),
-            precondition,
-            expected_checksum: object.checksum,
-            expected_size: Some(object.size),
-        };
-        self.commit(CommandKind::CompleteUpload(Box::new(complete)), None)
-            .await
-    }
-
-    /// Returns the record of a blob's copy, and its shards unless it is empty. The copy is encrypted if the cluster encrypts now.
-    async fn copy_blob(
-        &self,
-        old: &BlobRecord,
-        storage_class: Option<&str>,
-    ) -> Result<(BlobRecord, Option<Durable>), Failure> {
-        let Context {
-            metadata,
-            shards,
-            cluster,
-            ..
-        } = &self.context;
-        let source = old
-            .to_ref()
-            .ok_or(Failure::Refused("its record is out of range".to_owned()))?;
-        let _permit = shards.copy_permit(old.size).await;
-        let data_id = metadata.new_data_id();
-        let class = StorageClass::from_stored(storage_class).drive_class();
-        let mut writer = BlobWriter::new(
-            shards,
-            cluster.place(source.partition, Some(old.size), class)?,
-            &shards.budget().background_holder(),
-            source.partition,
-            data_id,
-            Some(old.size),
-            Plan::default(),
-        )?;
-        let master = || metadata.encryption().map(|settings| settings.master);
-        let mut new = BlobRecord {
-            is_shared: false,
-            ..old.clone()
-        };
-        if let Some(key) = &mut new.key {
-            key.encrypted_as.get_or_insert(old.data_id);
-        } else if let Some((encryptor, key)) = new_data_key(&self.keys, master(), None, data_id)
-            .map_err(|error| Failure::Refused(error.message().to_owned()))?
-        {
-            writer.encrypt(encryptor);
-            new.key = Some(key);
-        }
-        if old.size > 0 {
-            let holders = cluster.holders(old.shards());
-            let memory = shards.budget().background_holder();
-            // The key only verifies the blocks. A client's key is not known.
-            let key = KeyResolver::new(&self.keys, None)
-                .data_key(old)
-                .ok()
-                .flatten();
-            let mut reader = BlobReader::new(shards, &holders, &memory, source, None, 0..old.size)
-                .as_stored(key);
-            while let Some((tag, block)) = reader.next_as_stored().await? {
-                writer.write_as_stored(tag, block).await?;
-            }
-        }
-        let (finished, _) = writer.finish().await?;
-        let written = finished.blob_ref();
-        new.data_id = data_id.0.into();
-        new.k = written.profile.k.into();
-        new.m = written.profile.m.into();
-        new.codec = written.codec.into();
-        new.set_drives(&finished.drives());
-        let mut durable = None;
-        if old.size > 0 {
-            let stored = finished.store().await?;
-            new.set_drives(stored.drives());
-            durable = Some(stored);
-        }
-        if let Some(master) = master() {
-            rewrap(&self.keys, master, &mut new);
-        }
-        Ok((new, durable))
+        let command = CommandKind::RewrapKeys(Box::new(command));
+        metadata.commit(command).await.map(drop)
     }
 }

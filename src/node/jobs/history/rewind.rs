@@ -1,4 +1,4 @@
-//! Carries out rewinds: finds the keys that differ from the view, a few at a time, and saves its position after each batch. So a
+//! Carries out rewinds: finds the keys that differ from the view, a page at a time, and saves its position after each page. So a
 //! rewind goes on by itself after a restart, or at another leader.
 
 use std::rc::Rc;
@@ -7,19 +7,19 @@ use std::sync::Arc;
 use engine::crypto::KeyRing;
 use engine::io::spawn;
 use engine::placement::group::BlobCount;
-use raft::state::catalog::history::view::{Difference, DifferenceKind};
+use raft::limits::{REWIND_BATCH_KEYS, SHARED_BLOBS_PER_COMMAND};
+use raft::state::catalog::history::difference::{Difference, DifferenceKind};
 use raft::state::command::{CommandKind, SaveRewind};
-use raft::state::record::{RewindRecord, RewindState};
+use raft::state::record::{RewindRecord, RewindState, SettingChange};
 
-use super::restore::{Failure, Restorer};
+use super::copy::{Copier, Failure};
+use super::restore::{Progress, Restorer};
 use crate::jobs::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;
 use crate::text::{quoted, storable};
 
-/// The keys of a batch are restored concurrently. It ends after this many.
-const BATCH_KEYS: usize = 64;
-/// A batch also ends with the key that brings it to this size, so that repair and clients get their turn at the permits to copy.
-const BATCH_BYTES: u64 = 64 << 20;
+/// Keys whose bytes are copied run concurrently up to this size, so that repair and clients get their turn at the permits to copy.
+const COPIED_BYTES_AT_ONCE: u64 = 64 << 20;
 
 /// The job. It runs on core 0, and works only while this node is the leader.
 pub struct Rewind {
@@ -30,17 +30,15 @@ pub struct Rewind {
     turn: usize,
 }
 
-/// Returns how many of the differences form the next batch.
-fn batch_len(differences: &[Difference]) -> usize {
-    let mut bytes = 0;
-    let fits = |difference: &&Difference| {
-        let has_room = bytes < BATCH_BYTES;
-        if difference.kind != DifferenceKind::Created {
-            bytes += difference.size;
-        }
-        has_room
-    };
-    differences.iter().take(BATCH_KEYS).take_while(fits).count()
+/// What has become of the differences of one page.
+struct Tally<'a> {
+    bucket: &'a str,
+    rewind: &'a mut RewindRecord,
+    progress: &'a JobProgress,
+    /// Whether a key was left out because the rewind has ended or must halt.
+    is_cut_short: bool,
+    /// Whether bytes were copied, or a key was tried again. Either may take long.
+    is_slow: bool,
 }
 
 impl Rewind {
@@ -54,82 +52,48 @@ impl Rewind {
         }
     }
 
-    /// Undoes some differences, and counts the results in `rewind`.
-    async fn restore(
+    /// Undoes the next differences of a rewind, and advances it. Returns false if its new state must not be saved.
+    async fn advance(
         &self,
         bucket: &str,
         rewind: &mut RewindRecord,
-        batch: Vec<Difference>,
         progress: &JobProgress,
-    ) -> Result<(), JobError> {
-        let restorer = Rc::new(Restorer {
+    ) -> Result<bool, JobError> {
+        let (page, mut next) = match self.context.metadata.differences(bucket, rewind).await {
+            // The rewind was cancelled meanwhile, and the window removed.
+            Err(raft::Error::NoView) => return Ok(false),
+            differences => differences?,
+        };
+        let restorer = Rc::new(Restorer(Copier {
             context: self.context.clone(),
             keys: self.keys.clone(),
             bucket: bucket.to_owned(),
             rewind: rewind.clone(),
-        });
-        let mut tasks = Vec::new();
-        for difference in batch {
-            let restorer = restorer.clone();
-            tasks.push(spawn(async move {
-                (restorer.undo(&difference).await, difference)
-            }));
-        }
-        let mut interruption = None;
-        for task in tasks {
-            let (result, difference) = task.await.ok_or("the node is stopping")?;
-            match result {
-                Ok(()) if difference.kind == DifferenceKind::Created => rewind.deleted += 1,
-                Ok(()) => {
-                    rewind.restored += 1;
-                    rewind.restored_bytes += difference.size;
-                    progress.add(BlobCount::one(difference.size));
-                }
-                Err(Failure::Overtaken) => rewind.skipped += 1,
-                Err(Failure::Cancelled) => {}
-                Err(Failure::Interrupted(error)) => interruption = Some(error),
-                Err(Failure::Transient(cause) | Failure::Refused(cause)) => {
-                    tracing::warn!(bucket, key = ?difference.key, cause, "cannot rewind a key");
-                    rewind.failed += 1;
-                    rewind.error = storable(&format!("{}: {cause}", quoted(&difference.key)));
-                }
+        }));
+        let mut tally = Tally {
+            bucket,
+            rewind,
+            progress,
+            is_cut_short: false,
+            is_slow: false,
+        };
+
+        let mut rest = &page[..];
+        while let Some(batch) = rest
+            .split_off(..batch_len(rest))
+            .filter(|it| !it.is_empty())
+        {
+            restore_batch(&restorer, batch, &mut tally).await?;
+            if tally.is_cut_short {
+                return Ok(false);
+            }
+            // Save the position after slow work, so that the operator sees progress.
+            if tally.is_slow && !rest.is_empty() {
+                next = batch.last().map(|last| last.key.clone());
+                break;
             }
         }
-        interruption.map_or(Ok(()), |error| Err(error.into()))
-    }
-}
 
-impl Job for Rewind {
-    const NAME: &'static str = "rewind";
-
-    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let metadata = &self.context.metadata;
-        let has_histories = !self.context.registry.histories().is_empty();
-        if !has_histories || !self.group.is_leader() || metadata.has_failed_check() {
-            return Ok(Next::Idle);
-        }
-        let buckets = metadata.rewinding_buckets().await?;
-        self.turn = self.turn.wrapping_add(1);
-        let Some(bucket) = buckets.get(self.turn % buckets.len().max(1)) else {
-            return Ok(Next::Idle);
-        };
-        let _busy = progress.busy();
-        metadata.read_barrier().await?;
-        let state = metadata.local_history(bucket).await?;
-        let Some(mut rewind) = state.rewind.filter(RewindRecord::is_running) else {
-            return Ok(Next::Continue);
-        };
-        let (mut batch, mut next) = match metadata.differences(bucket, &rewind).await {
-            // The rewind was cancelled meanwhile, and the window removed.
-            Err(raft::Error::NoView) => return Ok(Next::Wait),
-            differences => differences?,
-        };
-        let count = batch_len(&batch);
-        if count < batch.len() {
-            batch.truncate(count);
-            next = batch.last().map(|last| last.key.clone());
-        }
-        self.restore(bucket, &mut rewind, batch, progress).await?;
         match next {
             Some(after) => rewind.after = after,
             // Later deletions may have made room in a quota.
@@ -145,15 +109,154 @@ impl Job for Rewind {
                 rewind.set_state(RewindState::Finished);
             }
         }
+        Ok(true)
+    }
+}
+
+impl Job for Rewind {
+    const NAME: &'static str = "rewind";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let metadata = &self.context.metadata;
+        let has_histories = !self.context.registry.histories().is_empty();
+        if !has_histories || !self.group.is_leader() || metadata.has_failed_check() {
+            return Ok(Next::Idle);
+        }
+
+        let mut rewinds = metadata.unfinished_rewinds().await?;
+        rewinds.retain(|(_, rewind)| rewind.is_running());
+        self.turn = self.turn.wrapping_add(1);
+        let Some((bucket, _)) = rewinds.get(self.turn % rewinds.len().max(1)) else {
+            return Ok(Next::Idle);
+        };
+
+        let _busy = progress.busy();
+        let record = metadata.bucket(bucket).await?;
+        let latest = metadata.local_history(bucket).await?.rewind;
+        let (Some(record), Some(mut rewind)) = (record, latest.filter(RewindRecord::is_running))
+        else {
+            return Ok(Next::Continue);
+        };
+
+        if let Some(change) = record.unaccepted_change(&rewind) {
+            halt(bucket, &mut rewind, change);
+        } else if !self.advance(bucket, &mut rewind, progress).await? {
+            return Ok(Next::Wait);
+        }
+
+        // A refusal means that the rewind was cancelled.
         let save = SaveRewind {
             bucket: bucket.clone(),
             rewind,
-            is_new: false,
+            ..SaveRewind::default()
         };
-        // A refusal means that the rewind was cancelled.
         metadata
             .commit(CommandKind::SaveRewind(Box::new(save)))
             .await?;
         Ok(Next::Continue)
+    }
+}
+
+/// Ends a rewind, because a setting has changed that would harm the objects which it restores.
+fn halt(bucket: &str, rewind: &mut RewindRecord, change: &SettingChange) {
+    engine::reach!("rewind-halted");
+    let setting = change.setting().name();
+    let cause = format!("{} has changed the bucket's {setting}", change.caller);
+    tracing::warn!(bucket, cause, "a rewind has halted");
+
+    rewind.error = storable(&cause);
+    rewind.set_state(RewindState::Halted);
+}
+
+/// Returns how many of the differences form the next command.
+fn batch_len(differences: &[Difference]) -> usize {
+    let mut blobs = 0;
+    let fits = |difference: &&Difference| {
+        let is_first = blobs == 0;
+        blobs += difference.blob_count();
+        is_first || blobs <= SHARED_BLOBS_PER_COMMAND
+    };
+    differences
+        .iter()
+        .take(REWIND_BATCH_KEYS)
+        .take_while(fits)
+        .count()
+}
+
+/// Undoes the differences of one command, and then those that the command has left.
+async fn restore_batch(
+    restorer: &Rc<Restorer>,
+    batch: &[Difference],
+    tally: &mut Tally<'_>,
+) -> Result<(), JobError> {
+    let mut unfinished = Vec::new();
+    for (difference, result) in batch.iter().zip(restorer.share_all(batch).await?) {
+        match result {
+            Ok(Progress::MustCopy) | Err(Failure::Transient(_)) => {
+                unfinished.push((difference, result));
+            }
+            result => tally.count(difference, result)?,
+        }
+    }
+
+    let mut unfinished = unfinished.into_iter().peekable();
+    while unfinished.peek().is_some() {
+        tally.is_slow = true;
+
+        let mut tasks = Vec::new();
+        let mut bytes = 0;
+        while let Some((difference, result)) = unfinished.next_if(|_| bytes < COPIED_BYTES_AT_ONCE)
+        {
+            bytes += difference.earlier.as_ref().map_or(0, |object| object.size);
+            let restorer = restorer.clone();
+            let key = difference.key.clone();
+            let task = spawn(async move { restorer.finish(&key, result).await });
+            tasks.push((difference, task));
+        }
+
+        // Wait for every task, even after an error, so that none outlives its step.
+        let mut counted = Ok(());
+        for (difference, task) in tasks {
+            let result = task.await.ok_or("the node is stopping")?;
+            counted = counted.and(tally.count(difference, result));
+        }
+        counted?;
+    }
+    Ok(())
+}
+
+impl Tally<'_> {
+    /// Counts the result of one key.
+    ///
+    /// # Errors
+    /// The metadata was unavailable. That says nothing about the key, so the rewind must not pass it.
+    fn count(
+        &mut self,
+        difference: &Difference,
+        result: Result<Progress, Failure>,
+    ) -> raft::Result<()> {
+        let rewind = &mut *self.rewind;
+        match result {
+            Ok(Progress::Unchanged) => {}
+            Ok(Progress::MustCopy) => unreachable!("`Restorer::finish` copies the bytes"),
+            Ok(Progress::Undone) if difference.kind == DifferenceKind::Created => {
+                rewind.deleted += 1;
+            }
+            Ok(Progress::Undone) => {
+                rewind.restored += 1;
+                rewind.restored_bytes += difference.size();
+                self.progress.add(BlobCount::one(difference.size()));
+            }
+            Err(Failure::Overtaken) => rewind.skipped += 1,
+            Err(Failure::Cancelled) => self.is_cut_short = true,
+            Err(Failure::Interrupted(error)) => return Err(error),
+            Err(Failure::Transient(cause) | Failure::Refused(cause)) => {
+                let bucket = self.bucket;
+                tracing::warn!(bucket, key = ?difference.key, cause, "cannot rewind a key");
+                rewind.failed += 1;
+                rewind.error = storable(&format!("{}: {cause}", quoted(&difference.key)));
+            }
+        }
+        Ok(())
     }
 }

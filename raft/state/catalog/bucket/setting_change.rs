@@ -1,0 +1,84 @@
+//! Records when each of a bucket's settings has last changed, and by whom. A rewind's preview lists those changes.
+
+use crate::state::record::{BucketRecord, Caller};
+
+/// One of a bucket's settings. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+#[allow(missing_docs, reason = "`name` explains the variants")]
+pub enum SettingKind {
+    Unknown = 0,
+    Versioning = 1,
+    ObjectLock = 2,
+    Tags = 3,
+    Encryption = 4,
+    Policy = 5,
+    Cors = 6,
+    Lifecycle = 7,
+    PublicAccessBlock = 8,
+    Ownership = 9,
+    Acl = 10,
+    Notifications = 11,
+    Replication = 12,
+    Website = 13,
+    StorageClass = 14,
+}
+
+impl SettingKind {
+    /// The setting's name in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            SettingKind::Unknown => "configuration",
+            SettingKind::Versioning => "versioning",
+            SettingKind::ObjectLock => "Object Lock configuration",
+            SettingKind::Tags => "tags",
+            SettingKind::Encryption => "default encryption",
+            SettingKind::Policy => "policy",
+            SettingKind::Cors => "CORS rules",
+            SettingKind::Lifecycle => "lifecycle rules",
+            SettingKind::PublicAccessBlock => "public access block",
+            SettingKind::Ownership => "object ownership",
+            SettingKind::Acl => "ACL",
+            SettingKind::Notifications => "notification rules",
+            SettingKind::Replication => "replication rules",
+            SettingKind::Website => "website configuration",
+            SettingKind::StorageClass => "default storage class",
+        }
+    }
+}
+
+/// The last change of one setting.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct SettingChange {
+    /// Read it with `setting()`.
+    #[prost(enumeration = "SettingKind", tag = "1")]
+    pub setting: i32,
+    /// When it was made, milliseconds since 1970. Each change of a bucket has a later time than the one before.
+    #[prost(uint64, tag = "2")]
+    pub changed_ms: u64,
+    /// Who has made it.
+    #[prost(message, required, tag = "3")]
+    pub caller: Caller,
+}
+
+impl BucketRecord {
+    /// Returns the time of the latest recorded change of any setting, milliseconds since 1970; 0 if there is none.
+    pub fn settings_changed_ms(&self) -> u64 {
+        self.setting_changes
+            .last()
+            .map_or(0, |last| last.changed_ms)
+    }
+
+    /// Records a change of a setting, in place of that setting's earlier change.
+    pub(super) fn record_change(&mut self, setting: SettingKind, now_ms: u64, caller: Caller) {
+        let changed_ms = now_ms.max(self.settings_changed_ms().saturating_add(1));
+
+        self.setting_changes
+            .retain(|change| change.setting() != setting);
+        self.setting_changes.push(SettingChange {
+            setting: setting.into(),
+            changed_ms,
+            caller,
+        });
+    }
+}

@@ -1,0 +1,129 @@
+//! Says who has changed a key, and how. Apply stores that in the key's snapshot, so it is part of the commit.
+//!
+//! A key has one snapshot for each second in which it has changed. The snapshot records the first change of that second,
+//! except that a client's change takes the place of one by a lifecycle rule or a rewind.
+
+use prost::Message;
+
+use crate::Result;
+use crate::state::record::{Caller, EventKind, Record, VersionKind};
+
+/// The change that has caused a snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RecordedChange {
+    /// Read it with `kind()`.
+    #[prost(enumeration = "EventKind", tag = "1")]
+    pub kind: i32,
+    /// Who has made the change.
+    #[prost(message, required, tag = "2")]
+    pub caller: Caller,
+}
+
+/// The fields of an `h/` row that describe its change. The row is a [`VersionRecord`](crate::state::record::VersionRecord)
+/// with one more field, so that the rows of versions need not decode that field.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct SnapshotFields {
+    /// The [`VersionKind`] of the key's state before the change.
+    #[prost(enumeration = "VersionKind", tag = "3")]
+    pub kind: i32,
+    /// The change; `None` if it was made before generation 10, or was purged.
+    #[prost(message, optional, tag = "100")]
+    pub change: Option<RecordedChange>,
+}
+
+impl Record for SnapshotFields {
+    const NAME: &'static str = "snapshot";
+}
+
+/// What a change has done to the object of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// The key had no object, and got one.
+    Created,
+    /// Another object has taken its place, or a copy onto itself has replaced its metadata.
+    Overwritten,
+    /// It was deleted, or hidden by a delete marker.
+    Deleted,
+    /// Its tags were set or removed.
+    Tagged,
+    /// Its ACL was set.
+    AclChanged,
+    /// Its storage class was changed.
+    Transitioned,
+    /// The key had no object, and a delete marker was added or removed.
+    MarkerChanged,
+    /// The change was made before generation 10.
+    Unknown,
+}
+
+/// One change of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyChange {
+    /// The key.
+    pub key: String,
+    /// The second of the change, since 1970. The view of this second shows the state before the change.
+    pub second: u64,
+    /// What the change has done.
+    pub effect: Effect,
+    /// Who has made the change.
+    pub caller: Caller,
+}
+
+impl RecordedChange {
+    /// Adds the change to the value of a snapshot.
+    pub(super) fn append_to(self, snapshot: &mut Vec<u8>) {
+        let fields = SnapshotFields {
+            change: Some(self),
+            ..SnapshotFields::default()
+        };
+        fields.encode_raw(snapshot);
+    }
+}
+
+impl SnapshotFields {
+    /// Whether the key had an object before the change.
+    pub fn had_object(&self) -> bool {
+        self.kind() == VersionKind::Object
+    }
+
+    /// Whether a client has made the change, or may have made it.
+    pub fn is_by_client(&self) -> bool {
+        self.change
+            .as_ref()
+            .is_none_or(|change| change.caller.is_client())
+    }
+
+    /// Returns what the change has done.
+    pub fn effect(&self) -> Effect {
+        let Some(change) = &self.change else {
+            return Effect::Unknown;
+        };
+
+        match change.kind() {
+            kind if kind.creates_object() && self.had_object() => Effect::Overwritten,
+            kind if kind.creates_object() => Effect::Created,
+            EventKind::PutTags | EventKind::DeleteTags => Effect::Tagged,
+            EventKind::PutAcl => Effect::AclChanged,
+            EventKind::Transition => Effect::Transitioned,
+            _ if self.had_object() => Effect::Deleted,
+            _ => Effect::MarkerChanged,
+        }
+    }
+}
+
+impl KeyChange {
+    /// Reads the change from the value of a key's snapshot; `None` if the snapshot was purged.
+    pub(crate) fn of_snapshot(key: &str, second: u64, value: &[u8]) -> Result<Option<KeyChange>> {
+        let fields = SnapshotFields::from_row(value)?;
+        if fields.change.is_none() && !fields.had_object() {
+            return Ok(None);
+        }
+
+        Ok(Some(KeyChange {
+            key: key.to_owned(),
+            second,
+            effect: fields.effect(),
+            caller: fields.change.unwrap_or_default().caller,
+        }))
+    }
+}

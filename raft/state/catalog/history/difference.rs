@@ -1,0 +1,190 @@
+//! Compares a key with its state in a view. A rewind's preview, its job and apply all use this one comparison.
+
+use std::ops::ControlFlow;
+
+use super::apply::{snapshot_bytes, snapshot_of};
+use super::changes::{Effect, KeyChange, SnapshotFields};
+use crate::Result;
+use crate::error::corrupt;
+use crate::state::catalog::version::apply::target_of;
+use crate::state::command::Precondition;
+use crate::state::key::{self, Name, RowKey};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{BucketRecord, Bytes16, Record, RewindRecord, VersionRecord};
+
+/// About the size of the change in a snapshot, bytes.
+const CHANGE_BYTES: u64 = 32;
+
+/// What has happened to a key since a view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DifferenceKind {
+    /// Its object was deleted.
+    Deleted,
+    /// Its object has other bytes, headers, tags or grants.
+    Changed,
+    /// It had no object then.
+    Created,
+}
+
+/// A key whose present state differs from a view.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The key.
+    pub key: String,
+    /// How it differs.
+    pub kind: DifferenceKind,
+    /// Its object in the view, without blobs; `None` if it had none.
+    pub earlier: Option<VersionRecord>,
+    /// The size of its present object, bytes.
+    pub present_size: u64,
+    /// The number of parts of its present object.
+    pub present_parts: u32,
+    /// About what the snapshot of its present state would add to the history, bytes.
+    pub snapshot_bytes: u64,
+    /// The [`Precondition::base_version`] of its present state.
+    pub base_version: Bytes16,
+    /// Whether an object was written to the key within the view's second. The view does not have that object yet.
+    pub is_written_in_second: bool,
+    /// The first change that a client has made since the rewind's preview. A rewind leaves such a key alone.
+    pub overtaken_by: Option<KeyChange>,
+}
+
+impl Difference {
+    /// The size of the key's object in the view, or else of its present one, bytes.
+    pub fn size(&self) -> u64 {
+        self.earlier
+            .as_ref()
+            .map_or(self.present_size, |earlier| earlier.size)
+    }
+
+    /// About the number of blobs whose rows change when the difference is undone.
+    pub fn blob_count(&self) -> usize {
+        let earlier_parts = self.earlier.as_ref().map_or(0, |it| it.part_count);
+        earlier_parts.max(self.present_parts).max(1) as usize
+    }
+
+    /// Returns what `rewind` has to undo at a key; `None` if there is nothing. The rewind's view must exist.
+    pub(crate) fn find(
+        rows: &impl Reader,
+        bucket: &BucketRecord,
+        name: Name<'_>,
+        rewind: &RewindRecord,
+    ) -> Result<Option<Difference>> {
+        let Some((second, value)) = first_snapshot(rows, name, rewind.to_s)? else {
+            return Ok(None);
+        };
+        let mut earlier =
+            Some(VersionRecord::from_row(&value)?).filter(|it| !it.is_delete_marker());
+        let newest = read::newest_row(rows, name)?;
+        let present = newest.as_ref().and_then(target_of);
+
+        // An ACL that cannot be restored is no difference.
+        if let Some(earlier) = &mut earlier
+            && !bucket.accepts_grants()
+            && present.is_none_or(|present| present.grants == 0)
+        {
+            earlier.grants = 0;
+        }
+        let kind = match (&earlier, present) {
+            (Some(earlier), Some(present)) if !is_same_object(earlier, present) => {
+                DifferenceKind::Changed
+            }
+            (Some(_), None) => DifferenceKind::Deleted,
+            (None, Some(_)) if !rewind.keeps_new => DifferenceKind::Created,
+            _ => return Ok(None),
+        };
+
+        // An object that was uploaded to an unused key after the preview has never been a part of the rewind.
+        let since_preview = ChangesSince::read(rows, name, rewind.started_s)?;
+        if kind == DifferenceKind::Created && since_preview.was_unused {
+            return Ok(None);
+        }
+
+        let effect = SnapshotFields::from_row(&value)?.effect();
+        let is_written = matches!(effect, Effect::Created | Effect::Overwritten);
+        Ok(Some(Difference {
+            key: name.key().to_owned(),
+            kind,
+            earlier,
+            present_size: present.map_or(0, |present| present.size),
+            present_parts: present.map_or(0, |present| present.part_count),
+            snapshot_bytes: snapshot_bytes(&name.snapshot(0), &snapshot_of(present)) + CHANGE_BYTES,
+            base_version: Precondition::base_version_of(present),
+            is_written_in_second: is_written && second == rewind.to_s,
+            overtaken_by: since_preview.by_client,
+        }))
+    }
+}
+
+/// What has happened to a key from a second on.
+#[derive(Default)]
+struct ChangesSince {
+    /// Whether the key has changed, and had no object at the start of that second.
+    was_unused: bool,
+    /// The first change that a client has made.
+    by_client: Option<KeyChange>,
+}
+
+impl ChangesSince {
+    /// Reads a key's snapshots up to the first one of a client. Lifecycle rules and rewinds add only a few before that.
+    fn read(rows: &impl Reader, name: Name<'_>, since_s: u64) -> Result<ChangesSince> {
+        let mut changes = ChangesSince::default();
+        let mut is_first = true;
+
+        let end = key::prefix_end(&name.snapshots());
+        rows.scan(&name.snapshot(since_s), &end, &mut |row, value| {
+            let fields = SnapshotFields::from_row(value)?;
+            if std::mem::take(&mut is_first) {
+                changes.was_unused = !fields.had_object();
+            }
+            if !fields.is_by_client() {
+                return Ok(ControlFlow::Continue(()));
+            }
+
+            changes.by_client = Some(KeyChange {
+                key: name.key().to_owned(),
+                second: second_of(row)?,
+                effect: fields.effect(),
+                caller: fields.change.unwrap_or_default().caller,
+            });
+            Ok(ControlFlow::Break(()))
+        })?;
+        Ok(changes)
+    }
+}
+
+/// Returns the second and the value of a key's first snapshot from `second` on; `None` if the key has not changed since the
+/// start of that second.
+pub(super) fn first_snapshot(
+    rows: &impl Reader,
+    name: Name<'_>,
+    second: u64,
+) -> Result<Option<(u64, Vec<u8>)>> {
+    let mut snapshot = None;
+    let end = key::prefix_end(&name.snapshots());
+    rows.scan(&name.snapshot(second), &end, &mut |row, value| {
+        snapshot = Some((second_of(row)?, value.to_vec()));
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(snapshot)
+}
+
+fn second_of(row: &[u8]) -> Result<u64> {
+    match key::decode(row)? {
+        RowKey::Snapshot(_, second) => Ok(second),
+        _ => Err(corrupt("row key", "not the key of a snapshot")),
+    }
+}
+
+/// Whether two versions have the same bytes, headers, tags and ACL. The checksum counts, because two files with the same MD5
+/// are easy to make. The storage class does not, or a rewind would undo all that a lifecycle rule has moved.
+fn is_same_object(earlier: &VersionRecord, present: &VersionRecord) -> bool {
+    earlier.size == present.size
+        && earlier.md5 == present.md5
+        && earlier.checksum == present.checksum
+        && earlier.part_count == present.part_count
+        && earlier.headers == present.headers
+        && earlier.tags == present.tags
+        && earlier.grants == present.grants
+}

@@ -1,0 +1,351 @@
+//! Applies the commands of a rewind, which makes the keys of a bucket equal to a view.
+//!
+//! The job only names keys. Apply compares each key with the view, and restores or deletes it as a client's write would, so that
+//! locks, quotas, events and replication apply as usual. A restored version shares the blobs of the earlier one.
+//!
+//! Invariants:
+//! - A rewind never undoes what a client has changed since its preview.
+//! - A rewind's view does not expire until a rewind of the same keys to that view has succeeded, or an operator on a node has
+//!   given it up.
+//! - No object is restored under a harmful setting that has changed since the view, unless the operator has agreed to it.
+
+use super::apply::refused;
+use super::command::{RewindKeys, SaveRewind};
+use super::difference::Difference;
+use crate::Result;
+use crate::limits::{OWNERS_FOR_REWINDS_MAX, OWNERS_MAX, REWIND_BATCH_KEYS};
+use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::copy::{BlobSource, OwnedBlob, size_of_blobs};
+use crate::state::command::{DeleteVersion, HistoryRefusal, Outcome, Selector};
+use crate::state::generation::REWIND_GENERATION;
+use crate::state::key::{self, Name};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{
+    BucketRecord, Bytes16, DefaultRetention, EventKind, HeldView, Record, RewindRecord,
+    SettingChange, SettingKind, VersionRecord, Versioning,
+};
+
+/// Maximum number of views that a bucket holds apart. Further ones are merged.
+const HELD_VIEWS_MAX: usize = 8;
+
+/// What [`RewindKeys`] has done with one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyOutcome {
+    /// The key got its earlier object back.
+    Restored,
+    /// The key had no object in the view, and its present one was deleted.
+    Deleted,
+    /// The key does not differ from the view.
+    Unchanged,
+    /// A client has changed the key since the preview.
+    Overtaken,
+    /// Versioning is suspended, so a write would destroy the null version, which no view has unless it is current.
+    VersioningSuspended,
+    /// The write was refused. With [`Outcome::CannotShare`], a blob has too many owners. With [`Outcome::NotEncrypted`], its data
+    /// key must be rewrapped first.
+    Refused(Outcome),
+}
+
+/// What a setting of a bucket would do to the objects that a rewind restores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hazard<'a> {
+    /// They would be locked.
+    Retention(DefaultRetention),
+    /// The lifecycle rule with this id could expire them.
+    Expiration(&'a str),
+    /// They would be sent to the target with this name.
+    Replication(&'a str),
+}
+
+impl Hazard<'_> {
+    /// The setting that causes the hazard.
+    pub fn setting(self) -> SettingKind {
+        match self {
+            Hazard::Retention(_) => SettingKind::ObjectLock,
+            Hazard::Expiration(_) => SettingKind::Lifecycle,
+            Hazard::Replication(_) => SettingKind::Replication,
+        }
+    }
+}
+
+impl BucketRecord {
+    /// Returns what the bucket's settings would do to restored objects with this prefix. Each setting appears at most once.
+    pub fn hazards(&self, prefix: &str) -> Vec<Hazard<'_>> {
+        let overlaps = |other: &str| other.starts_with(prefix) || prefix.starts_with(other);
+        let retention = self.object_lock.and_then(|lock| lock.default);
+
+        let mut lifecycle_rules = self.lifecycle.iter().flat_map(|rules| rules.enabled());
+        let expiration = lifecycle_rules.find(|rule| {
+            (rule.days.is_some() || rule.date_ms.is_some()) && overlaps(rule.key_prefix())
+        });
+
+        let mut replication_rules = self.replication_rules().iter();
+        let replication = replication_rules.find(|rule| rule.is_enabled && overlaps(&rule.prefix));
+
+        let hazards = [
+            retention.map(Hazard::Retention),
+            expiration.map(|rule| Hazard::Expiration(&rule.id)),
+            replication.map(|rule| Hazard::Replication(&rule.target)),
+        ];
+        hazards.into_iter().flatten().collect()
+    }
+
+    /// Returns the last change of each setting that has changed from the start of a second on.
+    pub fn settings_changed_since(&self, second: u64) -> impl Iterator<Item = &SettingChange> {
+        let changes = self.setting_changes.iter();
+        changes.filter(move |change| change.changed_ms / 1000 >= second)
+    }
+
+    /// Returns a change since the view of `rewind` that has caused a hazard, and to which the operator has not agreed.
+    pub fn unaccepted_change(&self, rewind: &RewindRecord) -> Option<&SettingChange> {
+        let hazards = self.hazards(&rewind.prefix);
+        self.settings_changed_since(rewind.to_s).find(|change| {
+            let is_hazard = hazards.iter().any(|it| it.setting() == change.setting());
+            is_hazard && change.changed_ms > rewind.accepted_settings_ms
+        })
+    }
+}
+
+impl<R: Reader> Transaction<'_, R> {
+    pub(super) fn latest_rewind(&self, bucket: &str) -> Result<Option<RewindRecord>> {
+        self.record(&key::rewind(bucket))
+    }
+
+    pub(super) fn running_rewind(&self, bucket: &str) -> Result<Option<RewindRecord>> {
+        Ok(self.latest_rewind(bucket)?.filter(RewindRecord::is_running))
+    }
+
+    pub(crate) fn save_rewind(&mut self, command: SaveRewind) -> Result<Outcome> {
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let history = self.history(&bucket.name);
+        let Some(history) = history.filter(|_| bucket.keeps_history()) else {
+            return refused(HistoryRefusal::NoWindow);
+        };
+        let latest = self.latest_rewind(&bucket.name)?;
+        let mut rewind = command.rewind;
+
+        if command.is_new {
+            let has_view = history.has_view(rewind.to_s)
+                && history.has_view(rewind.started_s)
+                && bucket.dropped_span(rewind.to_s).is_none();
+            if latest.as_ref().is_some_and(RewindRecord::is_running) {
+                return refused(HistoryRefusal::RewindRunning);
+            }
+            if !has_view {
+                return refused(HistoryRefusal::NoView);
+            }
+            if bucket.unaccepted_change(&rewind).is_some() {
+                return refused(HistoryRefusal::SettingsChanged);
+            }
+        } else {
+            match &latest {
+                Some(latest) if latest.id == rewind.id && latest.is_running() => {}
+                Some(latest) if latest.id == rewind.id && command.gives_up => {
+                    rewind = latest.clone()
+                }
+                _ => return Ok(Outcome::RecordChanged),
+            }
+        }
+
+        if self.has_generation(REWIND_GENERATION) {
+            let held_before = latest.map(|latest| latest.held_views).unwrap_or_default();
+            rewind.held_views = if command.gives_up {
+                Vec::new()
+            } else {
+                held_views_after(&rewind, held_before)
+            };
+            if !rewind.is_running() && rewind.ended_s == 0 {
+                rewind.ended_s = history.clock_s;
+            }
+        }
+        self.rows.put(key::rewind(&bucket.name), rewind.to_row());
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn rewind_keys(
+        &mut self,
+        command: &RewindKeys,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let running = self.running_rewind(&bucket.name)?;
+        let Some(rewind) = running.filter(|rewind| rewind.id == command.rewind_id) else {
+            return Ok(Outcome::RecordChanged);
+        };
+        if command.keys.len() > REWIND_BATCH_KEYS {
+            return Ok(Outcome::InvalidRecord);
+        }
+        if bucket.unaccepted_change(&rewind).is_some() {
+            return refused(HistoryRefusal::SettingsChanged);
+        }
+
+        self.caller = Some(Box::new(rewind.caller_of_changes()));
+        let mut outcomes = Vec::with_capacity(command.keys.len());
+        for key in &command.keys {
+            outcomes.push(match Name::new(&bucket.name, &key.key) {
+                Ok(name) => self.rewind_key(name, &bucket, &rewind, key.version_id, changes)?,
+                Err(_) => KeyOutcome::Refused(Outcome::InvalidKey),
+            });
+        }
+        Ok(Outcome::Rewound(outcomes))
+    }
+
+    fn rewind_key(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        rewind: &RewindRecord,
+        version_id: Bytes16,
+        changes: &mut Vec<Change>,
+    ) -> Result<KeyOutcome> {
+        let Some(difference) = Difference::find(&self.rows, bucket, name, rewind)? else {
+            return Ok(KeyOutcome::Unchanged);
+        };
+        if difference.overtaken_by.is_some() {
+            return Ok(KeyOutcome::Overtaken);
+        }
+        if bucket.versioning() == Versioning::Suspended {
+            return Ok(KeyOutcome::VersioningSuspended);
+        }
+
+        let outcome = if let Some(earlier) = difference.earlier {
+            let owners_max = if rewind.is_from_node() {
+                OWNERS_MAX
+            } else {
+                OWNERS_FOR_REWINDS_MAX
+            };
+            self.restore_object(name, bucket, &earlier, (version_id, owners_max), changes)?
+        } else {
+            let delete = DeleteVersion {
+                bucket: bucket.name.clone(),
+                key: name.key().to_owned(),
+                selector: Some(Selector::Current(true)),
+                marker_version_id: version_id,
+                ..DeleteVersion::default()
+            };
+            self.delete_version(&delete, changes)?
+        };
+
+        Ok(match outcome {
+            Outcome::Written { .. } => KeyOutcome::Restored,
+            Outcome::Deleted { .. } => KeyOutcome::Deleted,
+            refusal => KeyOutcome::Refused(refusal),
+        })
+    }
+
+    /// Adds a version that equals the `earlier` object of a key, and shares its blobs.
+    fn restore_object(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        earlier: &VersionRecord,
+        (version_id, owners_max): (Bytes16, usize),
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let mut version = earlier.restored_in(bucket, version_id);
+        let (state, refused) = self.state_for_write(name, bucket, None)?;
+        if let Some(refusal) = refused.or_else(|| self.refuse_object(bucket, &version, &state)) {
+            return Ok(refusal);
+        }
+
+        // The bytes are on the drives already, so a blob may be damaged, unencrypted, or on another class of drives.
+        let source = BlobSource::all_of(name.bucket(), name.key(), earlier).read(&self.rows)?;
+        if size_of_blobs(&source) != earlier.size {
+            return Ok(Outcome::InvalidRecord);
+        }
+        if !self.have_fewer_owners(&source, owners_max)? {
+            return Ok(Outcome::CannotShare);
+        }
+        for OwnedBlob { blob, .. } in &source {
+            // Key rotation may have passed the place of the new version, so its keys must be current.
+            if blob.key.is_some() && !self.are_encrypted(std::slice::from_ref(blob))? {
+                return Ok(Outcome::NotEncrypted);
+            }
+        }
+
+        // Both steps may rewrite the key's newest version, so read its state again afterwards.
+        version.blobs = self.share(source, changes)?;
+        self.restore_acl(name, bucket, earlier, version.grants, changes)?;
+        let state = self.key_state(name, bucket.versioning())?;
+
+        let kind = match version.part_count {
+            0 => EventKind::Put,
+            _ => EventKind::CompleteUpload,
+        };
+        engine::reach!("rewind-shares-blobs");
+        let version = self.add_version(name, bucket, state, version, kind, changes)?;
+        Ok(Outcome::Written { version })
+    }
+
+    /// Gives the original version its ACL back, if the bucket keeps that version. It would otherwise stay public under its id.
+    fn restore_acl(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        earlier: &VersionRecord,
+        grants: u32,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        if !bucket.has_acls() || bucket.versioning() != Versioning::Enabled {
+            return Ok(());
+        }
+
+        let original = read::version_with_identity(&self.rows, name, earlier.identity())?;
+        if let Some((_, original)) = original.filter(|(_, it)| it.grants != grants) {
+            let version = VersionRecord { grants, ..original };
+            self.rewrite(name, bucket, version, EventKind::PutAcl, changes)?;
+        }
+        Ok(())
+    }
+}
+
+impl VersionRecord {
+    /// Returns the version, without blobs, with which a rewind restores this object in a bucket.
+    pub fn restored_in(&self, bucket: &BucketRecord, version_id: Bytes16) -> VersionRecord {
+        VersionRecord {
+            version_id,
+            size: self.size,
+            md5: self.md5,
+            part_count: self.part_count,
+            headers: self.headers.clone(),
+            checksum: self.checksum.clone(),
+            storage_class: self.storage_class.clone(),
+            tags: self.tags.clone(),
+            grants: if bucket.accepts_grants() {
+                self.grants
+            } else {
+                0
+            },
+            ..VersionRecord::default()
+        }
+    }
+}
+
+/// Returns the views that a bucket holds once `rewind` is saved.
+fn held_views_after(rewind: &RewindRecord, mut held: Vec<HeldView>) -> Vec<HeldView> {
+    if rewind.has_succeeded() {
+        held.retain(|view| view.to_s != rewind.to_s || !view.prefix.starts_with(&rewind.prefix));
+        return held;
+    }
+
+    let own = HeldView {
+        to_s: rewind.to_s,
+        prefix: rewind.prefix.clone(),
+    };
+    if !held.contains(&own) {
+        held.push(own);
+    }
+
+    // Holding a view keeps all later ones too, so the latest can be forgotten if the oldest is held for every key.
+    if held.len() > HELD_VIEWS_MAX {
+        held.sort_by_key(|view| view.to_s);
+        held.pop();
+        held[0].prefix.clear();
+    }
+    held
+}

@@ -1,0 +1,310 @@
+//! Says what a rewind would do, a page at a time. The last page also says what would stop it, and what could harm its objects.
+
+use raft::state::catalog::history::difference::{Difference, DifferenceKind};
+use raft::state::catalog::history::rewind::Hazard;
+use raft::state::generation::SHARING_GENERATION;
+use raft::state::record::{
+    BucketRecord, HistoryRecord, LockMode, RewindRecord, UsageRecord, Versioning,
+};
+use s3::http::time::iso8601_seconds;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::report;
+use super::rewind::{RewindRequest, RewindTotals, prepare};
+use crate::admin::Admin;
+use crate::cluster::RpcResult;
+use crate::text::{bytes, counted, quoted};
+
+/// A key that a rewind would change. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct AffectedKey {
+    /// The key.
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// The size of the object that would be written, or else deleted, bytes.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+}
+
+/// A key that a rewind leaves alone, because a client has changed it since the preview began. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct SkippedKey {
+    /// The key.
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// The second of the first such change, since 1970.
+    #[prost(uint64, tag = "2")]
+    pub changed_s: u64,
+    /// Who has made that change.
+    #[prost(string, tag = "3")]
+    pub caller: String,
+}
+
+/// A setting of the bucket that has changed after the chosen time. A rewind does not restore settings. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct ChangedSetting {
+    /// The setting's name.
+    #[prost(string, tag = "1")]
+    pub setting: String,
+    /// The second of its last change, since 1970.
+    #[prost(uint64, tag = "2")]
+    pub changed_s: u64,
+    /// Who has made that change.
+    #[prost(string, tag = "3")]
+    pub caller: String,
+    /// How the setting would lock, expire or replicate the restored objects. If this is present, the operator must agree.
+    #[prost(string, optional, tag = "4")]
+    pub hazard: Option<String>,
+}
+
+/// The response of [`crate::admin::api::PreviewRewind`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct RewindPreview {
+    /// The objects that were deleted, and would return.
+    #[prost(message, repeated, tag = "1")]
+    pub returning: Vec<AffectedKey>,
+    /// The objects that would get their earlier bytes, headers, tags and ACL.
+    #[prost(message, repeated, tag = "2")]
+    pub changing: Vec<AffectedKey>,
+    /// The objects that were created, and would be deleted.
+    #[prost(message, repeated, tag = "3")]
+    pub going: Vec<AffectedKey>,
+    /// `after` for the next page; absent on the last.
+    #[prost(string, optional, tag = "4")]
+    pub next: Option<String>,
+    /// The second whose state was compared, since 1970.
+    #[prost(uint64, tag = "5")]
+    pub since_s: u64,
+    /// By how much the keys of this page would grow the history, bytes.
+    #[prost(uint64, tag = "6")]
+    pub history_bytes: u64,
+    /// The keys that differ too, but that clients have changed from `since_s` on.
+    #[prost(message, repeated, tag = "7")]
+    pub skipped: Vec<SkippedKey>,
+    /// The sums over this page and the earlier ones. Pass them with the request for the next page.
+    #[prost(message, optional, tag = "8")]
+    pub totals: Option<RewindTotals>,
+    /// On the last page: the settings that have changed after the chosen time.
+    #[prost(message, repeated, tag = "9")]
+    pub settings: Vec<ChangedSetting>,
+    /// On the last page: the value of `accepted_settings_ms` that agrees to those settings.
+    #[prost(uint64, tag = "10")]
+    pub settings_ms: u64,
+    /// On the last page: what would keep the rewind from succeeding, each with its cure.
+    #[prost(string, repeated, tag = "11")]
+    pub obstacles: Vec<String>,
+    /// On the last page: the reasons to think twice.
+    #[prost(string, repeated, tag = "12")]
+    pub warnings: Vec<String>,
+}
+
+pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<RewindPreview> {
+    let mut totals = request.totals.unwrap_or_default();
+    let (bucket, rewind) = prepare(admin, request).await?;
+    let (differences, next) = admin.metadata.differences(&bucket.name, &rewind).await?;
+
+    let mut preview = RewindPreview {
+        next,
+        since_s: rewind.started_s,
+        ..RewindPreview::default()
+    };
+    for difference in differences {
+        preview.add(difference, bucket.versioning(), &mut totals);
+    }
+    totals.history_bytes = totals.history_bytes.saturating_add(preview.history_bytes);
+    preview.totals = Some(totals);
+    if preview.next.is_some() {
+        return Ok(preview);
+    }
+
+    let usage = admin.metadata.usage(&bucket.name).await?;
+    preview.list_settings(&bucket, &rewind);
+    preview.check_quota(&bucket, &usage, &totals);
+    preview.check_limit(
+        &bucket,
+        &rewind,
+        &usage.history.unwrap_or_default(),
+        &totals,
+    );
+    preview.warn_of_time(&rewind, &totals);
+
+    let misdated_to_s = report(admin, bucket.name.clone()).await?.misdated_to_s;
+    if misdated_to_s.is_some_and(|last_s| rewind.to_s <= last_s) {
+        let warning =
+            "the clock was wrong within the window, so this view may be older than its name";
+        preview.warnings.push(warning.to_owned());
+    }
+    if admin.metadata.generation() < SHARING_GENERATION {
+        preview.warnings.push(format!(
+            "until all nodes are upgraded, a rewind copies its objects, so it needs room for {}",
+            bytes(totals.restored_bytes)
+        ));
+    }
+    Ok(preview)
+}
+
+impl RewindPreview {
+    /// Puts a difference into its list, and counts it. A caller has sent the `totals`, so they may be anything.
+    fn add(&mut self, difference: Difference, versioning: Versioning, totals: &mut RewindTotals) {
+        if let Some(change) = difference.overtaken_by {
+            self.skipped.push(SkippedKey {
+                key: difference.key,
+                changed_s: change.second,
+                caller: change.caller.to_string(),
+            });
+            return;
+        }
+
+        let add = |total: &mut u64, more: u64| *total = total.saturating_add(more);
+        let restored_bytes = difference.earlier.as_ref().map_or(0, |object| object.size);
+        add(&mut totals.restored_bytes, restored_bytes);
+        add(&mut totals.replaced_bytes, difference.present_size);
+        add(
+            &mut totals.written_in_second,
+            difference.is_written_in_second.into(),
+        );
+
+        // In a versioned bucket, the replaced objects stay as versions.
+        self.history_bytes += difference.snapshot_bytes;
+        if versioning == Versioning::Unversioned {
+            self.history_bytes += difference.present_size;
+        }
+
+        let (list, count) = match difference.kind {
+            DifferenceKind::Deleted => (&mut self.returning, &mut totals.returning),
+            DifferenceKind::Changed => (&mut self.changing, &mut totals.changing),
+            DifferenceKind::Created => (&mut self.going, &mut totals.going),
+        };
+        add(count, 1);
+        list.push(AffectedKey {
+            size: difference.size(),
+            key: difference.key,
+        });
+    }
+
+    /// Lists the settings that have changed after the chosen time, and warns of the older ones that are harmful too.
+    fn list_settings(&mut self, bucket: &BucketRecord, rewind: &RewindRecord) {
+        let mut hazards = bucket.hazards(&rewind.prefix);
+        for change in bucket.settings_changed_since(rewind.to_s) {
+            let mut caused = hazards.extract_if(.., |it| it.setting() == change.setting());
+            self.settings.push(ChangedSetting {
+                setting: change.setting().name().to_owned(),
+                changed_s: change.changed_ms / 1000,
+                caller: change.caller.to_string(),
+                hazard: caused.next().map(describe),
+            });
+        }
+
+        self.settings_ms = bucket.settings_changed_ms();
+        self.warnings.extend(hazards.into_iter().map(describe));
+    }
+
+    /// Adds an obstacle for each quota that the rewind would exceed. Every version counts in full, even if it shares its bytes.
+    fn check_quota(&mut self, bucket: &BucketRecord, record: &UsageRecord, totals: &RewindTotals) {
+        let (more_objects, more_bytes) = match bucket.versioning() {
+            Versioning::Unversioned => (
+                totals.returning.saturating_sub(totals.going),
+                totals.restored_bytes.saturating_sub(totals.replaced_bytes),
+            ),
+            _ => (
+                totals.returning.saturating_add(totals.changing),
+                totals.restored_bytes,
+            ),
+        };
+
+        let name = &bucket.name;
+        if !record.allows(0, more_bytes) {
+            let needed_bytes = record.usage.bytes().saturating_add(more_bytes);
+            self.obstacles.push(format!(
+                "the bucket would grow to {}, beyond its quota of {}. Raise the quota with \
+                 `hamster quota {name} --bytes {needed_bytes}`",
+                bytes(needed_bytes),
+                bytes(record.quota.bytes)
+            ));
+        }
+        if !record.allows(more_objects, 0) {
+            let needed = record.usage.objects.saturating_add(more_objects);
+            self.obstacles.push(format!(
+                "the bucket would have {needed} objects, beyond its quota of {}. Raise the quota with \
+                 `hamster quota {name} --objects {needed}`",
+                record.quota.objects
+            ));
+        }
+    }
+
+    /// Says if the history would reach its limit. That does not stop a rewind that is started on a node.
+    fn check_limit(
+        &mut self,
+        bucket: &BucketRecord,
+        rewind: &RewindRecord,
+        history: &HistoryRecord,
+        totals: &RewindTotals,
+    ) {
+        let needed_bytes = history.bytes.saturating_add(totals.history_bytes);
+        let replaces_objects = totals.changing > 0 || totals.going > 0;
+        if history.limit_bytes == 0 || needed_bytes < history.limit_bytes || !replaces_objects {
+            return;
+        }
+
+        let name = &bucket.name;
+        let problem = format!(
+            "the history keeps what a rewind replaces, and would grow to {}, beyond its limit of {}",
+            bytes(needed_bytes),
+            bytes(history.limit_bytes)
+        );
+        if rewind.is_from_node() {
+            self.warnings.push(format!(
+                "{problem}. The rewind goes on, but clients then cannot replace or delete objects \
+                 until you run `hamster history {name}` with --drop-after or a higher --limit"
+            ));
+        } else if rewind.caller.is_some() {
+            self.obstacles.push(format!(
+                "{problem}. Run `hamster rewind` on a node's machine, with --data-dir, where the \
+                 limit does not stop it"
+            ));
+        } else {
+            self.obstacles.push(format!(
+                "{problem}. Raise the limit with `hamster history {name} --limit`"
+            ));
+        }
+    }
+
+    /// Warns if the chosen second cuts off objects that were written within it.
+    fn warn_of_time(&mut self, rewind: &RewindRecord, totals: &RewindTotals) {
+        if totals.written_in_second > 0 {
+            self.warnings.push(format!(
+                "the rewind goes back to the start of the second {}, and so undoes the writes of {} \
+                 within that second. To keep them, rewind to {}",
+                iso8601_seconds(rewind.to_s),
+                counted(totals.written_in_second, "object"),
+                iso8601_seconds(rewind.to_s + 1)
+            ));
+        }
+    }
+}
+
+fn describe(hazard: Hazard<'_>) -> String {
+    match hazard {
+        Hazard::Retention(retention) => {
+            let period = match retention.years {
+                0 => counted(retention.days, "day"),
+                years => counted(years, "year"),
+            };
+            let mode = match retention.mode() {
+                LockMode::Compliance => "COMPLIANCE, which nobody can lift",
+                LockMode::Governance => "GOVERNANCE",
+            };
+            format!("the default retention would lock restored objects for {period} ({mode})")
+        }
+        Hazard::Expiration(rule) => {
+            format!(
+                "the lifecycle rule {} could expire restored objects",
+                quoted(rule)
+            )
+        }
+        Hazard::Replication(target) => {
+            format!("restored objects would be replicated to the target {target}")
+        }
+    }
+}
