@@ -1,7 +1,7 @@
 //! The change feed, which carries applied changes and command outcomes from the apply thread to each core, in log
 //! order.
 //!
-//! Also tracks each core's position in the feed, and maps a command to the partition that determines its home core.
+//! Also tracks each core's position in the feed.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -234,23 +234,28 @@ pub fn reclaiming_core(row: Bytes16, cores: usize) -> usize {
 
 /// The cores that must learn of a change.
 #[derive(Clone, Copy, PartialEq)]
-enum Audience {
+enum Audience<'a> {
     AllCores,
-    /// The home core of the command's key.
-    Home,
+    /// The home core of this key.
+    HomeOf {
+        bucket: &'a str,
+        key: &'a str,
+    },
     /// The core that reclaims the blobs of this row of the reclaim queue.
     ReclaimerOf(Bytes16),
     Nobody,
 }
 
-fn audience(change: &Change) -> Audience {
+fn audience(change: &Change) -> Audience<'_> {
     match change {
         Change::Bucket { .. }
         | Change::AccessKey { .. }
         | Change::Members(_)
         | Change::Settings(_)
         | Change::Encryption(_) => Audience::AllCores,
-        Change::Key { .. } | Change::Blobs { .. } => Audience::Home,
+        Change::Key { bucket, key, .. } | Change::Blobs { bucket, key } => {
+            Audience::HomeOf { bucket, key }
+        }
         Change::Reclaim(ReclaimEntry { row, .. }) => Audience::ReclaimerOf(*row),
         // Uploads are read from the store; no core caches them.
         Change::Upload { .. } => Audience::Nobody,
@@ -267,9 +272,9 @@ pub fn may_receive(core: usize, cores: usize, change: &Change) -> bool {
     }
 }
 
-/// Routes one command's changes to the per-core updates. `home` is the home core of the command's key; a command
-/// changes at most one key.
-pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change>) {
+/// Routes one command's changes to the per-core updates. A copy, a rewind or the repair of a shared blob changes several keys,
+/// which may have different home cores.
+pub fn distribute(updates: &mut [Applied], changes: &mut Vec<Change>) {
     let cores = updates.len();
     for change in changes.drain(..) {
         match audience(&change) {
@@ -278,11 +283,8 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
                     update.changes.push(change.clone());
                 }
             }
-            Audience::Home => {
-                debug_assert!(
-                    may_receive(home, cores, &change),
-                    "a command changes only the key of its scope"
-                );
+            Audience::HomeOf { bucket, key } => {
+                let home = home_core(partition_of_key(bucket, key.as_bytes()), cores);
                 updates[home].changes.push(change);
             }
             Audience::ReclaimerOf(row) => updates[reclaiming_core(row, cores)].changes.push(change),

@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use engine::drives::{IoSource, NodeDrives};
 use engine::ids::Origin;
 use engine::io::{Receiver, Sender, mailbox, now, preemption_point, sleep, spawn_worker};
-use engine::placement::home_core;
 pub use replayer::{Replayer, Store};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
@@ -557,11 +556,6 @@ impl<K: Kv> ApplyThread<K> {
             transaction.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
             for command in commands {
                 let id = command.command_id;
-                let partition = command
-                    .kind
-                    .as_ref()
-                    .and_then(|kind| kind.scope().partition())
-                    .unwrap_or_default();
                 let shards = command
                     .kind
                     .as_ref()
@@ -598,7 +592,7 @@ impl<K: Kv> ApplyThread<K> {
                     Change::Reclaim(released) => released.blob.is_held_by(self.drives.node),
                     _ => true,
                 });
-                distribute(updates, home_core(partition, updates.len()), &mut changes);
+                distribute(updates, &mut changes);
                 if let Some(origin) = origin
                     && origin.node == self.drives.node
                     && let Some(update) = updates.get_mut(usize::from(origin.core))

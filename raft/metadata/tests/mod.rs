@@ -707,9 +707,26 @@ fn updates_go_to_the_home_core_and_buckets_to_all() {
         home_core(partition_of_key("b", b"k"), 4),
         "a command's home is its key's"
     );
-    crate::consensus::feed::distribute(&mut updates, home, &mut changes);
+    crate::consensus::feed::distribute(&mut updates, &mut changes);
     for (core, updates) in updates.iter().enumerate() {
         assert_eq!(updates.changes.len(), if core == home { 2 } else { 1 });
+    }
+}
+
+#[test]
+fn each_key_of_a_command_is_updated_at_its_own_home_core() {
+    use crate::consensus::feed::{Applied, distribute, may_receive};
+
+    let mut updates: Vec<Applied> = (0..4).map(|_| Applied::default()).collect();
+    let change = |number: u32| Change::Blobs {
+        bucket: "b".to_owned(),
+        key: number.to_string(),
+    };
+    distribute(&mut updates, &mut (0..100).map(change).collect());
+
+    for (core, update) in updates.iter().enumerate() {
+        assert!(!update.changes.is_empty());
+        assert!(update.changes.iter().all(|it| may_receive(core, 4, it)));
     }
 }
 

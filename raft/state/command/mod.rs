@@ -89,7 +89,8 @@ impl Stamp {
 /// seen the change before the caller is answered.
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'a> {
-    /// The versions or uploads of one key, which only the key's home core caches.
+    /// The versions or uploads of one key, which only the key's home core caches. The records of a shared blob may change in
+    /// other keys too, but no client can see that, so the caller does not wait for their cores.
     Key { bucket: &'a str, key: &'a str },
     /// A bucket's record, which every core caches.
     Bucket(&'a str),
