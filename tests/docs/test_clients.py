@@ -101,6 +101,11 @@ def back_up_with_restic(desk, page):
     )
     assert snapshot not in keys_in("backups")
 
+    repository = keys_in("backups")
+    desk.administrator(page).follow("Survive ransomware")
+    assert keys_in("backups") == repository
+    assert "no errors were found" in terminal.run("restic check --read-data")
+
 
 def mount_with_s3fs(desk, page):
     setup, mount, unmount = page.blocks("Mount a bucket with s3fs-fuse")
