@@ -73,6 +73,11 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     {
         return Ok(reply);
     }
+
+    // This is how an operator replaces a data key that has leaked, and a shared blob would keep that key.
+    if reencrypts {
+        return request.copy_bytes(ex).await;
+    }
     request.copy(ex).await
 }
 
