@@ -10,6 +10,7 @@ import { keysPage } from "./pages/keys.js";
 import { objectPage } from "./pages/object.js";
 import { objectsPage } from "./pages/objects.js";
 import { overviewPage } from "./pages/overview.js";
+import { recoveryPage } from "./pages/recovery.js";
 import { brand, returnFromProvider, signInPage } from "./pages/sign-in.js";
 import { cancelTasks, interruptTasks, taskPanel } from "./lib/tasks.js";
 import { tracePage } from "./pages/trace.js";
@@ -21,7 +22,13 @@ const SECTIONS = [
   {
     name: "buckets",
     title: "Buckets",
-    pages: { buckets: bucketsPage, bucket: bucketPage, objects: objectsPage, object: objectPage },
+    pages: {
+      buckets: bucketsPage,
+      bucket: bucketPage,
+      history: recoveryPage,
+      objects: objectsPage,
+      object: objectPage,
+    },
   },
   { name: "keys", title: "Keys", needsAdmin: true, pages: { keys: keysPage } },
   { name: "trace", title: "Trace", needsAdmin: true, pages: { trace: tracePage } },

@@ -643,9 +643,18 @@ def test_an_earlier_time_is_browsed_and_restored(fresh, cluster, bucket):
     expect(names(console)).to_have_text(["deep/", "replaced", "same", "tagged"])
     archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download as zip"))))
     assert archive.read("replaced") == b"logs/replaced"
-    console.submit("Restore this folder", "Restore")
-    console.button("Replace", console.dialog).click()
-    console.sees("Restored 3 of 3 objects.")
+    if cluster.name == "restricted":
+        expect(console.page.get_by_role("link", name="History", exact=True)).to_have_count(0)
+        expect(console.button("Rewind this folder")).to_have_count(0)
+        console.submit("Restore this folder", "Restore")
+        console.button("Replace", console.dialog).click()
+        console.sees("Restored 3 of 3 objects.")
+    else:
+        expect(console.button("Restore this folder")).to_have_count(0)
+        console.submit("Rewind this folder", "Rewind", {"Keep the objects that were added later": True})
+        console.sees("done Rewind of the objects under logs/", console.card("Latest rewind"))
+        console.sees("3 restored", console.card("Latest rewind"))
+        console.go(f"objects?bucket={bucket.name}&prefix=logs/&at={second}")
     assert bucket.keys() == ["a", "logs/deep/deleted", "logs/later", "logs/replaced", "logs/same", "logs/tagged"]
     assert bucket.s3.get_object(Bucket=bucket.name, Key="logs/tagged")["TagCount"] == 1
     assert bucket.get("logs/replaced") == b"logs/replaced"

@@ -1,11 +1,11 @@
 // Restores objects and folders: from a view of an earlier time, or from the versions under their
-// delete markers. A restore is a copy.
+// delete markers. A restore is a copy on the node. For whole folders, administrators have the rewind.
 
 import { orNull, s3 } from "../lib/api.js";
 import { OBJECTS_MAX, copyObject, tagHeader } from "./copy.js";
 import { keepsVersions } from "./delete.js";
 import { counted, exactTime, number } from "../lib/format.js";
-import { expand, viewName } from "../lib/listing.js";
+import { expand } from "../lib/listing.js";
 import { CHANGES, startTask } from "../lib/tasks.js";
 import { dialog, h, nameList, notice } from "../lib/ui.js";
 import { writeAll } from "./write.js";
@@ -92,10 +92,10 @@ function start(bucket, plan) {
 }
 
 /**
- * Asks whether to restore some entries of a listing, and starts that. They are those of the second
- * `at`, or else of a listing with deleted objects.
+ * Asks whether to restore some entries of a listing, and starts that. They are those of `view`,
+ * which shows the second `at`, or else of a listing with deleted objects.
  */
-export async function restoreDialog(bucket, entries, at) {
+export async function restoreDialog(bucket, entries, at, view) {
   const isSuspended = (await keepsVersions(bucket)) === "Suspended";
   const effect = at
     ? `Objects that have been deleted or changed since ${exactTime(at * 1000)} are copied back. Objects that were created later stay.`
@@ -108,9 +108,7 @@ export async function restoreDialog(bucket, entries, at) {
     h("small", "Metadata and tags are restored. ACLs and retention are not."),
   ];
   const plan = (task) =>
-    at
-      ? planFromView(task, bucket, entries, viewName(bucket, at))
-      : planFromVersions(task, bucket, entries);
+    at ? planFromView(task, bucket, entries, view) : planFromVersions(task, bucket, entries);
   const submit = () => start(bucket, plan);
   const title = `Restore ${counted(entries.length, "item")}?`;
   return dialog(title, content, { action: "Restore", submit });

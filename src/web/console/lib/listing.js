@@ -4,10 +4,13 @@ import { s3 } from "./api.js";
 
 export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 
-/** Returns the name under which a bucket can be read as it was at a second since 1970. */
-export function viewName(bucket, second) {
+/**
+ * Returns the name under which a bucket can be read as it was at a second since 1970. `rights` are
+ * those of a place in the bucket. They have the stem of the name, which is shortened for long names.
+ */
+export function viewName(bucket, rights, second) {
   const time = new Date(second * 1000).toISOString().replace(/[-:]|\.000/g, "");
-  return `${bucket}--at-${time.toLowerCase()}`;
+  return `${rights.viewStem ?? bucket}--at-${time.toLowerCase()}`;
 }
 
 function entryOf(element) {

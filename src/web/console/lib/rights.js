@@ -30,7 +30,8 @@ function inBatches(places, actionCount) {
 /**
  * Returns the rights at each place, which is a `bucket`, with a `path` and `is_object` for a part
  * of it. `may(...actions)` is true if all of these actions may succeed. Actions lack `s3:`.
- * `historyFrom` is the first second of the bucket's history, if it keeps one.
+ * `historyFrom` is the first second of the bucket's history, if it keeps one. `viewStem` is what
+ * the names of its views begin with.
  */
 export async function rightsOf(places, actions = []) {
   const all = [];
@@ -47,6 +48,7 @@ export async function rightsOf(places, actions = []) {
           may,
           isPublic: answer.is_public,
           historyFrom: answer.history_from_s,
+          viewStem: answer.view_stem,
           entrances: answer.entrances,
         });
       }

@@ -1,6 +1,6 @@
 // The list of buckets, and the header that the pages of one bucket share.
 
-import { allPages, s3, session } from "../lib/api.js";
+import { allPages, mayOperate, s3, session } from "../lib/api.js";
 import { bytes, href, number, time } from "../lib/format.js";
 import { bucketRights, publicBadge, rightsAt, withRights } from "../lib/rights.js";
 import {
@@ -33,7 +33,13 @@ export function bucketHeader(bucket, current, rights, actions) {
       [name(bucket), withRights("span.mark", rights, publicBadge)],
       withRights(".actions", rights, actions),
     ),
-    h("nav.tabs", { "aria-label": "Bucket" }, tab("objects", "Objects"), tab("bucket", "Settings")),
+    h(
+      "nav.tabs",
+      { "aria-label": "Bucket" },
+      tab("objects", "Objects"),
+      mayOperate() && tab("history", "History"),
+      tab("bucket", "Settings"),
+    ),
   ];
 }
 

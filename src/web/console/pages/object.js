@@ -336,8 +336,21 @@ function blobRow(blob) {
   return [
     String(blob.part || 1),
     bytes(blob.bytes),
-    [h(".actions", boxes), h("small", `A read needs ${blob.data_shards} of these.`)],
+    [h(".actions", boxes), h("small", `A read needs ${blob.data_shards} of these.${sharing(blob)}`)],
   ];
+}
+
+function sharing({ shared_with: owners = [] }) {
+  if (owners.length === 0) return "";
+
+  const names = new Set(owners.map(ownerName));
+  return ` The same shards hold ${[...names].join(", ")}. Such a copy is not a second protection.`;
+}
+
+function ownerName({ bucket, key, version, upload_id: uploadId }) {
+  if (uploadId) return `an upload to ${bucket}/${key}`;
+  if (!version) return `${bucket}/${key} in the history`;
+  return version === "null" ? `${bucket}/${key}` : `a version of ${bucket}/${key}`;
 }
 
 function objectActions(object, may) {

@@ -1,12 +1,13 @@
 // Browses a bucket by prefix, and acts on a selection of its objects and folders.
 
-import { download, downloadArchive, s3 } from "../lib/api.js";
+import { download, downloadArchive, mayOperate, s3 } from "../lib/api.js";
 import { bucketHeader } from "./buckets.js";
 import { copyDialog } from "../dialogs/copy.js";
 import { deleteDialog } from "../dialogs/delete.js";
 import { bytes, counted, exactTime, href, localTime, number, time } from "../lib/format.js";
 import { folderOf, listPage, measure, viewName } from "../lib/listing.js";
 import { restoreDialog } from "../dialogs/restore.js";
+import { rewindDialog } from "../dialogs/rewind.js";
 import { rightsAt, rightsOf, withRights } from "../lib/rights.js";
 import {
   badge,
@@ -34,7 +35,7 @@ const SORTED_MAX = 10000;
 /** The node's limits on a zip file. */
 const ARCHIVE_OBJECTS_MAX = 50000;
 const ARCHIVE_KEY_BYTES_MAX = 8 << 20;
-const FOLDER_ACTIONS = [
+export const FOLDER_ACTIONS = [
   "GetObject",
   "ListBucket",
   "ListBucketVersions",
@@ -54,18 +55,22 @@ const SECOND_MAX = 253402300799;
 const COLUMNS = { name: "Name", size: "Size", modified: "Modified" };
 
 /** Returns the bucket to read: `at` is the second of a view, if the page shows one. */
-const sourceOf = ({ bucket, at }) => (at ? viewName(bucket, at) : bucket);
+const sourceOf = ({ bucket, at }, rights) => (at ? viewName(bucket, rights, at) : bucket);
 
-export function breadcrumbs({ bucket, at }, folder, ...marks) {
+/** Returns the second that an address names, if it is valid. */
+export const parseSecond = (at) => (at >= 1 && at <= SECOND_MAX ? Math.trunc(at) : undefined);
+
+/** `tab` is the page to which the links lead. */
+export function breadcrumbs({ bucket, at, tab = "objects" }, folder, ...marks) {
   const parts = folder.split("/").slice(0, -1);
   const crumb = (part, index) => {
     const prefix = `${parts.slice(0, index + 1).join("/")}/`;
-    return [" / ", h("a", { href: href("objects", { bucket, prefix, at }) }, name(part || "(empty)"))];
+    return [" / ", h("a", { href: href(tab, { bucket, prefix, at }) }, name(part || "(empty)"))];
   };
   return h(
     "nav.crumbs",
     { "aria-label": "Folders" },
-    h("a", { href: href("objects", { bucket, at }) }, name(bucket)),
+    h("a", { href: href(tab, { bucket, at }) }, name(bucket)),
     marks,
     parts.map(crumb),
   );
@@ -117,9 +122,10 @@ class Folder {
   #cursor;
   #loading = Promise.resolve();
 
-  constructor(place) {
-    const { prefix, deleted } = place;
-    this.query = { bucket: sourceOf(place), prefix, delimiter: "/", hasVersions: Boolean(deleted) };
+  /** `source` is the bucket to list, or a promise of the view. */
+  constructor({ prefix, deleted }, source) {
+    this.source = source;
+    this.query = { prefix, delimiter: "/", hasVersions: Boolean(deleted) };
   }
 
   /** Lists on until there are more than `count` entries. Calls take turns. */
@@ -129,11 +135,12 @@ class Folder {
   }
 
   async #load(count) {
+    const bucket = await this.source;
     const folder = folderOf(this.query.prefix);
     // An empty object with the folder's name only keeps the folder alive.
     const isShown = (object) => object.isLatest && (object.key !== folder || object.size > 0);
     while (!this.isComplete && this.entries.length <= count) {
-      const page = await listPage(this.query, this.#cursor);
+      const page = await listPage({ ...this.query, bucket }, this.#cursor);
       this.entries.push(...page.folders, ...page.objects.filter(isShown));
       this.#cursor = page.next;
       this.isComplete = !page.next;
@@ -142,7 +149,7 @@ class Folder {
 }
 
 /** The table of a folder, with its order, its page and its selection. */
-class Browser {
+export class Browser {
   element = h("div", loading());
   /** The selected entries, by key. */
   #selection = new Map();
@@ -153,11 +160,13 @@ class Browser {
   constructor(place, rights) {
     this.place = place;
     this.rights = rights;
-    this.folder = new Folder(place);
+    // Only the name of a view has to wait for the rights.
+    this.source = place.at ? rights.then((known) => sourceOf(place, known)) : place.bucket;
+    this.folder = new Folder(place, this.source);
   }
 
   reload() {
-    this.folder = new Folder(this.place);
+    this.folder = new Folder(this.place, this.source);
     this.#selection.clear();
     return this.open();
   }
@@ -183,7 +192,7 @@ class Browser {
       place.page = page;
       this.#listed = listed;
       this.#shown = shown.map((entry, index) => ({ ...entry, may: rights[index].may }));
-      if (changes)
+      if (changes && !place.tab)
         history.replaceState(null, "", href("objects", { ...place, page: page > 1 && page }));
       this.#draw();
     } catch (error) {
@@ -271,12 +280,12 @@ class Browser {
   }
 
   #row(entry) {
-    const { bucket, prefix, deleted, at } = this.place;
+    const { bucket, prefix, deleted, at, tab = "objects" } = this.place;
     const { key, isFolder, isDeleted } = entry;
     const label = name(key.slice(folderOf(prefix).length) || "(this folder's own object)");
     const choice = this.#checkbox(`Select ${key}`, [entry]);
     if (isFolder) {
-      const address = href("objects", { bucket, prefix: key, deleted, at });
+      const address = href(tab, { bucket, prefix: key, deleted, at });
       return [choice, h("a.entry", { href: address }, icon("folder"), label), "", "", ""];
     }
     // The page of an object shows the present.
@@ -288,7 +297,7 @@ class Browser {
       time(entry.modified),
       !isDeleted &&
         entry.may("GetObject") &&
-        button("Download", () => download(sourceOf(this.place), key), "small", {
+        button("Download", async () => download(await this.source, key), "small", {
           "aria-label": `Download ${key}`,
         }),
     ];
@@ -296,7 +305,6 @@ class Browser {
 
   #selectionBar() {
     const { bucket, prefix, deleted, at } = this.place;
-    const source = sourceOf(this.place);
     const folder = folderOf(prefix);
     const all = [...this.#selection.values()];
     const present = all.filter((entry) => !entry.isDeleted);
@@ -307,15 +315,18 @@ class Browser {
       entries.every(
         (entry) => entry.may(...actions) && (!entry.isFolder || entry.may("ListBucket")),
       );
-    const get = () =>
+    const get = async () =>
       present.length === 1 && !present[0].isFolder
-        ? download(source, present[0].key)
-        : downloadZip(source, folder, present);
+        ? download(await this.source, present[0].key)
+        : downloadZip(await this.source, folder, present);
     const copy = (verb) => button(verb, () => copyDialog(verb, bucket, folder, present), "small");
     const remove = async () =>
       deleteDialog(bucket, all, allow(all, "DeleteObjectVersion"), await this.rights);
     const restorable = all.filter((entry) => at || entry.isDeleted || (deleted && entry.isFolder));
-    const restore = () => restoreDialog(bucket, restorable, at);
+    const restore = async () => restoreDialog(bucket, restorable, at, await this.source);
+    // A rewind takes one prefix. It is not offered for a file, whose key can begin other keys.
+    const canRewind = at && mayOperate() && all.length === 1 && all[0].isFolder;
+    const rewind = () => rewindDialog({ bucket, prefix: all[0].key, at });
     const clear = () => {
       this.#selection.clear();
       this.#draw();
@@ -324,6 +335,7 @@ class Browser {
       ".selection",
       { role: "group", "aria-label": "Selection" },
       h("strong", `${number(all.length)} selected`),
+      canRewind && button("Rewind", rewind, "small"),
       allow(restorable, at ? "GetObject" : "GetObjectVersion", "PutObject") &&
         button("Restore", restore, "small"),
       allow(present, "GetObject") && button("Download", get, "small"),
@@ -354,7 +366,15 @@ class Browser {
   }
 }
 
-function folderActions(place, folder, { may }) {
+export function rewindButton({ bucket, prefix, at }) {
+  const folder = folderOf(prefix);
+  const rewind = () => rewindDialog({ bucket, prefix: folder, at });
+  return button(folder ? "Rewind this folder" : "Rewind the bucket", rewind, "primary");
+}
+
+function folderActions(place, folder, rights) {
+  const { may } = rights;
+  const source = sourceOf(place, rights);
   const { bucket, at } = place;
   const chooser = (text, kind, attributes) => {
     const onchange = () => {
@@ -365,10 +385,11 @@ function folderActions(place, folder, { may }) {
     return [button(text, () => control.click(), kind), control];
   };
   const everything = [{ key: folder, isFolder: true }];
-  const zip = () => downloadZip(sourceOf(place), folder, everything);
+  const zip = () => downloadZip(source, folder, everything);
   const zipButton = may("ListBucket", "GetObject") && button("Download as zip", zip);
+  if (at && mayOperate()) return [zipButton, rewindButton(place)];
   if (at) {
-    const restore = () => restoreDialog(bucket, everything, at);
+    const restore = () => restoreDialog(bucket, everything, at, source);
     const text = folder ? "Restore this folder" : "Restore all objects";
     return [zipButton, may("ListBucket", "GetObject", "PutObject") && button(text, restore, "primary")];
   }
@@ -383,13 +404,13 @@ function folderActions(place, folder, { may }) {
 }
 
 /** Leads to the view of a time that the user picks. */
-function timeControl({ at }, firstSecond, go) {
+export function timeControl({ at }, firstSecond, go) {
   const control = input("at", {
     type: "datetime-local",
     step: 1,
     required: true,
     min: localTime(firstSecond * 1000),
-    value: at && localTime(at * 1000),
+    value: localTime(at ? at * 1000 : Date.now()),
   });
   const onsubmit = (event) => {
     event.preventDefault();
@@ -403,11 +424,11 @@ function timeControl({ at }, firstSecond, go) {
   );
 }
 
-function viewNotice({ bucket, prefix, at }) {
+export function viewNotice({ bucket, prefix, at }, rights) {
   return notice(
     "plain",
     `This is the bucket as it was at ${exactTime(at * 1000)}. S3 clients can read it as `,
-    h("code", viewName(bucket, at)),
+    withRights("code", rights, (known) => viewName(bucket, known, at)),
     ". ",
     h("a", { href: href("objects", { bucket, prefix }) }, "Back to the present"),
   );
@@ -440,6 +461,9 @@ function toolbar(place, rights) {
     h("form", { role: "search", onsubmit }, filter),
     withRights(".actions", rights, ({ may, historyFrom }) => [
       historyFrom && may("ReadBucketHistory") && timeControl(place, historyFrom, go),
+      historyFrom &&
+        mayOperate() &&
+        h("a", { href: href("history", { bucket, prefix: folder, at }) }, "Find a time in the chart"),
       !at && (may("ListBucketVersions") || deleted) && h("label.check", showDeleted, "Show deleted"),
     ]),
   );
@@ -447,7 +471,7 @@ function toolbar(place, rights) {
 
 export function objectsPage({ bucket = "", prefix = "", deleted, at, sort = "", page }) {
   const folder = folderOf(prefix);
-  const second = at >= 1 && at <= SECOND_MAX ? Math.trunc(at) : undefined;
+  const second = parseSecond(at);
   const place = {
     bucket,
     prefix,
@@ -483,7 +507,7 @@ export function objectsPage({ bucket = "", prefix = "", deleted, at, sort = "", 
       ".card",
       dropping,
       toolbar(place, rights),
-      second && viewNotice(place),
+      second && viewNotice(place, rights),
       browser.element,
       withRights("small.hint", rights, hint),
     ),
