@@ -27,7 +27,7 @@ pub mod xml;
 pub use iam::{ACCOUNT_ID, OWNER_ID};
 pub use pipeline::outcome::to_result as outcome_to_result;
 pub use pipeline::targets::check_replicas;
-pub use pipeline::view::view_name;
+pub use pipeline::view_name::{view_name, view_name_with_stem, view_stem};
 pub use server::{Forwarded, serve, serve_forwarded};
 pub use service::{Balancer, Inbox};
 

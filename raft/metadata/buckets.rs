@@ -14,8 +14,8 @@ use crate::state::key::{self, RowKey};
 use crate::state::kv::ScanBudget;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, Usage,
-    UsageRecord, VersionRecord,
+    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, RewindRecord,
+    Usage, UsageRecord, VersionRecord,
 };
 
 /// A bucket with the rows that jobs keep for it.
@@ -27,6 +27,8 @@ pub struct BucketState {
     pub usage: UsageRecord,
     /// The lifecycle job's progress in the bucket.
     pub progress: Option<LifecycleProgress>,
+    /// The bucket's latest rewind.
+    pub rewind: Option<RewindRecord>,
 }
 
 impl Metadata {
@@ -50,6 +52,41 @@ impl Metadata {
             None => self.bucket(name).await,
             cached_record => Ok(cached_record),
         }
+    }
+
+    /// Returns the name of the first bucket that begins with `prefix` and is wanted, after a read barrier.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn find_bucket(
+        &self,
+        prefix: &str,
+        is_wanted: impl Fn(&str) -> bool + Send + 'static,
+    ) -> Result<Option<String>> {
+        let mut start = [&[key::TAG_BUCKET], prefix.as_bytes()].concat();
+        let end = key::prefix_end(&start);
+
+        let chunk = move |view: &View<'_>| {
+            let mut found = None;
+            let resume = ScanBudget::default().scan(view, &start, &end, &mut |row, _| {
+                if let RowKey::Bucket(name) = key::decode(row)?
+                    && is_wanted(name)
+                {
+                    found = Some(name.to_owned());
+                    return Ok(ControlFlow::Break(()));
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+
+            match resume {
+                Some(resume) if found.is_none() => {
+                    start = resume;
+                    Ok(None)
+                }
+                _ => Ok(Some(found)),
+            }
+        };
+        self.scan_store(chunk).await
     }
 
     fn cached_bucket(&self, name: &str) -> Option<Arc<BucketRecord>> {
@@ -281,9 +318,15 @@ fn after_usage_row(bucket: &str) -> Vec<u8> {
 fn bucket_state(view: &View<'_>, record: BucketRecord) -> Result<BucketState> {
     let usage = read::record(view, &key::usage(&record.name))?.unwrap_or_default();
     let progress = read::record(view, &key::lifecycle(&record.name))?;
+    let rewind = if record.keeps_history() {
+        read::record(view, &key::rewind(&record.name))?
+    } else {
+        None
+    };
     Ok(BucketState {
         record,
         usage,
         progress,
+        rewind,
     })
 }

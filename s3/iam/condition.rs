@@ -193,7 +193,9 @@ impl Condition {
             Value::Deferred => return allows,
             Value::Unknown => return !allows,
             Value::Absent => &[],
-            Value::One(value) | Value::Aliased(value, _) => std::slice::from_ref(value),
+            Value::One(value) | Value::Aliased(value, _) | Value::Spelled(value, _) => {
+                std::slice::from_ref(value)
+            }
             Value::Many(values) => values.as_slice(),
         };
         if let Test::Null(must_be_absent) = &self.test {
@@ -207,8 +209,13 @@ impl Condition {
         // So does a pattern with an unknown variable: it matches if that takes rights away.
         let match_grants = allows != self.is_negated;
         let is_unknown = |pattern: &Pattern| pattern.has_unknown_variable(context);
-        let all_pass = (!match_grants && self.patterns().iter().any(is_unknown))
-            || matches!(value, Value::Aliased(_, alias) if self.test.passes(alias, context));
+        let other_name_passes = match value {
+            Value::Aliased(_, alias) => self.test.passes(alias, context),
+            Value::Spelled(_, spelling) => !match_grants && self.test.passes(spelling, context),
+            _ => false,
+        };
+        let all_pass =
+            other_name_passes || (!match_grants && self.patterns().iter().any(is_unknown));
         let mut results = values
             .iter()
             .map(|value| (all_pass || self.test.passes(value, context)) != self.is_negated);

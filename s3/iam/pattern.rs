@@ -28,7 +28,7 @@ struct Variable {
 impl Variable {
     fn value<'a>(&'a self, context: &'a dyn Context) -> Option<Cow<'a, str>> {
         match context.get(&self.key) {
-            Value::One(value) | Value::Aliased(value, _) => Some(value),
+            Value::One(value) | Value::Aliased(value, _) | Value::Spelled(value, _) => Some(value),
             Value::Unknown => None,
             _ => self.default.as_deref().map(Cow::Borrowed),
         }

@@ -15,9 +15,10 @@ use raft::state::record::{ObjectLock, Tags, UploadRecord, VersionRecord};
 
 use super::confirm::KnownVersions;
 use super::context::{Details, RequestContext};
-use super::copy_source::AuthorisedSource;
+use super::copy_source::{AuthorisedSource, SourceNames};
 use super::lookup::version_selector;
 use super::view::View;
+use super::view_name::ViewName;
 use super::{Exchange, no_such_bucket};
 use crate::accept::{Client, Group, Proof, fingerprint};
 use crate::auth::sigv4::{Signature, Verified};
@@ -57,6 +58,8 @@ pub(crate) struct Access {
     pub(crate) depends_on_object: bool,
     /// The object that a copy reads.
     pub(crate) source: Option<Box<AuthorisedSource>>,
+    /// The names of that object, if its bucket has the form of a view and has been looked up.
+    pub(crate) source_names: Option<Box<SourceNames>>,
     /// The open upload that the request completes.
     pub(crate) upload: Option<Box<UploadRecord>>,
     /// When the request was last authorised.
@@ -95,6 +98,7 @@ impl Access {
             unconfirmed: None,
             depends_on_object: false,
             source: None,
+            source_names: None,
             upload: None,
             authorised_at: None,
             reauthorised_ms: None,
@@ -349,7 +353,7 @@ impl Exchange<'_, '_> {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;
                 // A bucket that version 0.3 has created may have such a name.
                 if self.access.bucket.is_none()
-                    && let Some(view) = View::parse(name)?
+                    && let Some(view) = ViewName::parse(name)?
                 {
                     return Box::pin(self.authorise_view(view)).await;
                 }

@@ -14,6 +14,7 @@ use raft::state::record::{ObjectLock, PolicyHeaders, Tags};
 use rustls::ProtocolVersion;
 
 use super::Exchange;
+use super::copy_source::may_be_in_view;
 use crate::accept::UnknownSource;
 use crate::auth::sigv4::Signature;
 use crate::error::{Code, S3Result};
@@ -217,9 +218,7 @@ impl Context for RequestContext<'_, '_, '_> {
                 head_values.text(key, || head.query().get(name).ok().flatten())
             }
             Key::CopySource if !is_copy => Value::Absent,
-            Key::CopySource => head_values.text(key, || {
-                self.ex.copy_source().ok().map(|source| source.canonical())
-            }),
+            Key::CopySource => self.copy_source(key),
             Key::MetadataDirective if operation != CopyObject => Value::Absent,
             Key::MetadataDirective => self.header(key, "x-amz-metadata-directive"),
             Key::VersionId => self.details.version_id.map(canonical_version_id).into(),
@@ -310,6 +309,20 @@ impl RequestContext<'_, '_, '_> {
             head, head_values, ..
         } = self.ex;
         head_values.text(key, || head.header(name).map(String::from_utf8_lossy))
+    }
+
+    /// Returns the source of a copy. A view counts as its bucket, so that it is no way around a condition.
+    fn copy_source(&self, key: &Key) -> Value<'_> {
+        if let Some(names) = &self.ex.access.source_names {
+            return Value::Spelled(names.in_bucket.as_str().into(), &names.in_view);
+        }
+
+        let parse = || self.ex.copy_source().ok().map(|source| source.canonical());
+        match self.ex.head_values.text(key, parse) {
+            // The handler checks again, once it has found the view's bucket.
+            Value::One(source) if may_be_in_view(&source) => Value::Deferred,
+            value => value,
+        }
     }
 
     /// Returns a header that describes a new object, from the request or from the upload that it

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use raft::state::catalog::history::view::split_name;
 use raft::state::command::{AccessVersion, BlobSource, Selector};
 use raft::state::record::VersionRecord;
 
@@ -9,6 +10,7 @@ use super::authorise::Check;
 use super::context::Details;
 use super::lookup::parse_version_id;
 use super::view::{View, require_history};
+use super::view_name::{ViewName, view_name_with_stem};
 use super::{Exchange, no_such_bucket};
 use crate::error::{Code, S3Result};
 use crate::iam::access::Object;
@@ -46,6 +48,47 @@ impl AuthorisedSource {
             version: self.bucket.record.access_version,
         }
     }
+}
+
+/// What conditions on `s3:x-amz-copy-source` see of a source whose bucket has the form of a view. Both fields have the form
+/// `bucket/key`.
+pub(crate) struct SourceNames {
+    /// The source with the name of the bucket that it really belongs to.
+    pub(super) in_bucket: String,
+    /// The source with the full name of its view, even if the request has used the short one.
+    pub(super) in_view: String,
+}
+
+/// Whether the bucket of a source, which has the form `bucket/key`, must be looked up before policies can compare it.
+pub(super) fn may_be_in_view(source: &str) -> bool {
+    let bucket = source.split_once('/').map_or(source, |(bucket, _)| bucket);
+    split_name(bucket).is_some()
+}
+
+/// Authorises the copy again if its first check had to defer the conditions on the source. `view` is `None` for a bucket that
+/// version 0.3 has created under the name of a view.
+fn authorise_source_name(
+    ex: &mut Exchange<'_, '_>,
+    name: &CopySource,
+    view: Option<&View>,
+) -> S3Result<()> {
+    let names = match view {
+        Some(View { bucket, second, .. }) => {
+            let full_name = view_name_with_stem(bucket.as_str(), *second);
+            SourceNames {
+                in_bucket: format!("{bucket}/{}", name.key),
+                in_view: format!("{full_name}/{}", name.key),
+            }
+        }
+        None if may_be_in_view(name.bucket.as_str()) => SourceNames {
+            in_bucket: name.canonical(),
+            in_view: name.canonical(),
+        },
+        None => return Ok(()),
+    };
+
+    ex.access.source_names = Some(Box::new(names));
+    ex.with_own_check(Object::Missing, |check| ex.require(&check))
 }
 
 /// Authorises the reading of a copy's source; `source_version` is `None` if the object does not
@@ -124,9 +167,15 @@ pub(crate) async fn find_source(
     let metadata = &ex.service.metadata;
     let mut resolved_version = metadata.resolve(bucket, key, selector.clone()).await?;
     let (source_bucket, view) = match ex.service.load_bucket(bucket).await? {
-        Some(source_bucket) => (source_bucket, None),
+        Some(source_bucket) => {
+            authorise_source_name(ex, name, None)?;
+            (source_bucket, None)
+        }
         None => {
-            let view = View::parse(&name.bucket)?.ok_or_else(|| no_such_bucket(bucket))?;
+            let view = ViewName::parse(&name.bucket)?.ok_or_else(|| no_such_bucket(bucket))?;
+            let view = Box::pin(view.find(ex)).await?;
+            authorise_source_name(ex, name, Some(&view))?;
+
             let source_bucket = Box::pin(view.open(ex)).await?;
             resolved_version = Box::pin(view.resolve(ex, key, &selector)).await?.version;
             (source_bucket, Some(view))

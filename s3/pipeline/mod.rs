@@ -18,6 +18,7 @@ pub(crate) mod receive;
 pub(crate) mod replication;
 pub(crate) mod targets;
 pub(crate) mod view;
+pub(crate) mod view_name;
 pub(crate) mod write_checks;
 pub(crate) mod xml_body;
 

@@ -6,27 +6,21 @@
 use std::sync::Arc;
 
 use raft::metadata::{ListQuery, Resolved, ViewRefusal};
-use raft::state::catalog::history::view::{NAME_INFIX, split_name};
 use raft::state::catalog::list::{ListedObject, Page};
 use raft::state::command::Selector;
 use raft::state::record::VersionRecord;
 
 use super::authorise::Check;
+use super::view_name::ViewName;
 use super::{Exchange, no_such_bucket};
 use crate::error::{Code, S3Result};
-use crate::http::time::{amz_date, iso8601_seconds, parse_amz_date};
+use crate::http::time::iso8601_seconds;
 use crate::iam::access::{self, Object, Reason};
 use crate::iam::action::Action;
 use crate::iam::principal::Principal;
 use crate::name::BucketName;
 use crate::operation::Operation;
 use crate::service::access::LoadedBucket;
-
-/// Returns the name of a bucket's view of a second, counted since 1970.
-pub fn view_name(bucket: &str, second: u64) -> String {
-    let time = String::from_utf8_lossy(&amz_date(second)).to_ascii_lowercase();
-    [bucket, NAME_INFIX, &time].concat()
-}
 
 /// A view that a request names.
 #[derive(Clone)]
@@ -38,26 +32,6 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns `None` if the name does not have the form of a view.
-    pub(crate) fn parse(name: &BucketName) -> S3Result<Option<View>> {
-        let Some((bucket, time)) = split_name(name.as_str()) else {
-            return Ok(None);
-        };
-        let Some(second) = parse_amz_date(time.to_ascii_uppercase().as_bytes()) else {
-            return Err(Code::InvalidBucketName
-                .with(format!(
-                    "{time} is not a valid time. Give the date and the time in UTC, as in \
-                     20270102t140000z."
-                ))
-                .field("BucketName", name.as_str()));
-        };
-        Ok(Some(View {
-            name: name.clone(),
-            bucket: BucketName::parse(bucket)?,
-            second,
-        }))
-    }
-
     /// Authorises the caller to read the bucket's history, and checks that it has this view. Returns the bucket. The request has
     /// passed the read barrier.
     pub(crate) async fn open(&self, ex: &Exchange<'_, '_>) -> S3Result<LoadedBucket> {
@@ -143,7 +117,7 @@ pub(crate) fn require_history(ex: &Exchange<'_, '_>, bucket: &LoadedBucket) -> S
     })
 }
 
-fn check_operation(operation: Operation, view: &View) -> S3Result<()> {
+fn check_operation(operation: Operation, name: &BucketName) -> S3Result<()> {
     match operation {
         Operation::GetObject
         | Operation::HeadObject
@@ -157,9 +131,7 @@ fn check_operation(operation: Operation, view: &View) -> S3Result<()> {
         | Operation::GetBucketPolicy
         | Operation::GetBucketVersioning => Ok(()),
         _ => Err(Code::AccessDenied.with(format!(
-            "{} is the name of a read-only view of the bucket {}, and does not allow {}.",
-            view.name,
-            view.bucket,
+            "{name} is the name of a read-only view of a bucket, and does not allow {}.",
             operation.name()
         ))),
     }
@@ -167,13 +139,16 @@ fn check_operation(operation: Operation, view: &View) -> S3Result<()> {
 
 impl Exchange<'_, '_> {
     /// Authorises a request for a view. From then on its route names the view's bucket.
-    pub(super) async fn authorise_view(&mut self, view: View) -> S3Result<()> {
+    pub(super) async fn authorise_view(&mut self, view: ViewName) -> S3Result<()> {
         self.read_barrier().await?;
         self.confirm_identity()?;
-        check_operation(self.route.operation, &view)?;
+        check_operation(self.route.operation, &view.name)?;
+
+        let view = view.find(self).await?;
         self.access.bucket = Some(view.open(self).await?);
         self.route.bucket = Some(view.bucket.clone());
         self.access.view = Some(Box::new(view));
+
         // The read of the view passes another barrier.
         self.access.is_fresh.set(true);
         let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
