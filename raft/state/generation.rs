@@ -51,6 +51,10 @@ pub const SHARING_GENERATION: u32 = 10;
 pub const CALLER_GENERATION: u32 = 10;
 /// The generation that added the views that a rewind holds, its further options, and the dropping of a span of history.
 pub const REWIND_GENERATION: u32 = 10;
+/// The generation from which every node knows the short names of the views of a bucket with a long name.
+pub const SHORT_VIEW_NAME_GENERATION: u32 = 10;
+/// The generation from which a bucket can have a history from its creation, and the cluster a default window.
+pub const DEFAULT_HISTORY_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

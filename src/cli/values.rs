@@ -29,6 +29,14 @@ pub fn parse_window(text: &str) -> Result<u64, &'static str> {
     Ok(parse_period_ms(text)? / 1000)
 }
 
+/// Formats a window as [`parse_window`] takes it.
+pub fn window_text(window_s: u64) -> String {
+    match window_s {
+        0 => "off".to_owned(),
+        _ => hamster_node::text::duration(Duration::from_secs(window_s)),
+    }
+}
+
 /// Parses a time into seconds since 1970: RFC 3339, the time in the name of a view, or a duration and `ago`.
 pub fn parse_time(text: &str) -> Result<u64, &'static str> {
     if let Some(age) = text.strip_suffix(" ago") {

@@ -9,7 +9,8 @@ use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TopologyRefusal};
 use crate::state::generation::{
-    DRIVE_CLASS_GENERATION, MINIO_GENERATION, OLDEST_GENERATION, SIGNATURE_V2_GENERATION,
+    DEFAULT_HISTORY_GENERATION, DRIVE_CLASS_GENERATION, MINIO_GENERATION, OLDEST_GENERATION,
+    SIGNATURE_V2_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{Cors, Ownership, Record};
@@ -129,6 +130,9 @@ pub struct SettingsRecord {
     /// Blobs prefer the drives of their class. It is on in a cluster that was founded with generation 9 or later.
     #[prost(bool, tag = "22")]
     pub uses_drive_classes: bool,
+    /// The window of a new bucket's history unless its request names one, seconds; 0 for none. Since generation 10.
+    #[prost(uint64, tag = "23")]
+    pub default_history_window_s: u64,
 }
 
 impl SettingsRecord {
@@ -297,11 +301,16 @@ pub struct ChangeSettings {
     /// Whether blobs prefer the drives of their class. Since generation 9.
     #[prost(bool, optional, tag = "16")]
     pub uses_drive_classes: Option<bool>,
+    /// The window of a new bucket's history, seconds. Since generation 10.
+    #[prost(uint64, optional, tag = "17")]
+    pub default_history_window_s: Option<u64>,
 }
 
 impl ChangeSettings {
     pub(crate) fn generation(&self) -> u32 {
-        if self.refuses_signature_v2.is_some() {
+        if self.default_history_window_s.is_some() {
+            DEFAULT_HISTORY_GENERATION
+        } else if self.refuses_signature_v2.is_some() {
             SIGNATURE_V2_GENERATION
         } else if self.is_minio_compatible.is_some() {
             MINIO_GENERATION
@@ -332,6 +341,7 @@ impl ChangeSettings {
             ("Signature Version 2", self.refuses_signature_v2.is_some()),
             ("MinIO compatibility", self.is_minio_compatible.is_some()),
             ("drive classes", self.uses_drive_classes.is_some()),
+            ("default history", self.default_history_window_s.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
         let mut changed = Vec::new();
@@ -381,6 +391,9 @@ impl<R: Reader> Transaction<'_, R> {
                 .is_minio_compatible
                 .unwrap_or(old.is_minio_compatible),
             uses_drive_classes: command.uses_drive_classes.unwrap_or(old.uses_drive_classes),
+            default_history_window_s: command
+                .default_history_window_s
+                .unwrap_or(old.default_history_window_s),
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };

@@ -181,7 +181,7 @@ commands! {
     |command, transaction, changes|
 
     /// Creates a bucket: [`Outcome::Done`].
-    CreateBucket(CreateBucket) = 16, since 8, Bucket(command.name), S3, known, no_blob, described
+    CreateBucket(CreateBucket) = 16, since varies, Bucket(command.name), S3, known, no_blob, described
         => transaction.create_bucket(command, changes);
     /// Deletes an empty bucket, with its uploads in progress: [`Outcome::Done`].
     DeleteBucket(DeleteBucket) = 17, since 8, Bucket(command.name), S3, known, no_blob, described

@@ -62,6 +62,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         tags,
         ownership: ownership.map(Into::into),
         grants,
+        history_window_s: None,
     };
     let has_settings = authorise_settings(ex, &create)?;
     match ex.commit(CommandKind::CreateBucket(create)).await {

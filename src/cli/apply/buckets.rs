@@ -43,9 +43,12 @@ pub fn plan_settings(
 ) -> Result<()> {
     parse_bucket(name).map_err(|why| place.error(why))?;
     if !state.buckets.contains_key(name) {
+        // A later step could not shorten the default window. Without a default, the cluster may be too old for this field.
+        let declared_window_s = declared_window_s(place, bucket)?;
         let request = NewBucket {
             name: name.to_owned(),
             object_lock: false,
+            history_window_s: declared_window_s.filter(|_| state.default_history_s > 0),
         };
         plan.add(
             place,
@@ -121,6 +124,11 @@ fn tags_document(tags: &BTreeMap<String, String>) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
+fn declared_window_s(place: &Place<'_>, bucket: &Bucket) -> Result<Option<u64>> {
+    let window_s = bucket.history.as_deref().map(parse_window).transpose();
+    window_s.map_err(|why| place.at("history").error(why))
+}
+
 /// A file never shortens a window: an old one would destroy history.
 fn plan_history(
     plan: &mut Plan,
@@ -130,15 +138,20 @@ fn plan_history(
     state: &State,
 ) -> Result<()> {
     let usage = state.usage.get(name).cloned().unwrap_or_default();
-    let old_window_s = usage.history_window_s.unwrap_or(0);
+    let gets_default = !state.buckets.contains_key(name) && bucket.history.is_none();
+    let old_window_s = if gets_default {
+        state.default_history_s
+    } else {
+        usage.history_window_s.unwrap_or(0)
+    };
+
     let mut request = HistoryRequest {
         bucket: name.to_owned(),
         ..HistoryRequest::default()
     };
     let mut differences = Vec::new();
-    if let Some(text) = &bucket.history {
+    if let (Some(text), Some(window_s)) = (&bucket.history, declared_window_s(place, bucket)?) {
         let place = place.at("history");
-        let window_s = parse_window(text).map_err(|why| place.error(why))?;
         if window_s < old_window_s {
             plan.warnings.push(format!(
                 "{place}: the bucket keeps its longer window; to destroy history, run `hamster \

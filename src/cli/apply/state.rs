@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hamster_node::admin::api::{
     BucketReport, BucketRequest, Empty, GetStatus, KeyReport, ListTargets, ShowBucket,
-    StatusRequest, TargetReport, UsageReport,
+    StatusRequest, TargetReport, Tune, TuneRequest, UsageReport,
 };
 use hamster_node::error::Result;
 
@@ -15,6 +15,8 @@ use crate::cli::remote::Remote;
 #[derive(Default)]
 pub struct State {
     pub is_encrypted: bool,
+    /// The window that a new bucket gets unless it declares one, seconds.
+    pub default_history_s: u64,
     /// Only the buckets that were asked for.
     pub buckets: BTreeMap<String, BucketReport>,
     /// Also has the quotas of names without a bucket.
@@ -43,6 +45,8 @@ impl State {
         }
         let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
         state.is_encrypted = status.encryption.is_some();
+        let settings = remote.call::<Tune>(&TuneRequest::default())?;
+        state.default_history_s = settings.default_history_s.unwrap_or(0);
         Ok(state)
     }
 }

@@ -11,7 +11,7 @@ use crate::cli::Out;
 use crate::cli::remote::Remote;
 use crate::cli::values::{
     count_or, parse_period_ms, parse_rate_or_default, parse_switch, parse_switch_on_by_default,
-    size_or,
+    parse_window, size_or, window_text,
 };
 
 /// The flags of `tune`.
@@ -37,6 +37,10 @@ pub struct Flags {
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     default_acls: Option<bool>,
+    /// Give new buckets a history for point-in-time recovery, such as 7d. A bucket can be deleted
+    /// only after its history has been turned off on a node [default: off]
+    #[arg(long, value_name = "WINDOW|off", value_parser = parse_default_window)]
+    default_history: Option<u64>,
     /// Allow pages from this origin to use the buckets that have no CORS rules, such as
     /// https://app.example.com or '*'; repeatable [default: off]
     #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
@@ -91,6 +95,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         out_delay_ms: flags.out_delay,
         backup_interval_ms: flags.backup_interval,
         default_acls: flags.default_acls,
+        default_history_s: flags.default_history,
         default_cors: flags.default_cors.clone(),
         change_log_limit: flags.change_log_limit,
         signature_v2: flags.signature_v2,
@@ -129,6 +134,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     if flags.signature_v2.is_some() && settings.signature_v2.is_none() {
         return Err(ignored_by_node("--signature-v2"));
     }
+    if flags.default_history.is_some() && settings.default_history_s.is_none() {
+        return Err(ignored_by_node("--default-history"));
+    }
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
@@ -146,6 +154,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         ),
         format!("default-acls {}", on_or_off(settings.default_acls)),
         format!("default-cors {origins}"),
+        format!(
+            "default-history {}",
+            window_text(settings.default_history_s.unwrap_or(0))
+        ),
         format!("minio-compat {}", on_or_off(settings.minio_compat)),
         format!("drive-classes {}", on_or_off(settings.drive_classes)),
         format!("change-log-limit {}", settings.change_log_limit),
@@ -197,4 +209,12 @@ fn parse_time_ms(text: &str) -> std::result::Result<u64, &'static str> {
         return Ok(0);
     }
     parse_period_ms(text)
+}
+
+/// Parses a window into seconds, or `off` and `default` as 0.
+fn parse_default_window(text: &str) -> std::result::Result<u64, &'static str> {
+    if text == "default" {
+        return Ok(0);
+    }
+    parse_window(text)
 }

@@ -1,15 +1,16 @@
 //! `hamster bucket`: creates, lists, shows and deletes buckets.
 
 use hamster_node::admin::api::{
-    BucketRequest, BucketSetting, ChangeBucket, ChangeQuota, CreateBucket, DeleteBucket, NewBucket,
-    QuotaRequest, SettingRequest, ShowBucket, VERSIONING_ENABLED,
+    BucketRequest, BucketSetting, ChangeBucket, ChangeHistory, ChangeQuota, CreateBucket,
+    DeleteBucket, HistoryRequest, NewBucket, QuotaRequest, SettingRequest, ShowBucket,
+    VERSIONING_ENABLED,
 };
-use hamster_node::error::Result;
+use hamster_node::error::{Error, Result};
 use raft::state::record::StorageClass;
 
 use crate::cli::access::quota;
 use crate::cli::remote::Remote;
-use crate::cli::values::parse_bucket;
+use crate::cli::values::{parse_bucket, parse_window, window_text};
 use crate::cli::{Out, apply};
 
 /// The flags of `bucket`.
@@ -34,6 +35,10 @@ enum Action {
         /// Turn on Object Lock and versioning; neither can be turned off again
         #[arg(long)]
         object_lock: bool,
+        /// Keep a history for point-in-time recovery, such as 7d, or off [default: as set by
+        /// `hamster tune --default-history`]
+        #[arg(long, value_name = "WINDOW", value_parser = parse_window)]
+        history: Option<u64>,
         /// Storage class of objects that are written without one: EXPRESS_ONEZONE keeps them on
         /// SSDs, and STANDARD_IA on hard drives
         #[arg(long, value_name = "CLASS", value_parser = StorageClass::ALL.map(StorageClass::name))]
@@ -60,11 +65,13 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             name,
             versioning,
             object_lock,
+            history,
             storage_class,
         } => {
             remote.call::<CreateBucket>(&NewBucket {
                 name: name.clone(),
                 object_lock,
+                history_window_s: history,
             })?;
             let versioning = versioning.then(|| VERSIONING_ENABLED.to_owned());
             for (setting, document) in [
@@ -80,8 +87,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                     })?;
                 }
             }
-            let text = format!("created the bucket {name}");
-            remote.print(out, &serde_json::json!({ "created": name }), &text)
+            report_creation(&remote, name, history, out)
         }
         Action::List => {
             let mut listing = quota::all_usage(&remote)?;
@@ -95,6 +101,32 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             remote.print(out, &serde_json::json!({ "deleted": name }), &text)
         }
     }
+}
+
+/// Says which history a new bucket has, because it may come from the cluster's default.
+fn report_creation(
+    remote: &Remote,
+    name: String,
+    requested_window_s: Option<u64>,
+    out: Out<'_>,
+) -> Result<()> {
+    let history = remote.call::<ChangeHistory>(&HistoryRequest {
+        bucket: name.clone(),
+        ..HistoryRequest::default()
+    })?;
+    if let Some(window_s) = requested_window_s.filter(|window_s| *window_s > history.window_s) {
+        return Err(Error::failed(format!(
+            "the bucket {name} was created without a history, because the node runs an older \
+             version: run `hamster history {name} --window {}`",
+            window_text(window_s)
+        )));
+    }
+
+    let mut text = format!("created the bucket {name}");
+    if history.window_s > 0 {
+        text += &format!(", with a history of {}", window_text(history.window_s));
+    }
+    remote.print(out, &serde_json::json!({ "created": name }), &text)
 }
 
 fn show(remote: &Remote, name: String, out: Out<'_>) -> Result<()> {

@@ -1,13 +1,11 @@
 //! `hamster history`: shows and sets the window of a bucket, lists its changes, and erases parts of its history.
 
-use std::time::Duration;
-
 use hamster_node::admin::api::{
     ChangeHistory, DropHistory, DropRequest, HistoryReport, HistoryRequest, PurgeHistory,
     PurgeRequest, UsageReport,
 };
 use hamster_node::error::{Error, Result};
-use hamster_node::text::{bytes, duration, quoted};
+use hamster_node::text::{bytes, quoted};
 use s3::http::time::iso8601_seconds;
 
 use super::{changes, rewind};
@@ -15,7 +13,7 @@ use crate::cli::Out;
 use crate::cli::access::quota;
 use crate::cli::cluster::status::page::Page;
 use crate::cli::remote::Remote;
-use crate::cli::values::{parse_time, parse_window, size_or};
+use crate::cli::values::{parse_time, parse_window, size_or, window_text};
 
 /// The flags of `history`.
 #[derive(clap::Args)]
@@ -152,20 +150,13 @@ fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<(
     remote.print(out, &serde_json::json!({ "erased": erased }), &text)
 }
 
-fn window_text(window_s: u64) -> String {
-    match window_s {
-        0 => "off".to_owned(),
-        _ => duration(Duration::from_secs(window_s)),
-    }
-}
-
 fn describe(report: &HistoryReport) -> String {
     let mut page = Page::default();
     page.paragraph("window", &window_text(report.window_s));
     if let (Some(from_s), Some(to_s)) = (report.from_s, report.to_s) {
         let span = format!("{} to {}", iso8601_seconds(from_s), iso8601_seconds(to_s));
         page.paragraph("covers", &span);
-        page.paragraph("newest", &s3::view_name(&report.bucket, to_s));
+        page.paragraph("newest", &report.view_name(to_s));
     }
     for span in &report.dropped_spans {
         let after = iso8601_seconds(span.after_s);

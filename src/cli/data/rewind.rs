@@ -235,7 +235,7 @@ fn preview_and_start(
     let bucket = flags.bucket.as_str();
     let keys_max = if flags.dry_run { usize::MAX } else { EXAMPLES };
     let preview = Preview::read(remote, request.clone(), keys_max)?;
-    let view = s3::view_name(bucket, request.to_s);
+    let view = history.view_name(request.to_s);
     let scope = of_prefix(&request.prefix);
 
     // A rewind that holds this view must still succeed once, even if nothing is left to do.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::drive_class::space_warning;
 use super::topology::{ToleranceChange, profile_change, refused};
-use super::{Admin, default_cors, needs_consent, unexpected};
+use super::{Admin, default_cors, history, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 use crate::identity::check_label;
@@ -86,6 +86,10 @@ pub struct TuneRequest {
     /// Whether objects are placed on SSDs or hard drives by their size and storage class.
     #[prost(bool, optional, tag = "17")]
     pub drive_classes: Option<bool>,
+    /// The window of the history of new buckets, seconds; 0 for none.
+    #[prost(uint64, optional, tag = "18")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_history_s: Option<u64>,
 }
 
 impl TuneRequest {
@@ -152,6 +156,9 @@ pub struct Settings {
     /// Whether objects are placed by class, once the cluster has both SSDs and hard drives.
     #[prost(bool, tag = "13")]
     pub drive_classes: bool,
+    /// The window of the history of new buckets, seconds; 0 for none, and absent if the node lacks this setting.
+    #[prost(uint64, optional, tag = "14")]
+    pub default_history_s: Option<u64>,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -249,6 +256,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         signature_v2,
         minio_compat,
         drive_classes,
+        default_history_s,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -294,6 +302,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         refuses_signature_v2: signature_v2.map(|is_on| !is_on),
         is_minio_compatible: minio_compat,
         uses_drive_classes: drive_classes,
+        default_history_window_s: default_history_s,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -321,6 +330,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         signature_v2: Some(!settings.refuses_signature_v2),
         minio_compat: settings.is_minio_compatible,
         drive_classes: settings.uses_drive_classes,
+        default_history_s: Some(settings.default_history_window_s),
         node: labels,
     })
 }
@@ -416,6 +426,7 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
             "--change-log-limit must be at least {CHANGE_LOG_LIMIT_MIN}"
         )));
     }
+    history::check_window(request.default_history_s.unwrap_or(0))?;
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
         if let Some(label) = label {
             check_label(flag, label)

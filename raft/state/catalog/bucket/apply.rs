@@ -14,7 +14,7 @@ use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketLock, BucketRecord, PartRecord, PlainSetting, Record, Versioning,
+    BucketLock, BucketRecord, HistoryRecord, PartRecord, PlainSetting, Record, Versioning,
 };
 use crate::{Error, Result};
 
@@ -43,9 +43,12 @@ impl<R: Reader> Transaction<'_, R> {
             tags,
             ownership,
             grants,
+            history_window_s,
         } = command;
-        let default = read::settings(&self.rows)?.default_ownership();
-        let ownership = ownership.unwrap_or(default.into());
+        let settings = read::settings(&self.rows)?;
+        let ownership = ownership.unwrap_or(settings.default_ownership().into());
+        let history_window_s = history_window_s.unwrap_or(settings.default_history_window_s);
+
         let versioning = if object_lock {
             Versioning::Enabled
         } else {
@@ -63,12 +66,19 @@ impl<R: Reader> Transaction<'_, R> {
             ownership,
             grants,
             access_version: self.new_access_version(),
+            history_window_s,
             ..Default::default()
         };
+
         let outcome = self.put_bucket(record, changes)?;
         if outcome == Outcome::Done {
             self.totals().buckets += 1;
             self.start_usage(&name)?;
+            if history_window_s > 0 {
+                let mut history = HistoryRecord::default();
+                history.begin(self.now_ms / 1000);
+                self.set_history(&name, Some(history));
+            }
         }
         Ok(outcome)
     }

@@ -1,7 +1,7 @@
 //! The commands that create, configure and delete buckets.
 
 use crate::state::command::AbortUpload;
-use crate::state::generation::OLDEST_GENERATION;
+use crate::state::generation::{DEFAULT_HISTORY_GENERATION, OLDEST_GENERATION};
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
     PublicAccessBlock, Replication, SettingKind, StoredSetting, Tags, Versioning,
@@ -27,9 +27,19 @@ pub struct CreateBucket {
     /// The grants of its ACL.
     #[prost(uint32, tag = "6")]
     pub grants: u32,
+    /// The window of its history, seconds; 0 for none, and `None` for the cluster's default. Since generation 10.
+    #[prost(uint64, optional, tag = "7")]
+    pub history_window_s: Option<u64>,
 }
 
 impl CreateBucket {
+    pub(crate) fn generation(&self) -> u32 {
+        match self.history_window_s {
+            Some(_) => DEFAULT_HISTORY_GENERATION,
+            None => OLDEST_GENERATION,
+        }
+    }
+
     pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("create the bucket {}", self.name))
     }

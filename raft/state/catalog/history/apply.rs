@@ -190,8 +190,7 @@ impl<R: Reader> Transaction<'_, R> {
             history.limit_bytes = 0;
             self.rows.delete(key::rewind(&command.bucket));
         } else if !old.keeps_history() {
-            history.advance(self.now_ms / 1000);
-            history.oldest_s = history.clock_s;
+            history.begin(self.now_ms / 1000);
         }
         let new = BucketRecord {
             history_window_s: window_s,

@@ -67,6 +67,12 @@ impl HistoryRecord {
         self.is_ahead_of(now_s) && second > self.corrected_s && second <= self.overshot_s.min(now_s)
     }
 
+    /// Opens the window at the time of an entry.
+    pub(crate) fn begin(&mut self, entry_s: u64) {
+        self.advance(entry_s);
+        self.oldest_s = self.clock_s;
+    }
+
     /// Advances the clock for an entry. It cannot wait for a time that is behind it, because an object that lives only within one
     /// of its seconds is not kept.
     pub(super) fn advance(&mut self, entry_s: u64) {
@@ -230,6 +236,11 @@ impl RewindRecord {
     /// Whether the rewind has made all its keys equal to its view.
     pub fn has_succeeded(&self) -> bool {
         self.state() == RewindState::Finished && self.failed == 0 && self.skipped == 0
+    }
+
+    /// Whether the rewind has ended, and a view is still held for it or for an earlier one.
+    pub fn is_incomplete(&self) -> bool {
+        !self.is_running() && !self.held_views.is_empty()
     }
 
     /// Whether an operator has started the rewind on a node.

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use setting::{BucketSetting, ENCRYPTION_AES256, VERSIONING_ENABLED, VERSIONING_SUSPENDED};
 
 use super::api::{CheckRequest, Empty};
-use super::{Admin, keys, lost_authority};
+use super::{Admin, history, keys, lost_authority};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::quoted;
 
@@ -44,6 +44,10 @@ pub struct NewBucket {
     /// Turns on Object Lock and versioning, for good.
     #[prost(bool, tag = "2")]
     pub object_lock: bool,
+    /// The window of its history, seconds; 0 for none. Without it, the cluster's default applies.
+    #[prost(uint64, optional, tag = "3")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history_window_s: Option<u64>,
 }
 
 /// The request of [`super::api::ChangeBucket`]. Field numbers are frozen.
@@ -171,7 +175,12 @@ fn conclude(bucket: &str, outcome: Outcome) -> RpcResult<Empty> {
 }
 
 pub(super) async fn create(admin: &Admin, request: NewBucket) -> RpcResult<Empty> {
-    let NewBucket { name, object_lock } = request;
+    let NewBucket {
+        name,
+        object_lock,
+        history_window_s,
+    } = request;
+    history::check_window(history_window_s.unwrap_or(0))?;
     if BucketName::parse(name.as_str()).is_err() {
         return Err(invalid(format!(
             "{} is not a valid name for a bucket: use 3 to 63 lowercase letters, digits, dots and hyphens",
@@ -190,6 +199,7 @@ pub(super) async fn create(admin: &Admin, request: NewBucket) -> RpcResult<Empty
         name: name.clone(),
         owner: s3::OWNER_ID.to_owned(),
         object_lock,
+        history_window_s,
         ..Default::default()
     };
     conclude(

@@ -10,6 +10,7 @@ use engine::io::unix_ms;
 use raft::state::command::{
     ChangeHistory, CommandKind, DropHistory, HistoryRefusal, Outcome, PurgeHistory,
 };
+use raft::state::generation::SHORT_VIEW_NAME_GENERATION;
 use raft::state::key::Name;
 use raft::state::record::{DroppedSpan, RewindRecord, RewindState};
 use s3::http::time::iso8601_seconds;
@@ -21,7 +22,7 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::{duration, quoted};
 
 /// The longest window, seconds: ten years.
-pub(super) const WINDOW_MAX_S: u64 = 3650 * 86_400;
+const WINDOW_MAX_S: u64 = 3650 * 86_400;
 
 /// The request of [`super::api::ChangeHistory`]. An absent field stays as it is. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -84,6 +85,21 @@ pub struct HistoryReport {
     /// The spans within the window that an operator has dropped.
     #[prost(message, repeated, tag = "10")]
     pub dropped_spans: Vec<SpanReport>,
+    /// The part of the names of the bucket's views before `--at-`. It is the bucket's name, unless that has over 42 characters.
+    #[prost(string, tag = "11")]
+    pub view_stem: String,
+}
+
+impl HistoryReport {
+    /// Returns the name of the bucket's view of a second.
+    pub fn view_name(&self, second: u64) -> String {
+        // A node of version 0.4 reports no stem.
+        let stem = match self.view_stem.as_str() {
+            "" => self.bucket.as_str(),
+            stem => stem,
+        };
+        s3::view_name_with_stem(stem, second)
+    }
 }
 
 /// A view that a rewind holds. Field numbers are frozen.
@@ -240,6 +256,13 @@ pub struct PurgeReport {
     pub cursor: Vec<u8>,
 }
 
+pub(super) fn check_window(window_s: u64) -> RpcResult<()> {
+    if window_s > WINDOW_MAX_S {
+        return Err(ErrorCode::InvalidRequest.with("the window is too long: give at most 3650d"));
+    }
+    Ok(())
+}
+
 fn no_window(bucket: &str) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
         "the bucket {bucket} keeps no history: to begin, run `hamster history {bucket} --window 7d`"
@@ -304,7 +327,15 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
     let dropped_spans =
         spans.map(|&DroppedSpan { after_s, until_s }| SpanReport { after_s, until_s });
 
+    // A client may ask any node, and those of version 0.4 know no short stems.
+    let view_stem = if admin.metadata.generation() >= SHORT_VIEW_NAME_GENERATION {
+        s3::view_stem(&bucket)
+    } else {
+        bucket.clone()
+    };
+
     Ok(HistoryReport {
+        view_stem,
         held_views: held_views.collect(),
         dropped_spans: dropped_spans.collect(),
         misdated_to_s: is_misdated.then_some(misdated_to_s),
@@ -321,9 +352,7 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
 pub(super) async fn change(admin: &Admin, request: HistoryRequest) -> RpcResult<HistoryReport> {
     let bucket = buckets::find(admin, &request.bucket).await?;
     let window_s = request.window_s.unwrap_or(bucket.history_window_s);
-    if window_s > WINDOW_MAX_S {
-        return Err(ErrorCode::InvalidRequest.with("the window is too long: give at most 3650d"));
-    }
+    check_window(window_s)?;
     if window_s < bucket.history_window_s && !request.confirmed {
         return Err(needs_consent(&format!(
             "the bucket {} has a window of {}. A shorter one destroys history, and can be set \
