@@ -10,6 +10,7 @@ use hamster_node::admin::api::{
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
+use hamster_node::text;
 use prost::Message;
 
 use super::file::Place;
@@ -127,6 +128,9 @@ impl Plan {
                     };
                     remote.call::<ChangeBucket>(&request).map(|_| None)
                 }
+                Action::History(request) if remote.connection.endpoint.is_some() => {
+                    refuse_higher_limit(request, state).map(|()| None)
+                }
                 _ => Ok(None),
             };
             if let Some(differences) = differences.map_err(|error| step.failed(error))? {
@@ -139,6 +143,25 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// Fails if a request would raise the limit of a history. The node refuses that too, but only after the earlier steps have run.
+fn refuse_higher_limit(request: &HistoryRequest, state: &State) -> Result<()> {
+    let usage = state.usage.get(&request.bucket);
+    let old_bytes = usage.and_then(|usage| usage.history_limit_bytes);
+    let (Some(old_bytes), Some(new_bytes)) = (old_bytes, request.limit_bytes) else {
+        return Ok(());
+    };
+    if (1..=old_bytes).contains(&new_bytes) {
+        return Ok(());
+    }
+
+    Err(Error::failed(format!(
+        "cannot raise or remove the history-limit of {} with an S3 credential, because a thief could \
+         then fill the cluster. Nothing was changed: apply the file on a node's machine, with \
+         --data-dir instead of --endpoint",
+        text::bytes(old_bytes)
+    )))
 }
 
 impl Step {
