@@ -311,6 +311,7 @@ tests:
       - {series: 'hamster_rule_target_failing{instance="a",bucket="late",target="b"}', values: '0x18 1x2'}
       - {series: 'hamster_rule_failed_versions{instance="a",bucket="late",target="b"}', values: '3x20'}
       - {series: 'hamster_health_check{instance="a",check="changes_missed"}', values: '1x20'}
+      - {series: 'hamster_health_check{instance="a",check="rewind_incomplete"}', values: '1x20'}
     alert_rule_test:
       - alertname: HamsterTargetFailing
         eval_time: 20m
@@ -332,6 +333,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, bucket: late, target: b}
             exp_annotations: {summary: "Versions of late cannot be replicated to b", runbook_url: docs/reference/alerts.md#hamsterreplicationfailed}
+      - alertname: HamsterRewindIncomplete
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "A rewind has not restored all its keys", runbook_url: docs/reference/alerts.md#hamsterrewindincomplete}
       - alertname: HamsterChangesMissed
         eval_time: 20m
         exp_alerts:

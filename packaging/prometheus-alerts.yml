@@ -299,6 +299,13 @@ groups:
         annotations:
           summary: "The history of the bucket {{ $labels.bucket }} has used {{ $value | humanizePercentage }} of its limit"
           runbook_url: docs/reference/alerts.md#hamsterhistoryalmostfull
+      - alert: HamsterRewindIncomplete
+        expr: max(hamster_health_check{check="rewind_incomplete"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A rewind has not restored all its keys"
+          runbook_url: docs/reference/alerts.md#hamsterrewindincomplete
       - alert: HamsterAccessLogDropped
         expr: increase(hamster_access_log_dropped_total[15m]) > 0
         labels: {severity: warning}

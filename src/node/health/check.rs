@@ -99,6 +99,8 @@ pub enum CheckKind {
     HistoryFull,
     /// A bucket's history is dated far ahead of the clock.
     HistoryMisdated,
+    /// A rewind has ended without success, and still holds its view.
+    RewindIncomplete,
     /// A background job failed recently.
     JobFailing,
     /// The operator has not confirmed a recovery.
@@ -204,6 +206,7 @@ impl CheckKind {
             | Self::ClassSpilled
             | Self::HistoryFull
             | Self::HistoryMisdated
+            | Self::RewindIncomplete
             | Self::JobFailing
             | Self::RecoveryUnconfirmed
             | Self::TargetFailing

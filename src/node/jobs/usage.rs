@@ -81,6 +81,7 @@ impl Job for BucketUsage {
                         bucket: bucket.record.name.clone(),
                         window_s: bucket.record.history_window_s,
                         record,
+                        has_incomplete_rewind: bucket.rewind.is_some_and(|it| it.is_incomplete()),
                     });
                 }
                 if bucket.usage.is_counted {

@@ -313,6 +313,8 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     let is_whole = cluster.lost.get().is_none();
     // Every node has the master keys, though only some runs encrypt.
     let mut expected = vec![CheckKind::EncryptionOff.name()];
+    // Clients write during rewinds, which therefore skip keys.
+    expected.push(CheckKind::RewindIncomplete.name());
     if cluster.availability.wrong_clock_until.get() != Instant::default() {
         expected.push(CheckKind::HistoryMisdated.name());
     }

@@ -275,6 +275,9 @@ pub struct History {
     /// The first buckets whose history is dated far ahead of the clock.
     #[prost(string, repeated, tag = "4")]
     pub misdated: Vec<String>,
+    /// The first buckets whose rewind has ended without success, and still holds its view.
+    #[prost(string, repeated, tag = "5")]
+    pub incomplete_rewinds: Vec<String>,
 }
 
 /// Whether a cluster places objects by the class of its drives. Numbers are frozen.

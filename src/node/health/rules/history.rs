@@ -17,8 +17,8 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                  be replaced or deleted"
             ),
             format!(
-                "find out who changes so much, and then wait or run `hamster history {bucket} \
-                 --limit`"
+                "find out with `hamster history {bucket} --changes` who changes so much, and then \
+                 wait, or run `hamster history {bucket} --limit` on a node"
             ),
         );
     }
@@ -33,6 +33,19 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                 "check the clock. If it is right, this passes within twice its error. After an \
                  error of days, restore what you need, run `hamster history {bucket} --window \
                  off`, and set the window again once the history is empty"
+            ),
+        );
+    }
+    for bucket in &history.incomplete_rewinds {
+        found.add(
+            CheckKind::RewindIncomplete,
+            format!(
+                "a rewind of the bucket {bucket} has not restored all its keys, so the history \
+                 from its time on does not expire"
+            ),
+            format!(
+                "run `hamster rewind {bucket}`, which names the cause and the command that \
+                 completes it, or give it up on a node with `hamster rewind {bucket} --cancel`"
             ),
         );
     }

@@ -4,7 +4,9 @@ use prost::Message;
 use super::*;
 use crate::health::Severity::{Error, Warn};
 use crate::health::report::examples::{cluster, kill, report};
-use crate::health::report::{Count, DiskFault, DriveState, HeldSweep, Job, LinkFault, MemberState};
+use crate::health::report::{
+    Count, DiskFault, DriveState, HeldSweep, History, Job, LinkFault, MemberState,
+};
 use crate::health::{Finding, Need, Severity, Warning};
 
 const SOME: Count = Count {
@@ -99,6 +101,12 @@ fn each_warning_has_a_named_check_with_a_next_step() {
     });
     assert_finds(Warn, "drive_almost_full", |status| {
         status.members[1].drives[0].used_bytes = 20 << 40
+    });
+    assert_finds(Warn, "rewind_incomplete", |status| {
+        status.data.history = Some(History {
+            incomplete_rewinds: vec!["photos".into()],
+            ..History::default()
+        })
     });
     assert_finds(Warn, "job_failing", |status| {
         status.jobs.push(failed_job(RECENT_ERROR))

@@ -71,6 +71,8 @@ pub struct HistoryStats {
     pub window_s: u64,
     /// The state of the history.
     pub record: HistoryRecord,
+    /// Whether a rewind has ended without success and still holds its view, while no other one runs.
+    pub has_incomplete_rewind: bool,
 }
 
 /// Holds a node's latest statistics. Cores and jobs publish to it; the metrics and `status` read

@@ -567,6 +567,7 @@ fn history(histories: &[HistoryStats]) -> Option<History> {
         bytes: histories.iter().map(|history| history.record.bytes).sum(),
         full: names(&|history| history.record.is_full()),
         misdated: names(&|history| history.record.is_ahead_of(now_s)),
+        incomplete_rewinds: names(&|history| history.has_incomplete_rewind),
     })
 }
 
