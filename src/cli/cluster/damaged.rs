@@ -38,6 +38,13 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     let mut objects = damaged_objects.into_objects();
     objects.truncate(limit);
     let mut lines: Vec<String> = objects.iter().map(line).collect();
+    if objects.iter().any(|object| object.is_shared) {
+        lines.push(
+            "shared objects have the same bytes on the drives, so one cannot be restored from \
+             another: a copy within the cluster is not a second protection"
+                .to_owned(),
+        );
+    }
     if truncated {
         lines.push(format!(
             "more than {limit} objects are damaged: raise --limit to list them all"
@@ -68,8 +75,9 @@ fn line(object: &DamagedObject) -> String {
         (None, Some(upload)) => format!("upload {upload}"),
         (None, None) => "in the history only: `hamster history --purge` erases it".to_owned(),
     };
+    let mark = if object.is_shared { "  (shared)" } else { "" };
     format!(
-        "{:<11}  {}  {}  {id}",
+        "{:<11}  {}  {}  {id}{mark}",
         json_name(object.state()),
         object.bucket,
         quoted(&object.key)

@@ -82,7 +82,9 @@ started, and shards for the scrub.",
         description: "\
 Prints the state, bucket, key and version of each object, or the id of an open upload. An
 unavailable object can be read again when its nodes and drives return. A lost object has too few
-intact shards.",
+intact shards.
+
+A copy can share the shards of its original. Both are then listed, and marked as shared.",
         examples: &[
             "hamster damaged --data-dir /var/lib/hamster",
             "hamster damaged --limit 100000 --json",

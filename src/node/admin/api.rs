@@ -42,6 +42,7 @@ pub use super::minio::{
     MinioAttachReport, MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest,
     MinioUserRequest,
 };
+pub use super::owners::BlobOwner;
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::recovery::{

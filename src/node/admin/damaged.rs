@@ -3,19 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::io::{now, spawn};
+use engine::io::now;
 use engine::placement::group::Group;
 use engine::placement::plan::Topology;
 use engine::placement::redundancy::State;
-use raft::Metadata;
-use raft::state::key::{self, RowKey};
+use raft::state::key;
 use raft::state::record::BlobRecord;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Admin;
 use super::dependents::{self, EXAMINATION_TIME};
-use crate::cluster::{ErrorCode, RpcResult};
+use super::{Admin, owners};
+use crate::cluster::RpcResult;
 use crate::health::report::by_name;
 use crate::limits::DAMAGED_PAGE_BLOBS;
 
@@ -61,6 +60,9 @@ pub struct DamagedObject {
     #[serde(serialize_with = "by_name::<Damage, _, _>")]
     #[schemars(with = "Option<Damage>")]
     pub state: i32,
+    /// Whether it shares a damaged blob with a copy, its original or the history. All of them are listed.
+    #[prost(bool, tag = "6")]
+    pub is_shared: bool,
 }
 
 /// The response of [`super::api::ListDamaged`]. Field numbers are frozen.
@@ -102,6 +104,7 @@ impl DamagedSet {
             version,
             upload_id,
             state,
+            is_shared,
         } = object.clone();
         let id = ObjectId {
             bucket,
@@ -111,6 +114,7 @@ impl DamagedSet {
         };
         let entry = self.0.entry(id).or_insert(object);
         entry.state = entry.state.max(state);
+        entry.is_shared |= is_shared;
     }
 
     /// The number of objects.
@@ -150,19 +154,21 @@ pub(super) async fn list(
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    let mut lookups = Vec::new();
+    // The row of each owner, and beside it the damage of its blob and whether that is shared.
+    let mut rows = Vec::new();
+    let mut findings = Vec::new();
     let mut next_cursor = None;
     let deadline = now() + EXAMINATION_TIME;
 
     for (first_key, (group, damage)) in groups {
         next_cursor = Some(first_key.max(cursor.clone()));
         while let Some(start) =
-            next_cursor.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline)
+            next_cursor.take_if(|_| rows.len() < DAMAGED_PAGE_BLOBS && now() < deadline)
         {
             let (blobs, next_key) = admin.metadata.blobs_of(&group, Some(start)).await?;
             next_cursor = next_key;
             for (entry, resolved) in blobs {
-                if now() >= deadline || lookups.len() >= DAMAGED_PAGE_BLOBS {
+                if now() >= deadline || rows.len() >= DAMAGED_PAGE_BLOBS {
                     next_cursor = Some(key::index(&group, entry.data_id));
                     break;
                 }
@@ -179,8 +185,10 @@ pub(super) async fn list(
                         Some(Damage::Lost) => {}
                     }
                 }
-                for owner in entry.record.into_owners() {
-                    lookups.push(spawn(describe(admin.metadata.clone(), owner, damage)));
+                let is_shared = !entry.record.other_owners.is_empty();
+                for row in entry.record.into_owners() {
+                    rows.push(row);
+                    findings.push((damage, is_shared));
                 }
             }
         }
@@ -188,12 +196,18 @@ pub(super) async fn list(
             break;
         }
     }
+
+    let owners = owners::describe_all(&admin.metadata, rows).await?;
     let mut damaged_objects = DamagedSet::default();
-    for lookup in lookups {
-        let Some(object) = lookup.await else {
-            return Err(ErrorCode::Unavailable.with("the node is stopping"));
-        };
-        damaged_objects.add(object?);
+    for (owner, (damage, is_shared)) in owners.into_iter().zip(findings) {
+        damaged_objects.add(DamagedObject {
+            bucket: owner.bucket,
+            key: owner.key,
+            version: owner.version,
+            upload_id: owner.upload_id,
+            state: damage.into(),
+            is_shared,
+        });
     }
     Ok(DamagedPage {
         objects: damaged_objects.into_objects(),
@@ -217,33 +231,6 @@ async fn examine(admin: &Admin, topology: &Topology, blob: &BlobRecord) -> Optio
         Some(false) => Some(Damage::Lost),
         Some(true) | None => Some(Damage::Unavailable),
     }
-}
-
-/// Names the object that owns a blob, given the `owner` row of its index entry.
-async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResult<DamagedObject> {
-    let (name, version, upload_id) = match key::decode(&owner)? {
-        RowKey::Part(name, upload, _) => (name, None, Some(upload.to_hex())),
-        RowKey::Version(name, id) | RowKey::VersionPart(name, id, _) => {
-            let version = metadata.version_by_id(name, id).await?;
-            let public_id = version.map_or_else(|| id.to_hex(), |version| version.public_id());
-            (name, Some(public_id), None)
-        }
-        RowKey::RetainedBlob(name, ..) => (name, None, None),
-        _ => {
-            return Err(ErrorCode::Internal.with(
-                "cannot list damaged objects: a placement index entry does not refer to an object",
-            ));
-        }
-    };
-    let bucket = name.bucket().to_owned();
-    let key = name.key().to_owned();
-    Ok(DamagedObject {
-        bucket,
-        key,
-        version,
-        upload_id,
-        state: damage.into(),
-    })
 }
 
 #[cfg(test)]

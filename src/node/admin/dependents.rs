@@ -12,6 +12,7 @@ use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
 use engine::placement::plan::Topology;
 use raft::state::cluster::census::depends_on;
+use raft::state::cluster::index::IndexRecord;
 use raft::state::key::object_name;
 use raft::state::record::BlobRecord;
 
@@ -38,6 +39,8 @@ pub struct Dependents {
     pub at_risk: BlobCount,
     /// Some of the affected objects, as `bucket/key`.
     pub examples: BTreeSet<String>,
+    /// Whether a blob with several owners was seen. Not all blobs are read, so there may be one even if this is false.
+    pub has_shared_blob: bool,
     /// The members whose drives stay, are not available, and could make some of these blobs readable.
     pub absent_holders: BTreeSet<u16>,
 }
@@ -54,6 +57,12 @@ impl fmt::Display for Dependents {
         write!(out, "{bound}{count}")?;
         if !examples.is_empty() {
             write!(out, " such as {}", examples.join(" and "))?;
+        }
+        if self.has_shared_blob {
+            write!(
+                out,
+                " (copies that share their bytes count once, and are not a second protection)"
+            )?;
         }
         Ok(())
     }
@@ -147,8 +156,11 @@ pub async fn find(
             }
             if dependents.examples.len() < MAX_EXAMPLES {
                 let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
-                if let Some((entry, _)) = blobs.first() {
-                    dependents.add_example(&entry.record.owner);
+                let shared = blobs
+                    .iter()
+                    .find(|(entry, _)| !entry.record.other_owners.is_empty());
+                if let Some((entry, _)) = shared.or(blobs.first()) {
+                    dependents.add_examples(&entry.record);
                 }
             }
             continue;
@@ -158,9 +170,9 @@ pub async fn find(
         while unvisited.blobs > 0 && now() < deadline {
             let (blobs, next) = admin.metadata.blobs_of(group, start).await?;
             // Blobs may have joined the group since it was counted.
-            for (_, resolved) in blobs.iter().take(unvisited.blobs as usize) {
+            for (entry, resolved) in blobs.iter().take(unvisited.blobs as usize) {
                 // A blob without a record stays unvisited, and so is reported as unexamined.
-                let Ok((row, blob)) = resolved else { continue };
+                let Ok((_, blob)) = resolved else { continue };
                 let size = BlobCount::one(blob.size.min(unvisited.bytes));
                 unvisited -= size;
                 // A blob needs the drives if it is readable with them, but not without them.
@@ -176,7 +188,7 @@ pub async fn find(
                 if is_needed.is_none() {
                     dependents.unexamined += size;
                 }
-                dependents.add_example(row);
+                dependents.add_examples(&entry.record);
             }
             start = next;
             if start.is_none() {
@@ -197,22 +209,33 @@ impl Dependents {
             .filter(|member| self.absent_holders.contains(&member.number))
             .map(|member| member.record.name.as_str())
             .collect();
+
+        // The count is of blobs, and an operator must not rely on a copy that it leaves out.
+        let loss = if self.has_shared_blob {
+            self.to_string()
+        } else {
+            format!("{self}, with any copies that share their bytes")
+        };
         if names.is_empty() {
-            return format!("{self}. Only its own shards can still save them");
+            return format!("{loss}. Only its own shards can still save them");
         }
         format!(
-            "{self}. Some or all of them may be saved if drives of {} return. Those drives are down \
+            "{loss}. Some or all of them may be saved if drives of {} return. Those drives are down \
              or left out, or have not reported their shards yet, which takes a while after a start",
             names.join(", ")
         )
     }
 
-    fn add_example(&mut self, row: &[u8]) {
-        if self.examples.len() < MAX_EXAMPLES
-            && let Some(name) = object_name(row)
-        {
-            self.examples
-                .insert(format!("{}/{}", name.bucket(), name.key()));
+    /// Takes the owners of a blob as examples, as far as there is room.
+    fn add_examples(&mut self, blob: &IndexRecord) {
+        self.has_shared_blob |= !blob.other_owners.is_empty();
+
+        let rows = std::iter::once(&blob.owner).chain(&blob.other_owners);
+        for name in rows.filter_map(|row| object_name(row)) {
+            if self.examples.len() < MAX_EXAMPLES {
+                self.examples
+                    .insert(format!("{}/{}", name.bucket(), name.key()));
+            }
         }
     }
 }

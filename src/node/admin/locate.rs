@@ -1,18 +1,22 @@
-//! Reports where the shards of an object version are.
+//! Reports where the shards of an object version are, and what else depends on them.
 
 use engine::placement::plan::Topology;
 use engine::shard::ShardAddress;
 use raft::state::command::Selector;
+use raft::state::key::{self, Name, RowKey};
 use raft::state::record::{BlobRecord, Bytes16, Member};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
+use super::owners::{self, BlobOwner};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
 
 /// The number of blobs on a page.
 const PAGE_BLOBS: usize = 100;
+/// A page ends early once its blobs have this many other owners, each of which has a key of up to 1 KiB.
+const PAGE_OWNERS: usize = 400;
 
 /// The request of [`super::api::LocateObject`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -37,7 +41,7 @@ pub struct Location {
     /// The number of the version's blobs: one for each part, and none if it is empty.
     #[prost(uint32, tag = "1")]
     pub blob_count: u32,
-    /// The next blobs, at most 100.
+    /// The next blobs: at most 100, and fewer if they are shared with many objects.
     #[prost(message, repeated, tag = "2")]
     pub blobs: Vec<BlobLocation>,
 }
@@ -58,6 +62,10 @@ pub struct BlobLocation {
     /// The blob's shards.
     #[prost(message, repeated, tag = "4")]
     pub shards: Vec<ShardLocation>,
+    /// The others that use these same shards, such as the version's copies. They are not a second protection: if the shards
+    /// are lost, all of them are.
+    #[prost(message, repeated, tag = "5")]
+    pub shared_with: Vec<BlobOwner>,
 }
 
 /// The place of one shard. Field numbers are frozen.
@@ -105,17 +113,50 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
         .ok_or_else(not_found)?;
     let members = admin.metadata.members();
 
-    let blobs = version
-        .blobs
-        .iter()
-        .skip(offset as usize)
-        .take(PAGE_BLOBS)
-        .map(|blob| locate_blob(blob, &topology, &members))
-        .collect();
+    let name = Name::new(&bucket, &key)?;
+    let mut blobs = Vec::new();
+    let mut owner_count = 0;
+    for blob in version.blobs.iter().skip(offset as usize).take(PAGE_BLOBS) {
+        let shared_with = other_owners(admin, blob, name, version.version_id).await?;
+        owner_count += shared_with.len();
+        blobs.push(BlobLocation {
+            shared_with,
+            ..locate_blob(blob, &topology, &members)
+        });
+        if owner_count >= PAGE_OWNERS {
+            break;
+        }
+    }
+
     Ok(Location {
         blob_count: version.blobs.len() as u32,
         blobs,
     })
+}
+
+/// Names the owners of a blob besides the given version.
+async fn other_owners(
+    admin: &Admin,
+    blob: &BlobRecord,
+    name: Name<'_>,
+    version_id: Bytes16,
+) -> RpcResult<Vec<BlobOwner>> {
+    let Some(shared) = blob.to_ref().filter(|_| blob.is_shared) else {
+        return Ok(Vec::new());
+    };
+    let wanted = vec![(shared.partition, shared.data_id)];
+    let Some((entry, _)) = admin.metadata.find_blobs(wanted).await?.pop() else {
+        return Ok(Vec::new());
+    };
+
+    let mut rows = entry.record.into_owners();
+    rows.retain(|row| match key::decode(row) {
+        Ok(RowKey::Version(owner, id) | RowKey::VersionPart(owner, id, _)) => {
+            (owner, id) != (name, version_id)
+        }
+        _ => true,
+    });
+    owners::describe_all(&admin.metadata, rows).await
 }
 
 fn locate_blob(blob: &BlobRecord, topology: &Topology, members: &[Member]) -> BlobLocation {
@@ -131,6 +172,7 @@ fn locate_blob(blob: &BlobRecord, topology: &Topology, members: &[Member]) -> Bl
         bytes: blob.size,
         data_shards: blob.k,
         shards,
+        shared_with: Vec::new(),
     }
 }
 

@@ -23,6 +23,7 @@ mod keys;
 mod level;
 mod locate;
 pub(crate) mod minio;
+mod owners;
 mod parts;
 mod peers;
 mod progress;
