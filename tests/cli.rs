@@ -225,6 +225,22 @@ fn a_typing_mistake_gets_a_suggestion() {
 }
 
 #[test]
+fn other_words_for_a_rewind_lead_to_it() {
+    let tip = [
+        "point-in-time recovery",
+        "'hamster rewind BUCKET --to TIME'",
+    ];
+    for arguments in [&["restore", "photos"][..], &["undo"], &["help", "restore"]] {
+        rejected(arguments, &tip);
+        assert!(!text(&run(arguments).stderr).contains("similar"));
+    }
+
+    for arguments in [&["help"][..], &["help", "history"], &["help", "rewind"]] {
+        assert!(text(&run(arguments).stdout).contains("point-in-time recovery"));
+    }
+}
+
+#[test]
 fn an_error_shows_the_usage_of_its_command() {
     rejected(&["key", "create"], &["<NAME>", "Usage: hamster key create"]);
     rejected(&["drain"], &["--node", "Usage: hamster drain"]);

@@ -47,7 +47,10 @@ fn parse(arguments: Vec<OsString>) -> ArgMatches {
     let arguments = program.chain(arguments.into_iter().map(two_dashes));
     match commands::parser().try_get_matches_from(arguments) {
         Ok(matches) => matches,
-        Err(error) => environment::with_tip(error, &command).exit(),
+        Err(error) => {
+            let error = environment::with_tip(error, &command);
+            help::with_tip_for_rewind(error, &command).exit()
+        }
     }
 }
 

@@ -16,6 +16,7 @@ It needs no S3 client, and with --data-dir no credentials. To change a bucket's 
 `hamster apply` or an S3 client.",
         examples: &[
             "hamster bucket create photos --versioning",
+            "hamster bucket create backups --history 7d",
             "hamster bucket list",
             "hamster bucket show photos",
         ],
@@ -24,16 +25,20 @@ It needs no S3 client, and with --data-dir no credentials. To change a bucket's 
     },
     Command {
         name: "history",
-        summary: "Keep a bucket readable as it was at any second of a window",
+        summary: "Set up point-in-time recovery, and see who has changed what",
         description: "\
-With a window, a bucket keeps what is replaced or deleted, with or without versioning. Any S3
-client can read it at a time in that window, under a name such as photos--at-20270102t140000z (UTC).
+With a window, a bucket keeps what is replaced or deleted, with or without versioning. `hamster
+rewind` restores it to any second of that window, and --changes helps to find the right one. Any S3
+client can also read it at such a time, under a name such as photos--at-20270102t140000z (UTC). A
+bucket with a long name has a shorter one for that, which this command shows.
 
-No S3 credential can destroy history: --purge and a shorter --window work only on a node, with
---data-dir. A bucket cannot be deleted while it has a history.",
+No S3 credential can destroy history or raise its limit: --purge, --drop-after, a shorter --window
+and a higher --limit work only on a node, with --data-dir. A bucket cannot be deleted while it has
+a history.",
         examples: &[
             "hamster history photos --window 7d --limit 500GiB",
             "hamster history photos",
+            "hamster history photos --changes",
             "hamster history photos --purge leaked/passwords.txt",
         ],
         flags: history::Flags::augment_args,
@@ -41,13 +46,14 @@ No S3 credential can destroy history: --purge and a shorter --window work only o
     },
     Command {
         name: "rewind",
-        summary: "Restore a bucket or a prefix to an earlier time",
+        summary: "Restore a bucket to an earlier time (point-in-time recovery)",
         description: "\
-It shows what would return, change and be deleted, and asks. Then the cluster copies or deletes the
-objects that differ, also after Ctrl-C or a restart. It leaves keys alone that clients change
+It shows what would return, change and be deleted, and asks. Then the cluster restores or deletes
+the objects that differ, also after Ctrl-C or a restart. It leaves keys alone that clients change
 after the preview, and removes no version of a versioned bucket. Another rewind undoes it.
 
-The bucket needs a window from `hamster history`. It exits with 1 if an object could not be restored.",
+The bucket needs a window from `hamster history`. To find the time, run `hamster history BUCKET
+--changes`. The command exits with 1 if a key was skipped or could not be restored.",
         examples: &[
             "hamster rewind photos --to 2027-01-02T14:00:00Z",
             "hamster rewind photos --to 2027-01-02T14:00:00Z --prefix 2026/ --dry-run",
