@@ -9,6 +9,7 @@ use axum::response::Response;
 use engine::io::{timeout, unix_ms, yield_if_needed};
 use hamster_node::cluster::RpcError;
 use hamster_node::text::quoted;
+use raft::state::generation::SHORT_VIEW_NAME_GENERATION;
 use raft::state::record::BucketRecord;
 use s3::http::time::iso8601_string;
 use s3::iam::access::Bucket;
@@ -64,6 +65,8 @@ pub(crate) struct PlaceRights {
     is_public: bool,
     /// The first second of the bucket's history, since 1970. Absent without a window, or if none of the actions may succeed.
     history_from_s: Option<u64>,
+    /// The part of the names of the bucket's views before `--at-`. It differs from the bucket's name if that is long.
+    view_stem: String,
     /// For the first place, if it cannot be listed: the prefixes of its bucket that the session may list or upload to.
     entrances: Vec<String>,
 }
@@ -152,6 +155,7 @@ async fn answer(
         });
         let rights = Rights::new(principal, name, bucket, known);
         let history_from_s = history_start(backend, record.as_deref()).await?;
+        let view_stem = view_stem(backend, name);
         for (
             position,
             PlaceName {
@@ -168,6 +172,7 @@ async fn answer(
                 actions: Vec::new(),
                 is_public: bucket.is_some_and(Bucket::is_public),
                 history_from_s: None,
+                view_stem: view_stem.clone(),
                 entrances: Vec::new(),
             };
             for action in actions {
@@ -197,6 +202,16 @@ async fn history_start(backend: &Backend, bucket: Option<&BucketRecord>) -> ApiR
     let history = backend.admin.metadata.local_history(&bucket.name).await;
     let window = history.map_err(RpcError::from)?.window();
     Ok(window.map(|window| window.from_s))
+}
+
+/// Returns the part of the names of a bucket's views that does not depend on their time.
+fn view_stem(backend: &Backend, bucket: &str) -> String {
+    // The console shows the name for use at any node, and those of version 0.4 know no short stems.
+    if backend.admin.metadata.generation() >= SHORT_VIEW_NAME_GENERATION {
+        s3::view_stem(bucket)
+    } else {
+        bucket.to_owned()
+    }
 }
 
 /// Returns the prefixes that work, without those inside another.

@@ -1,13 +1,15 @@
 """Point-in-time recovery in the console, in headless Chromium at a follower of three nodes."""
 
 import contextlib
+import io
 import itertools
 import re
+import zipfile
 
 import pytest
 from playwright.sync_api import expect
 
-from support.clients.access import new_key
+from support.clients.access import new_key, statement
 from support.clients.console import chromium, tab, three_nodes
 from support.clients.history import moment, stamp, view_of
 from support.nodes.lab import until
@@ -310,3 +312,21 @@ def test_the_limit_can_be_lowered_and_raising_it_names_the_command(console, node
         console.close_dialog()
     assert node.report("history", bucket.name)["limit_bytes"] == 1 << 30
     assert node.report("history", bucket.name, "--limit", str(2 << 30))["limit_bytes"] == 2 << 30
+
+
+def test_a_restricted_key_reads_the_view_of_a_bucket_with_a_long_name(console, node):
+    bucket = Bucket(node, "history-".ljust(63, "x"))
+    bucket.put("a")
+    second = moment()
+    bucket.delete("a")
+    console.button("Sign out").click()
+    reader = new_key(node, "--read", "*", statement("ReadBucketHistory", "history-*"))
+    console.sign_in(reader)
+
+    console.go(f"objects?bucket={bucket.name}&at={second}")
+    assert console.download(console.button("Download a")) == b"old"
+    archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download as zip"))))
+    assert archive.read("a") == b"old"
+    view = console.page.locator(".notice code").inner_text()
+    assert len(view) <= 63
+    assert reader.boto3().get_object(Bucket=view, Key="a")["Body"].read() == b"old"
