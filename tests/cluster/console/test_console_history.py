@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 from support.clients.access import new_key, statement
 from support.clients.console import chromium, tab, three_nodes
 from support.clients.history import moment, stamp, view_of
-from support.nodes.lab import until
+from support.nodes.lab import MIB, until
 
 pytestmark = pytest.mark.browser
 HOSTILE = "<img src=x onerror=alert(1)>`x`\u202e"
@@ -330,3 +330,11 @@ def test_a_restricted_key_reads_the_view_of_a_bucket_with_a_long_name(console, n
     view = console.page.locator(".notice code").inner_text()
     assert len(view) <= 63
     assert reader.boto3().get_object(Bucket=view, Key="a")["Body"].read() == b"old"
+
+
+def test_the_shards_of_an_object_name_the_copies_that_share_them(console, bucket):
+    bucket.put("a", body=bytes(MIB))
+    bucket.s3.copy_object(Bucket=bucket.name, Key=HOSTILE, CopySource=f"{bucket.name}/a")
+
+    console.go(f"object?bucket={bucket.name}&key=a")
+    console.sees(f"The same shards hold {bucket.name}/{ESCAPED}. Such a copy", console.card("Shards"))

@@ -336,15 +336,16 @@ function blobRow(blob) {
   return [
     String(blob.part || 1),
     bytes(blob.bytes),
-    [h(".actions", boxes), h("small", `A read needs ${blob.data_shards} of these.${sharing(blob)}`)],
+    [h(".actions", boxes), h("small", `A read needs ${blob.data_shards} of these.`, sharing(blob))],
   ];
 }
 
 function sharing({ shared_with: owners = [] }) {
   if (owners.length === 0) return "";
 
-  const names = new Set(owners.map(ownerName));
-  return ` The same shards hold ${[...names].join(", ")}. Such a copy is not a second protection.`;
+  const names = [...new Set(owners.map(ownerName))];
+  const list = names.map((text, index) => [index > 0 && ", ", name(text)]);
+  return [" The same shards hold ", list, ". Such a copy is not a second protection."];
 }
 
 function ownerName({ bucket, key, version, upload_id: uploadId }) {
