@@ -44,7 +44,7 @@ pub struct Difference {
     pub snapshot_bytes: u64,
     /// The [`Precondition::base_version`] of its present state.
     pub base_version: Bytes16,
-    /// Whether an object was written to the key within the view's second. The view does not have that object yet.
+    /// Whether a client has written an object to the key within the view's second. The view does not have that object yet.
     pub is_written_in_second: bool,
     /// The first change that a client has made since the rewind's preview. A rewind leaves such a key alone.
     pub overtaken_by: Option<KeyChange>,
@@ -101,8 +101,10 @@ impl Difference {
             return Ok(None);
         }
 
-        let effect = SnapshotFields::from_row(&value)?.effect();
-        let is_written = matches!(effect, Effect::Created | Effect::Overwritten);
+        // An operator who undoes a rewind does not want to keep that rewind's own writes.
+        let first_change = SnapshotFields::from_row(&value)?;
+        let is_write = matches!(first_change.effect(), Effect::Created | Effect::Overwritten);
+        let is_written = is_write && first_change.is_by_client();
         Ok(Some(Difference {
             key: name.key().to_owned(),
             kind,
