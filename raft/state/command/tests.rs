@@ -628,6 +628,7 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
         expires_ms: Some(7),
         requester: None,
         member_key: None,
+        caller: None,
     };
     let write = CommandKind::DeleteBucket(DeleteBucket {
         name: "b".into(),
@@ -654,7 +655,7 @@ fn the_tags_are_frozen_and_every_kind_can_be_authorised_once() {
         ChangeUsage Expire SaveLifecycle Authorised ReportDrives RecordKeyUse \
         ChangeTarget WatchBucket TrimLog ClaimConsumer SaveConsumer SteerConsumer \
         CheckRows ChangeMinioPolicy Transition ChangeDriveClasses ChangeHistory SealHistory \
-        ExpireHistory PurgeHistory SaveRewind";
+        ExpireHistory PurgeHistory SaveRewind CopyVersion CopyPart RewindKeys DropHistory";
     for (tag, name) in (16..).zip(KINDS_FROM_TAG_16.split(' ')) {
         let mut field = Vec::new();
         prost::encoding::message::encode(tag, &(), &mut field);
@@ -728,4 +729,21 @@ fn the_switch_for_signature_version_2_needs_generation_9() {
     };
     assert_eq!(generation_of(None), 8);
     assert_eq!(generation_of(Some(true)), 9);
+}
+
+#[test]
+fn a_window_for_new_buckets_needs_generation_10() {
+    let generations_of = |window_s| {
+        let create = CommandKind::CreateBucket(CreateBucket {
+            history_window_s: window_s,
+            ..CreateBucket::default()
+        });
+        let change = CommandKind::ChangeSettings(Box::new(ChangeSettings {
+            default_history_window_s: window_s,
+            ..ChangeSettings::default()
+        }));
+        [create.generation(), change.generation()]
+    };
+    assert_eq!(generations_of(None), [8, 8]);
+    assert_eq!(generations_of(Some(0)), [10, 10]);
 }

@@ -330,8 +330,18 @@ fn the_bytes_of_the_placement_index_are_frozen() {
             owner: vec![1, 2],
             size: 300,
             stored_as: vec![id(2)],
+            ..IndexRecord::default()
         },
         GOLDEN_INDEX,
+    );
+    let shared = BlobRecord {
+        is_shared: true,
+        ..blob(1, 5)
+    };
+    assert!(hex::encode(shared.to_row()).ends_with("800101"));
+    assert_golden(
+        &IndexRecord::new(&shared, vec![2], vec![vec![1]]),
+        "010a010110052201022801",
     );
     let totals = Totals {
         buckets: 1,

@@ -155,6 +155,25 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::ExpireHistory(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::PurgeHistory(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::SaveRewind(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::DropHistory(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::RewindKeys(c)) => {
+            squeeze_name(&mut c.bucket);
+            c.keys.iter_mut().for_each(|it| squeeze_name(&mut it.key));
+        }
+        Some(CommandKind::CopyVersion(c)) => {
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.version.version_id);
+            squeeze_object(&mut c.source.bucket, &mut c.source.key);
+            squeeze_id(&mut c.source.version_id);
+        }
+        Some(CommandKind::CopyPart(c)) => {
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.upload_id);
+            squeeze_id(&mut c.part.md5);
+            squeeze_part_number(&mut c.part.number);
+            squeeze_object(&mut c.source.bucket, &mut c.source.key);
+            squeeze_id(&mut c.source.version_id);
+        }
         Some(CommandKind::ChangeTarget(c)) => squeeze_target(c),
         Some(CommandKind::WatchBucket(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::TrimLog(c)) => squeeze_name(&mut c.bucket),
@@ -251,6 +270,7 @@ fn name_blobs(commands: &mut [Command]) {
         match &mut command.kind {
             Some(CommandKind::ExpireHistory(c)) => c.rows.extend(history_rows(&kv, c.rows.len())),
             Some(CommandKind::PurgeHistory(c)) => c.rows.extend(history_rows(&kv, c.rows.len())),
+            Some(CommandKind::DropHistory(c)) => c.rows.extend(history_rows(&kv, c.rows.len())),
             Some(CommandKind::PutVersion(c)) => c.version.blobs.iter_mut().for_each(&mut name),
             Some(CommandKind::PutPart(c)) => name(&mut c.part.blob),
             Some(CommandKind::ChangeBlob(c)) => {
@@ -391,21 +411,32 @@ fn check_index(kv: &MemoryKv) {
     let reader = kv.snapshot();
     let (mut blobs, totals) = records(&rows);
     blobs.retain(|(_, blob)| blob.size > 0);
-    assert_eq!(
-        rows.iter()
-            .filter(|(row, _)| row[0] == key::TAG_INDEX)
-            .count(),
-        blobs.len()
-    );
-    let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
+
+    let mut owners_by_blob: BTreeMap<Bytes16, Vec<index::ReferencedBlob>> = BTreeMap::new();
     for (row, blob) in blobs {
-        let entry =
-            index::find(&reader, blob.partition as u16, blob.data_id).expect("memory is read");
-        let entry = entry.expect("the blob is indexed");
-        assert_eq!(Some(&entry.group), blob.group().as_ref());
-        *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
-        assert_eq!(entry.resolve(&reader), Ok((row, blob)));
+        owners_by_blob
+            .entry(blob.data_id)
+            .or_default()
+            .push((row, blob));
     }
+    let index_rows = rows.iter().filter(|(row, _)| row[0] == key::TAG_INDEX);
+    assert_eq!(index_rows.count(), owners_by_blob.len());
+
+    let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
+    for (data_id, owners) in owners_by_blob {
+        let (_, blob) = &owners[0];
+        let entry = index::find(&reader, blob.partition as u16, data_id).expect("memory is read");
+        let entry = entry.expect("the blob is indexed");
+        *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
+
+        assert!(owners.contains(&entry.resolve(&reader).expect("the first owner exists")));
+        assert_eq!(1 + entry.record.other_owners.len(), owners.len());
+        for (_, blob) in &owners {
+            assert_eq!(Some(&entry.group), blob.group().as_ref());
+            assert!(blob.is_shared || owners.len() == 1);
+        }
+    }
+
     let census = Census::load(&reader).expect("a census");
     assert_eq!(BTreeMap::from_iter(census.groups.iter().cloned()), groups);
     assert_eq!(census.totals, totals);

@@ -76,6 +76,7 @@ fn authority(world: &World) -> Authority {
     Authority {
         requester: None,
         member_key: None,
+        caller: None,
         keys: vec![AccessVersion {
             name: key.name,
             version: key.access_version,

@@ -17,7 +17,9 @@ mod objects;
 mod plain_settings;
 mod random;
 mod replicas;
+mod rewinds;
 mod scan;
+mod sharing;
 mod storage_class;
 mod tenancy;
 mod topology;
@@ -345,9 +347,9 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
     let mut older_nulls = BTreeMap::new();
     let mut apart = Vec::new();
     let mut blob_lists = BTreeMap::new();
-    let mut shards: Vec<Shard> = referenced_blobs(reader)
+    let mut shards: Vec<Shard> = scan::distinct_blobs(reader)
         .iter()
-        .flat_map(|(_, blob)| shards_of(blob))
+        .flat_map(shards_of)
         .collect();
     reader
         .scan(&[0], &[0xff], &mut |row, value| {

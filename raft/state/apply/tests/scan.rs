@@ -1,5 +1,7 @@
 //! Checks the placement index and the census against a scan of all records.
 
+use std::collections::BTreeSet;
+
 use engine::placement::group::{BlobCount, Group};
 
 use super::*;
@@ -47,6 +49,15 @@ pub(super) fn referenced_blobs(reader: &impl Reader) -> Vec<ReferencedBlob> {
     scan(reader).0
 }
 
+/// Returns the records of all blobs, and of a shared blob only one.
+pub(super) fn distinct_blobs(reader: &impl Reader) -> Vec<BlobRecord> {
+    let mut seen = BTreeSet::new();
+    let blobs = referenced_blobs(reader).into_iter().map(|(_, blob)| blob);
+    blobs
+        .filter(|blob| seen.insert(blob.data_id) || !blob.is_shared)
+        .collect()
+}
+
 /// Checks that the index has exactly the non-empty blobs, that each entry leads to its record, and that the census
 /// counts them: both the one in the rows and the one in memory.
 pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
@@ -61,9 +72,14 @@ pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
             .unwrap()
             .0
             .len(),
-        blobs.len()
+        distinct_blobs(reader)
+            .iter()
+            .filter(|blob| blob.size > 0)
+            .count()
     );
+
     let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
+    let mut unseen_owners = BTreeMap::new();
     for (row, blob) in blobs {
         let entry = index::find(reader, blob.partition as u16, blob.data_id)
             .unwrap()
@@ -77,9 +93,21 @@ pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
                 .enumerate()
                 .all(|(index, shard)| entry.shard(index) == shard)
         );
-        *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
-        assert_eq!(entry.resolve(reader), Ok((row, blob)));
+        assert_eq!(entry.record.is_shared, blob.is_shared);
+
+        // Each owner in the index must lead to one of the rows.
+        let owners = unseen_owners.entry(blob.data_id).or_insert_with(|| {
+            *groups.entry(entry.group).or_default() += BlobCount::one(blob.size);
+            entry.record.into_owners()
+        });
+        let data_id = blob.data_id;
+        let expected = Ok(Some((row, blob)));
+        let leads_here = |owner: &Vec<u8>| index::find_in_owner(reader, owner, data_id) == expected;
+        let position = owners.iter().position(leads_here);
+        owners.remove(position.expect("the index lists the owner"));
     }
+    assert!(unseen_owners.values().all(Vec::is_empty));
+
     recount::check(reader).unwrap();
     let stored = Census::load(reader).unwrap();
     assert_eq!(

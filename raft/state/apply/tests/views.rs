@@ -7,31 +7,31 @@ use proptest::prelude::*;
 use super::history::Counting;
 use super::*;
 use crate::limits::STEPS_BEFORE_SEEK;
-use crate::state::catalog::history::view::{self, BucketView, DifferenceKind, split_name};
-use crate::state::generation::HISTORY_GENERATION;
+use crate::state::catalog::history::view::{self, BucketView, split_name};
+use crate::state::generation::GENERATION;
 use crate::state::read;
-use crate::state::record::{HistoryRecord, RewindRecord, Tag, Tags};
+use crate::state::record::{HistoryRecord, Tag, Tags};
 
-const KEYS: [&str; 5] = ["a", "b/1", "b/2", "b0", "c"];
-const WINDOW_S: u64 = 10;
+pub(super) const KEYS: [&str; 5] = ["a", "b/1", "b/2", "b0", "c"];
+pub(super) const WINDOW_S: u64 = 10;
 
 /// The ids of an object's blobs, and whether it has tags.
 type Object = (Vec<Bytes16>, bool);
-type Objects = BTreeMap<String, Object>;
+pub(super) type Objects = BTreeMap<String, Object>;
 
-fn set_history(world: &mut World, window_s: u64, limit_bytes: u64) -> Outcome {
+pub(super) fn set_history(world: &mut World, window_s: u64, limit_bytes: u64) -> Outcome {
     world.run(CommandKind::ChangeHistory(ChangeHistory {
         bucket: "b".into(),
         window_s: Some(window_s),
         limit_bytes: Some(limit_bytes),
-        may_shorten: true,
+        is_confirmed: true,
     }))
 }
 
-fn with_window(versioning: Versioning) -> World {
+pub(super) fn with_window(versioning: Versioning) -> World {
     let mut world = World::new();
     let member = MemberRecord {
-        generation: HISTORY_GENERATION,
+        generation: GENERATION,
         drives: vec![DriveRecord::default()],
         ..MemberRecord::default()
     };
@@ -41,30 +41,26 @@ fn with_window(versioning: Versioning) -> World {
     world
 }
 
-fn state(world: &World) -> Option<HistoryRecord> {
+pub(super) fn state(world: &World) -> Option<HistoryRecord> {
     view::history(&world.kv.snapshot(), "b").unwrap()
 }
 
 /// Advances the time to the next second and seals it. Returns that second.
-fn next_second(world: &mut World) -> u64 {
+pub(super) fn next_second(world: &mut World) -> u64 {
     world.at_ms += 1000;
     world.run(CommandKind::SealHistory(SealHistory { bucket: "b".into() }));
     world.at_ms / 1000
 }
 
 /// Returns the keys of all rows of the history, snapshots first.
-fn history_rows(world: &World) -> Vec<Vec<u8>> {
-    let is_incarnation_log =
+pub(super) fn history_rows(world: &World) -> Vec<Vec<u8>> {
+    let is_of_history =
         |row: &Vec<u8>| [key::TAG_SNAPSHOT, key::TAG_RETAINED_BLOB].contains(&row[0]);
-    world
-        .all_rows()
-        .into_keys()
-        .filter(is_incarnation_log)
-        .collect()
+    world.all_rows().into_keys().filter(is_of_history).collect()
 }
 
 /// Offers every row for expiry, however young.
-fn expire(world: &mut World) {
+pub(super) fn expire(world: &mut World) {
     world.run(CommandKind::ExpireHistory(ExpireHistory {
         bucket: "b".into(),
         seen_ms: u64::MAX,
@@ -72,7 +68,7 @@ fn expire(world: &mut World) {
     }));
 }
 
-fn tag(key: &str) -> CommandKind {
+pub(super) fn tag(key: &str) -> CommandKind {
     let tag = Tag {
         key: "t".into(),
         value: String::new(),
@@ -86,10 +82,11 @@ fn tag(key: &str) -> CommandKind {
     }))
 }
 
-fn put_two_blobs(key: &str, number: u64) -> CommandKind {
+pub(super) fn put_two_blobs(key: &str, number: u64) -> CommandKind {
     let mut kind = put(key, number, None);
     if let CommandKind::PutVersion(put) = &mut kind {
         put.version.size *= 2;
+        put.version.part_count = 2;
         put.version.blobs.extend(version(number + 1_000_000).blobs);
     }
     kind
@@ -104,11 +101,11 @@ fn objects(read: impl Fn(&str) -> Option<VersionRecord>) -> Objects {
     KEYS.into_iter().filter_map(describe).collect()
 }
 
-fn present(world: &World) -> Objects {
+pub(super) fn present(world: &World) -> Objects {
     objects(|key| read::current(&world.kv.snapshot(), Name::new("b", key).unwrap()).unwrap())
 }
 
-fn viewed(world: &World, second: u64) -> Objects {
+pub(super) fn viewed(world: &World, second: u64) -> Objects {
     let rows = world.kv.snapshot();
     let view = BucketView::open(&rows, "b", second).unwrap();
     objects(|key| view.object(key).unwrap())
@@ -136,7 +133,7 @@ fn listed(rows: &impl Reader, second: u64, delimiter: Option<&str>, max: usize) 
     names
 }
 
-fn check_view(world: &World, second: u64, expected: &Objects) {
+pub(super) fn check_view(world: &World, second: u64, expected: &Objects) {
     assert_eq!(viewed(world, second), *expected, "at {second}");
     let mut keys = Vec::from_iter(expected.keys().cloned());
     assert_eq!(listed(&world.kv.snapshot(), second, None, 2), keys);
@@ -307,61 +304,6 @@ fn a_purged_key_is_absent_from_earlier_views() {
 }
 
 #[test]
-fn a_rewind_keeps_its_view_and_sees_only_differences() {
-    let mut world = with_window(Versioning::Unversioned);
-    for (number, key) in (1..).zip(&KEYS[..4]) {
-        world.put(key, number);
-    }
-    let to_s = next_second(&mut world);
-    world.run(delete("a", Selector::Current(true), 0));
-    world.put("b/1", 11);
-    world.put("c", 12);
-    let mut same_bytes = put("b0", 13, None);
-    if let CommandKind::PutVersion(put) = &mut same_bytes {
-        put.version.md5 = id(4);
-    }
-    world.run(same_bytes);
-    let start = CommandKind::SaveRewind(Box::new(SaveRewind {
-        bucket: "b".into(),
-        rewind: RewindRecord {
-            to_s,
-            started_s: to_s,
-            ..RewindRecord::default()
-        },
-        is_new: true,
-    }));
-    assert_eq!(world.run(start.clone()), Outcome::Done);
-    assert_eq!(
-        world.run(start),
-        Outcome::HistoryRefused(HistoryRefusal::RewindRunning)
-    );
-    world.at_ms += 10_000 * WINDOW_S;
-    world.run(tag("b/2"));
-    expire(&mut world);
-
-    let rows = world.kv.snapshot();
-    let view = BucketView::open(&rows, "b", to_s).unwrap();
-    let (differences, next) = view.differences("", "", to_s + 1).unwrap();
-    let found = differences
-        .iter()
-        .map(|it| (it.key.as_str(), it.kind, it.is_recent));
-    assert_eq!(
-        Vec::from_iter(found),
-        [
-            ("a", DifferenceKind::Deleted, false),
-            ("b/1", DifferenceKind::Changed, false),
-            ("b/2", DifferenceKind::Changed, true),
-            ("c", DifferenceKind::Created, false),
-        ]
-    );
-    assert_eq!(next, None);
-    assert_eq!(
-        view.differences("b", "b/1", to_s + 1).unwrap().0,
-        differences[2..3]
-    );
-}
-
-#[test]
 fn no_new_bucket_can_take_the_name_of_a_view() {
     let name = "a--at-b--at-20270102t140000z";
     assert_eq!(split_name(name), Some(("a--at-b", "20270102t140000z")));
@@ -380,4 +322,30 @@ fn no_new_bucket_can_take_the_name_of_a_view() {
         with_window(Versioning::Unversioned).run(create),
         Outcome::HistoryRefused(HistoryRefusal::NameOfView)
     );
+}
+
+#[test]
+fn a_new_bucket_has_the_default_window_from_its_creation_unless_it_names_another() {
+    let mut world = with_window(Versioning::Unversioned);
+    let default = CommandKind::ChangeSettings(Box::new(ChangeSettings {
+        default_history_window_s: Some(60),
+        ..ChangeSettings::default()
+    }));
+    assert_eq!(world.run(default), Outcome::Done);
+    world.at_ms += 5000;
+
+    for (name, requested_s, window_s) in [("c", None, 60), ("d", Some(5), 5), ("e", Some(0), 0)] {
+        let create = CommandKind::CreateBucket(CreateBucket {
+            name: name.into(),
+            history_window_s: requested_s,
+            ..CreateBucket::default()
+        });
+        assert_eq!(world.run(create), Outcome::Done);
+
+        let rows = world.kv.snapshot();
+        let bucket = read::bucket(&rows, name).unwrap().unwrap();
+        let oldest_s = view::history(&rows, name).unwrap().map(|it| it.oldest_s);
+        assert_eq!(bucket.history_window_s, window_s);
+        assert_eq!(oldest_s, (window_s > 0).then_some(bucket.created_ms / 1000));
+    }
 }
