@@ -10,7 +10,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from support.clients.access import fetch, new_key, outcome, policy, statement
-from support.clients.admin import call
+from support.clients.admin import call, remote
 from support.clients.history import moment, stamp, view_of, wait_for_rewind
 from support.faults.metadata import PURGE_SECONDS
 from support.nodes.lab import BUCKET, KIB, MIB, start_together, until
@@ -256,7 +256,7 @@ def test_a_rewind_offers_its_undoing_only_within_the_window(lab):
     until(lambda: "cannot be undone" in node.does("rewind", BUCKET))
 
 
-def test_a_rewind_keeps_locked_versions_and_reports_what_the_quota_refuses(lab):
+def test_a_rewind_keeps_locked_versions_and_does_not_start_beyond_the_quota(lab):
     node = lab.add()
     s3 = node.boto3()
     node.does("bucket", "create", "locked", "--object-lock")
@@ -267,7 +267,7 @@ def test_a_rewind_keeps_locked_versions_and_reports_what_the_quota_refuses(lab):
     held = s3.put_object(**name, Body=b"bad", ObjectLockLegalHoldStatus="ON")["VersionId"]
 
     node.does("quota", "locked", "--objects", "2")
-    assert '"k": the quota would be exceeded' in node.refuses("rewind", "locked", "--to", stamp(second), "--yes")
+    assert "beyond its quota of 2" in node.refuses("rewind", "locked", "--to", stamp(second), "--yes")
     node.does("quota", "locked", "--objects", "none")
     node.does("rewind", "locked", "--to", stamp(second), "--yes")
     assert s3.get_object(**name)["Body"].read() == b"good"
@@ -286,7 +286,7 @@ def test_a_rewind_spares_what_its_preview_has_not_shown(lab):
     for key in ("shown1", "later"):
         s3.put_object(Bucket=BUCKET, Key=key)
     assert call(node, "start-rewind", bucket=BUCKET, to_s=second, since_s=preview["since_s"])[0] == 200
-    assert wait_for_rewind(node)["skipped"] == 2
+    assert wait_for_rewind(node)["skipped"] == 1
     assert list(contents(s3, BUCKET)) == ["later", "shown1"]
 
 
@@ -332,7 +332,8 @@ def test_a_rewind_refuses_to_stop_halfway_or_to_destroy_a_version(lab):
     wipe(s3)
     for number in range(100):
         s3.put_object(Bucket=BUCKET, Key=f"encrypted/{number}", Metadata={"note": "n" * 1900})
-    assert "Raise its limit" in node.refuses(*rewind) and not node.report("history", BUCKET)["rewind"]
+    code, said = remote(node, *rewind)
+    assert code == 1 and "beyond its limit" in said and not node.report("history", BUCKET)["rewind"]
     node.does("history", BUCKET, "--limit", "none")
     # The result fits, but only after the deletions.
     node.does("quota", BUCKET, "--objects", "110")
