@@ -14,7 +14,7 @@ import pytest
 from support.clients.access import new_key, outcome
 from support.clients.admin import call, remote
 from support.clients.blobs import bodies, copy_parts, delete, delete_versions, put_in_parts, wait_for_blobs
-from support.clients.changes import caught_up, history, versioned
+from support.clients.changes import caught_up, history
 from support.clients.history import moment, stamp, view_of, wait_for_rewind
 from support.clients.replication import BOX, connect, replicate
 from support.clients.values import value
@@ -511,6 +511,20 @@ def test_a_rewind_can_keep_later_uploads(node):
     assert "2 objects would be deleted" in node.does(*rewind_to(second), "--dry-run")
     assert "0 objects would be deleted" in node.does(*rewind_to(second), "--keep-new", "--yes")
     assert bodies(s3) == objects | uploads
+
+
+def test_the_advice_to_complete_a_rewind_keeps_later_uploads_if_that_rewind_did(node):
+    objects = node.fill("k", 2, KIB)
+    second = moment()
+    delete(node.s3(), objects)
+    dialogue = Dialogue(node, *rewind_to(second), "--keep-new")
+    dialogue.question()
+    node.fill("k", 1, KIB)
+
+    code, _ = dialogue.finish("yes")
+
+    assert code == 1
+    assert "--keep-new` has succeeded" in " ".join(node.does("history", BUCKET).split())
 
 
 @pytest.mark.ci
