@@ -124,6 +124,7 @@ OPERATE = [
             "preview-rewind",
             "start-rewind",
             "cancel-rewind",
+            "list-history",
         )
     ),
     ("tune", {"change_log_limit": 2000}),
@@ -161,6 +162,8 @@ LOCAL = [
     ("release-sweep", {}),
     ("change-encryption", {}),
     ("purge-history", {}),
+    ("drop-history", {}),
+    ("cancel-rewind", {"name": BUCKET, "gives_up": True}),
     ("change-history", {"bucket": BUCKET, "window_s": 0, "confirmed": True}),
     ("tune", {"node": "node3", "zone": "a"}),
     ("tune", {"node": "node3", "host": "a"}),
