@@ -76,7 +76,7 @@ def test_a_copy_onto_itself_needs_a_change(s3, bucket, source, refused):
     assert data == b"source body" and got["Metadata"] == {"n": "3"}
 
 
-def test_new_metadata_keeps_the_parts_unless_the_bucket_keeps_the_old_version(s3, bucket, refused):
+def test_new_metadata_keeps_the_parts_even_if_the_bucket_keeps_the_old_version(s3, bucket, refused):
     name = {"Bucket": bucket, "Key": "video"}
     bodies = [b"a" * (5 << 20), b"b"]
     upload = s3.create_multipart_upload(**name, Tagging="old=1")["UploadId"]
@@ -103,7 +103,7 @@ def test_new_metadata_keeps_the_parts_unless_the_bucket_keeps_the_old_version(s3
     assert s3.get_object_tagging(**name)["TagSet"] == [{"Key": "new", "Value": "2"}]
 
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
-    assert set_mode("644")["ETag"] == f'"{hashlib.md5(data).hexdigest()}"'
+    assert set_mode("644")["ETag"] == etag
     assert s3.head_object(**name, VersionId="null")["Metadata"] == {"mode": "600"}
 
 
@@ -233,7 +233,7 @@ def test_a_copy_can_ask_for_a_checksum(s3, bucket, source):
     )
 
 
-def test_a_copy_has_the_md5_of_its_bytes_whatever_the_etag_of_its_source(s3, bucket, source):
+def test_a_small_copy_has_the_md5_of_its_bytes_whatever_the_etag_of_its_source(s3, bucket, source):
     def etag_of(body):
         return f'"{hashlib.md5(body).hexdigest()}"'
 

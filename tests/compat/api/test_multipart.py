@@ -446,13 +446,18 @@ def test_part_copy_obeys_conditions_and_misses(s3, bucket, refused):
         s3.upload_part_copy(Bucket=bucket, Key="dst", UploadId="none", PartNumber=1, CopySource=source)
 
 
-def test_a_multipart_object_is_copied_into_one_part(s3, bucket, bodies):
+def test_a_copy_of_a_multipart_object_keeps_its_parts_unless_it_asks_for_a_new_checksum(s3, bucket, bodies):
     upload = Upload(s3, bucket, "src")
     for number, body in enumerate(bodies, 1):
         upload.part(number, body)
     upload.complete()
     whole = b"".join(bodies)
-    reply = s3.copy_object(Bucket=bucket, Key="dst", CopySource={"Bucket": bucket, "Key": "src"})
+    copy = {"Bucket": bucket, "Key": "dst", "CopySource": f"{bucket}/src"}
+
+    assert s3.copy_object(**copy)["CopyObjectResult"]["ETag"] == etag_of(bodies)
+    assert read(s3, bucket, "dst") == whole and read(s3, bucket, "dst", PartNumber=2) == bodies[1]
+
+    reply = s3.copy_object(**copy, ChecksumAlgorithm="SHA256")
     assert reply["CopyObjectResult"]["ETag"] == f'"{hashlib.md5(whole).hexdigest()}"'
     assert read(s3, bucket, "dst") == whole
 
