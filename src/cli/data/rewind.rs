@@ -40,7 +40,7 @@ pub struct Flags {
     /// Change nothing, and list every key that would return, change or go
     #[arg(long, requires = "to")]
     dry_run: bool,
-    /// Do not ask, except about the settings of --accept-settings
+    /// Do not ask for confirmation. This does not imply --accept-settings
     #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
     /// Restore even if settings that changed after that time would lock, expire or replicate the objects
@@ -112,7 +112,7 @@ impl Preview {
             // A node of version 0.4 would ignore the option, and delete the new objects.
             if request.keeps_new && page.totals.is_none() {
                 return Err(Error::failed(
-                    "cannot rewind with --keep-new, because the node does not know it: upgrade all nodes first",
+                    "cannot rewind with --keep-new, because the node runs an older version: upgrade all nodes first",
                 ));
             }
 
@@ -155,7 +155,7 @@ impl Preview {
         .concat();
 
         if !self.settings.is_empty() {
-            lines.push("These settings have changed since, and are not restored:".to_owned());
+            lines.push("These settings changed after that time, and are not restored:".to_owned());
         }
         for changed in &self.settings {
             let time = iso8601_seconds(changed.changed_s);
@@ -266,8 +266,8 @@ fn preview_and_start(
     if preview.has_hazards() && !flags.accept_settings {
         if flags.yes || !std::io::stdin().is_terminal() {
             return Err(Error::failed(
-                "nothing was changed, because settings that have changed since would lock, expire \
-                 or replicate the restored objects: change them back, or pass --accept-settings",
+                "nothing was changed, because settings that changed after that time would lock, \
+                 expire or replicate the restored objects: change them back, or pass --accept-settings",
             ));
         }
         let question = "Restore the objects under these settings?";
@@ -412,7 +412,7 @@ fn conclude(
 
     let rewind = result.rewind;
     let again = command(&history.bucket, rewind.to_s, &rewind.prefix);
-    let again = again + if rewind.keeps_new { " --keep-new" } else { "" };
+    let again = again + keep_new_flag(rewind.keeps_new);
     let problem = if rewind.is_cancelled {
         "the rewind was cancelled".to_owned()
     } else if rewind.is_halted {
@@ -423,8 +423,8 @@ fn conclude(
         )
     } else if rewind.failed > 0 {
         format!(
-            "{} could not be rewound, the last being {}. With --dry-run, `{again}` lists them all. \
-             Fix the cause, and run that command again",
+            "{} could not be rewound. The last failure was {}. To list them all, run \
+             `{again} --dry-run`. Fix the cause, and then run that command without --dry-run",
             counted(rewind.failed, "object"),
             rewind.error
         )
@@ -478,8 +478,12 @@ pub(super) fn describe_held(bucket: &str, held: &HeldViewReport) -> String {
         "the history from {} on is kept until `{}` has succeeded, or `hamster rewind {bucket} \
          --cancel` on a node gives it up",
         iso8601_seconds(held.to_s),
-        command(bucket, held.to_s, &held.prefix)
+        command(bucket, held.to_s, &held.prefix) + keep_new_flag(held.keeps_new)
     )
+}
+
+fn keep_new_flag(keeps_new: bool) -> &'static str {
+    if keeps_new { " --keep-new" } else { "" }
 }
 
 fn of_prefix(prefix: &str) -> String {
@@ -511,10 +515,7 @@ pub(super) fn summary(rewind: &RewindReport) -> String {
         rewind.deleted
     );
     if rewind.skipped > 0 {
-        line += &format!(
-            ", {} left as clients changed them meanwhile",
-            rewind.skipped
-        );
+        line += &format!(", {} skipped because clients changed them", rewind.skipped);
     }
     if rewind.failed > 0 {
         line += &format!(", {} failed", rewind.failed);

@@ -148,6 +148,9 @@ pub struct HeldView {
     /// The prefix of that rewind's keys.
     #[prost(string, tag = "2")]
     pub prefix: String,
+    /// Whether that rewind keeps the objects that were added later. The advice to complete it must keep them too.
+    #[prost(bool, tag = "3")]
+    pub keeps_new: bool,
 }
 
 /// How far a rewind has come. Numbers are frozen.

@@ -26,7 +26,7 @@ use crate::state::record::{
     SettingChange, SettingKind, VersionRecord, Versioning,
 };
 
-/// Maximum number of views that a bucket holds apart. Further ones are merged.
+/// Maximum number of held views in a rewind's record; see [`held_views_after`].
 const HELD_VIEWS_MAX: usize = 8;
 
 /// What [`RewindKeys`] has done with one key.
@@ -333,15 +333,14 @@ fn held_views_after(rewind: &RewindRecord, mut held: Vec<HeldView>) -> Vec<HeldV
         return held;
     }
 
-    let own = HeldView {
+    held.retain(|view| view.to_s != rewind.to_s || view.prefix != rewind.prefix);
+    held.push(HeldView {
         to_s: rewind.to_s,
         prefix: rewind.prefix.clone(),
-    };
-    if !held.contains(&own) {
-        held.push(own);
-    }
+        keeps_new: rewind.keeps_new,
+    });
 
-    // Holding a view keeps all later ones too, so the latest can be forgotten if the oldest is held for every key.
+    // Holding a view also keeps all later ones. So forget the latest view, and widen the oldest to the whole bucket.
     if held.len() > HELD_VIEWS_MAX {
         held.sort_by_key(|view| view.to_s);
         held.pop();

@@ -114,6 +114,9 @@ pub struct HeldViewReport {
     /// Whether the view is older than the window, so that it expires as soon as it is given up.
     #[prost(bool, tag = "3")]
     pub is_outside_window: bool,
+    /// Whether the rewind keeps the objects that were added later.
+    #[prost(bool, tag = "4")]
+    pub keeps_new: bool,
 }
 
 /// A span of time that has no views. Field numbers are frozen.
@@ -290,12 +293,11 @@ async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<
              give it up with `hamster rewind {bucket} --cancel`"
         ),
         Outcome::HistoryRefused(HistoryRefusal::TooManySpans) => format!(
-            "the window of the bucket {bucket} has too many dropped spans: drop one that joins some \
-             of them, or wait until one has left the window"
+            "the window of the bucket {bucket} has too many dropped spans: drop a longer span that covers several of them, or wait until one has left the window"
         ),
         Outcome::HistoryRefused(HistoryRefusal::SettingsChanged) => format!(
             "cannot rewind the bucket {bucket}: a setting has changed that would lock, expire or \
-             replicate the restored objects. Preview the rewind again, and accept the settings"
+             replicate the restored objects. Preview the rewind again to see the change, and then undo or accept it"
         ),
         changed @ (Outcome::HistoryRefused(_) | Outcome::NoSuchBucket | Outcome::RecordChanged) => {
             format!("cannot change the history of the bucket {bucket}: {changed}; try again")
@@ -320,6 +322,7 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
     let held_views = held_views.map(|held| HeldViewReport {
         to_s: held.to_s,
         prefix: held.prefix.clone(),
+        keeps_new: held.keeps_new,
         is_outside_window: held.to_s < state.expired_before_s(),
     });
     let spans = state.dropped_spans.iter();

@@ -88,11 +88,12 @@ function actionsOf({ bucket, rewind, from_s: fromS }, update) {
   ];
 }
 
-function heldView({ bucket, rewind }, { to_s: at, prefix, is_outside_window: isOutsideWindow }) {
+function heldView({ bucket, rewind }, held) {
+  const { to_s: at, prefix, keeps_new: keepsNew, is_outside_window: isOutsideWindow } = held;
   const isLatest = at === rewind.to_s && prefix === rewind.prefix;
   if (isLatest && rewind.is_running) return null;
 
-  const complete = () => rewindDialog({ bucket, prefix, at, keepsNew: rewind.keeps_new && isLatest });
+  const complete = () => rewindDialog({ bucket, prefix, at, keepsNew });
   return notice(
     "warn",
     `The history from ${exactTime(at * 1000)} on does not expire until a rewind of `,
