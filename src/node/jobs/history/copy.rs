@@ -95,10 +95,12 @@ impl Copier {
         let metadata = &self.context.metadata;
         let bucket = metadata.local_bucket(&self.bucket).await?;
         let bucket = bucket.ok_or(Failure::Cancelled)?;
+
         // A write would replace the null version, which no view has unless it is current.
         if bucket.versioning() == Versioning::Suspended {
             return Err(Failure::Refused(VERSIONING_SUSPENDED.to_owned()));
         }
+
         let precondition = Some(Precondition {
             base_version: Some(difference.base_version),
             ..Precondition::default()
@@ -116,6 +118,7 @@ impl Copier {
                 .commit(CommandKind::DeleteVersion(Box::new(delete)), None)
                 .await;
         }
+
         let object = metadata.resolve_in_view(&self.bucket, key, self.rewind.to_s);
         // An operator has purged the key.
         let mut object = Arc::unwrap_or_clone(object.await?.ok_or(Failure::Overtaken)?);
@@ -125,9 +128,11 @@ impl Copier {
         if bucket.has_acls() && bucket.versioning() == Versioning::Enabled {
             self.restore_acl(key, &object).await?;
         }
+
         if object.blobs.len() <= 1 {
             return self.put(key, object, precondition).await;
         }
+
         // An attempt that a crash has interrupted has left an upload with the same id.
         let mut upload_id = self.rewind.id.to_bytes();
         upload_id[8..].copy_from_slice(&object.version_id.to_bytes()[8..]);
@@ -162,6 +167,7 @@ impl Copier {
         if !has_changed {
             return Ok(());
         }
+
         let change = ChangeVersion {
             bucket: self.bucket.clone(),
             key: key.to_owned(),
@@ -173,11 +179,16 @@ impl Copier {
             .await
     }
 
-    /// Commits a command unless the rewind has ended. `blob` is the one that was written for it.
+    /// Commits a command unless the rewind has ended or must halt. `blob` is the one that was written for it.
     async fn commit(&self, mut command: CommandKind, blob: Option<Durable>) -> Result<(), Failure> {
         let metadata = &self.context.metadata;
         let latest = metadata.local_history(&self.bucket).await?.rewind;
-        if !latest.is_some_and(|latest| latest.id == self.rewind.id && latest.is_running()) {
+        let is_running = latest.is_some_and(|it| it.id == self.rewind.id && it.is_running());
+
+        // A harmful setting may have been made while the bytes were copied.
+        let bucket = metadata.local_bucket(&self.bucket).await?;
+        let must_halt = bucket.is_some_and(|it| it.unaccepted_change(&self.rewind).is_some());
+        if !is_running || must_halt {
             if let Some(blob) = blob {
                 blob.discard().await;
             }
@@ -218,6 +229,7 @@ impl Copier {
             blobs.push(new);
             durable = stored;
         }
+
         let version = VersionRecord {
             version_id: new_version_id(),
             size: object.size,
@@ -266,6 +278,7 @@ impl Copier {
         };
         let create = CommandKind::CreateUpload(Box::new(CreateUpload { upload }));
         self.commit(create, None).await?;
+
         let mut parts = Vec::new();
         for old in &object.blobs {
             let (blob, durable) = self.copy_blob(old, object.storage_class.as_deref()).await?;
@@ -291,6 +304,7 @@ impl Copier {
             self.commit(CommandKind::PutPart(Box::new(put)), durable)
                 .await?;
         }
+
         let complete = CompleteUpload {
             bucket: self.bucket.clone(),
             key: key.to_owned(),
@@ -320,6 +334,7 @@ impl Copier {
         let source = old
             .to_ref()
             .ok_or(Failure::Refused("its record is out of range".to_owned()))?;
+
         let _permit = shards.copy_permit(old.size).await;
         let data_id = metadata.new_data_id();
         let class = StorageClass::from_stored(storage_class).drive_class();
@@ -332,6 +347,7 @@ impl Copier {
             Some(old.size),
             Plan::default(),
         )?;
+
         let master = || metadata.encryption().map(|settings| settings.master);
         let mut new = BlobRecord {
             is_shared: false,
@@ -345,6 +361,7 @@ impl Copier {
             writer.encrypt(encryptor);
             new.key = Some(key);
         }
+
         if old.size > 0 {
             let holders = cluster.holders(old.shards());
             let memory = shards.budget().background_holder();
@@ -359,6 +376,7 @@ impl Copier {
                 writer.write_as_stored(tag, block).await?;
             }
         }
+
         let (finished, _) = writer.finish().await?;
         let written = finished.blob_ref();
         new.data_id = data_id.0.into();
@@ -366,6 +384,7 @@ impl Copier {
         new.m = written.profile.m.into();
         new.codec = written.codec.into();
         new.set_drives(&finished.drives());
+
         let mut durable = None;
         if old.size > 0 {
             let stored = finished.store().await?;
