@@ -111,7 +111,7 @@ pub fn run(remote: &Remote, bucket: &str, filter: &Filter, out: Out<'_>) -> Resu
             .map(|burst| rewind::command(bucket, burst.from_s, &request.prefix)),
         burst,
     };
-    remote.print(out, &report, &report.text())
+    remote.print(out, &report, &report.text(filter))
 }
 
 impl Counts {
@@ -164,7 +164,7 @@ fn largest_burst(by_second: &Counts) -> Option<Burst> {
 }
 
 impl Report {
-    fn text(&self) -> String {
+    fn text(&self, filter: &Filter) -> String {
         if self.summary.is_empty() {
             return "the history has no such change".to_owned();
         }
@@ -203,13 +203,23 @@ impl Report {
 
         let (Some(burst), Some(command)) = (&self.burst, &self.rewind) else {
             return format!(
-                "{}\n\nNo client has deleted or overwritten an object.",
+                "{}\n\nNone of these changes is recorded as a client's delete or overwrite. One can \
+                 still be among the \"other\" changes: only a key's first change in a second is \
+                 recorded, and version 0.4 did not record its kind.",
                 text.trim()
             );
         };
+        let scope = if filter.key.is_some() {
+            "It also rewinds the other keys that begin with this key.\n"
+        } else if filter.caller.is_some() {
+            "It also undoes the changes of all other callers since then.\n"
+        } else {
+            ""
+        };
         format!(
-            "{}\n\nThe largest burst is by {}, which has deleted {} and overwritten {} from {} to {}.\n\
-             This shows what a rewind to the moment before would do, and asks. Add --keep-new to keep later uploads:\n\
+            "{}\n\nThe largest burst is by {}, which deleted {} and overwrote {} between {} and {}.\n\
+             The following command previews a rewind to the moment before, and asks before it changes anything.\n\
+             {scope}Add --keep-new to keep later uploads.\n\
              {command}",
             text.trim(),
             burst.caller,
