@@ -41,7 +41,7 @@ pub const SCRUB_INTERVAL: Duration =
 pub const JOB_BATCH: usize = if cfg!(sim) { 7 } else { 256 };
 /// A client's copy shares a blob only if the blob has fewer owners than this. Repair edits the rows of all owners at once.
 pub const OWNERS_FOR_COPIES_MAX: usize = if cfg!(sim) { 3 } else { 8 };
-/// The same for a rewind that a key has started. The further owners are reserved, so that no client can use them up.
+/// The same for a rewind that was started with an access key. The further owners are reserved, so that no client can use them up.
 pub const OWNERS_FOR_REWINDS_MAX: usize = if cfg!(sim) { 4 } else { 24 };
 /// The same for a rewind that was started on a node.
 pub const OWNERS_MAX: usize = if cfg!(sim) { 5 } else { 64 };

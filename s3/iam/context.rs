@@ -283,7 +283,7 @@ pub enum Value<'a> {
     One(Cow<'a, str>),
     /// One value, and another name for it. A variable has the value, and a condition accepts either.
     Aliased(Cow<'a, str>, &'a str),
-    /// One value, and another spelling of it, which a condition accepts only if a match takes rights away.
+    /// One value, and another spelling of it, which is compared only where a match restricts access, as in a Deny.
     Spelled(Cow<'a, str>, &'a str),
     /// Several values.
     Many(Vec<Cow<'a, str>>),

@@ -137,7 +137,7 @@ def test_a_bucket_is_read_as_it_was_and_rewound(desk):
         terminal.follow("Find out who changed what")
         terminal.follow("Rewind a bucket")
         assert body("photos", "2026/cat.jpg") == b"a cat\n"
-        terminal.follow("After a key was stolen")
+        terminal.follow("After an access key was stolen")
         terminal.save("history.json", *page.blocks("Let a key read the history", "json"))
         backup = client_for(terminal.follow("Let a key read the history"))
         assert backup.list_objects_v2(Bucket=view_of(moment(), "photos"))["KeyCount"] == 1

@@ -10,9 +10,9 @@
 //! - A version has one `w/` row per blob if it has several blobs, and otherwise none.
 //! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
 //! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
-//! - Each blob (the bytes of one PUT or part) is referenced by the versions, parts and `x/` rows that its `p/` row lists, is queued for reclaim in a
-//!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. The blobs of a stale
-//!   command stay with its proposer.
+//! - Each blob (the bytes of one PUT or part) is in exactly one of three states: the owners that its `p/` row lists reference it,
+//!   a `g/` row queues it for reclaim, or it has been deleted. The blobs of a refused command are queued for reclaim.
+//!   The blobs of a stale command stay with its proposer.
 //! - The version ids of a key increase in log order, whatever the clocks do, and no id is used twice. Only a replica brings its
 //!   own id, and may be inserted below newer versions. A version's alias has an `n/` row.
 //! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.

@@ -18,7 +18,7 @@ pub enum CallerKind {
     Lifecycle = 4,
     /// Another site, which replicates to this one with a key.
     Replication = 5,
-    /// A rewind that a key has started.
+    /// A rewind that was started with an access key.
     RewindByKey = 6,
     /// A rewind that an operator has started on a node.
     RewindOnNode = 7,

@@ -286,7 +286,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(has_room.then_some(blobs))
     }
 
-    /// Whether each of these blobs can get a new owner for each time that it occurs, without having more than `owners_max`.
+    /// Whether one more owner for each entry of `blobs` leaves every blob with at most `owners_max` owners.
     pub(crate) fn have_fewer_owners(&self, blobs: &[OwnedBlob], owners_max: usize) -> Result<bool> {
         let mut shared: Vec<&BlobRecord> = blobs.iter().map(|owned| &owned.blob).collect();
         shared.retain(|blob| blob.is_shared);

@@ -241,7 +241,8 @@ impl crate::state::record::Record for BlobRecord {
     }
 }
 
-/// Replaces a blob record in the row that references it, if the record is unchanged.
+/// Replaces a blob record in the row that references it, if the record is unchanged. A shared blob gets the new placement in
+/// all its owners, if its placement is unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ChangeBlob {

@@ -30,7 +30,7 @@ use crate::state::{key, read};
 /// A `p/` row. Its key holds the blob's placement group and data id.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct IndexRecord {
-    /// The key of the row that references the blob. For a version it is the key with the version id, even while the version
+    /// The key of the blob's owner, or of the first owner of a shared blob. For a version it is the key with the version id, even while the version
     /// is in its key's newest row.
     #[prost(bytes = "vec", tag = "1")]
     pub owner: Vec<u8>,

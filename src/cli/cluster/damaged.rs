@@ -41,7 +41,7 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     if objects.iter().any(|object| object.is_shared) {
         lines.push(
             "shared objects have the same bytes on the drives, so one cannot be restored from \
-             another: a copy within the cluster is not a second protection"
+             another: a copy within the cluster adds no redundancy"
                 .to_owned(),
         );
     }

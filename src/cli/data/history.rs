@@ -38,7 +38,7 @@ pub struct Flags {
     /// Last second whose view --drop-after destroys [default: now]
     #[arg(long, value_name = "TIME", requires = "drop_after", value_parser = parse_time)]
     drop_until: Option<u64>,
-    /// List who has changed which key and when, and end with the command that undoes the worst of it
+    /// List the changes with their time and caller, and suggest a rewind to just before the largest burst of deletes and overwrites
     #[arg(long, requires = "bucket", conflicts_with_all = ["window", "limit", "purge", "drop_after"])]
     changes: bool,
     #[command(flatten)]

@@ -61,7 +61,7 @@ impl fmt::Display for Dependents {
         if self.has_shared_blob {
             write!(
                 out,
-                " (copies that share their bytes count once, and are not a second protection)"
+                " (objects that share their bytes count once, because such a copy adds no redundancy)"
             )?;
         }
         Ok(())

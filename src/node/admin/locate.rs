@@ -62,7 +62,7 @@ pub struct BlobLocation {
     /// The blob's shards.
     #[prost(message, repeated, tag = "4")]
     pub shards: Vec<ShardLocation>,
-    /// The others that use these same shards, such as the version's copies. They are not a second protection: if the shards
+    /// The others that use these same shards, such as the version's copies. They add no redundancy: if the shards
     /// are lost, all of them are.
     #[prost(message, repeated, tag = "5")]
     pub shared_with: Vec<BlobOwner>,

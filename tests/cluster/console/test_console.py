@@ -451,7 +451,7 @@ def test_versions_tags_retention_and_shards(console, cluster, s3):
     )
     for node in cluster.running():
         console.sees(node.name, console.card("Shards"))
-    console.sees("is not a second protection", console.card("Shards"))
+    console.sees("adds no redundancy", console.card("Shards"))
     console.look("object")
     console.submit("Delete", "Delete", within=console.card("Versions").get_by_role("row").nth(1), closes=False)
     console.sees("protected by object lock", console.dialog)

@@ -290,7 +290,7 @@ def test_the_location_and_the_loss_of_a_shared_blob_name_its_other_owners(lab):
     said = node.does("damaged")
     marks = {line.split('"')[1]: line.endswith("(shared)") for line in said.splitlines() if '"' in line}
     assert marks == {"alone0": False, "copy": True, "deleted": True, "source0": True}
-    assert "not a second protection" in said
+    assert "adds no redundancy" in said
 
 
 def test_a_forced_removal_says_that_the_copies_of_a_blob_are_lost_with_it(lab):
@@ -306,7 +306,7 @@ def test_a_forced_removal_says_that_the_copies_of_a_blob_are_lost_with_it(lab):
 
     asked.s3(6).copy_object(Bucket=BUCKET, Key="copy", CopySource=f"{BUCKET}/source0")
     said = asked.refuses("remove", needed.name, "--force")
-    assert f'"{BUCKET}/copy" and "{BUCKET}/source0"' in said and "not a second protection" in said, said
+    assert f'"{BUCKET}/copy" and "{BUCKET}/source0"' in said and "adds no redundancy" in said, said
 
 
 @pytest.mark.serial

@@ -1,4 +1,4 @@
-//! The commands that configure, seal and trim a bucket's history, and that record a rewind.
+//! The commands that configure, seal and trim a bucket's history, and that record and carry out a rewind.
 
 use crate::state::generation::{HISTORY_GENERATION, REWIND_GENERATION};
 use crate::state::record::{Bytes16, DroppedSpan, RewindRecord, RewindState};
@@ -112,7 +112,8 @@ pub struct KeyToRewind {
     pub version_id: Bytes16,
 }
 
-/// Starts a rewind if none is running, or updates the running one that has the same id.
+/// Starts a rewind if none is running, or updates the running one that has the same id. It can also give up the views that
+/// an ended rewind holds.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveRewind {
     /// The bucket.

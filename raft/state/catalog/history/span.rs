@@ -2,8 +2,8 @@
 //!
 //! The views before and after the span stay exact, and those within it are refused from then on. Two rules keep them exact:
 //! - A key's first snapshot from the start of the span on stays, because the earlier views show it.
-//! - A snapshot stays while an earlier snapshot of the same version exists. The blobs of a version are kept for its last
-//!   snapshot, so that snapshot must be the last to go.
+//! - A snapshot stays while an earlier snapshot of the same version exists. A version's retained blobs are released with
+//!   its last snapshot, so that snapshot must not be deleted before the earlier ones.
 
 use super::apply::{refused, snapshot_bytes};
 use super::command::DropHistory;

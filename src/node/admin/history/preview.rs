@@ -131,8 +131,7 @@ pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
 
     let misdated_to_s = report(admin, bucket.name.clone()).await?.misdated_to_s;
     if misdated_to_s.is_some_and(|last_s| rewind.to_s <= last_s) {
-        let warning =
-            "the clock was wrong within the window, so this view may be older than its name";
+        let warning = "the clock was wrong within the window, so this view may show an earlier state than its name says";
         preview.warnings.push(warning.to_owned());
     }
     if admin.metadata.generation() < SHARING_GENERATION {

@@ -41,7 +41,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
             CheckKind::RewindIncomplete,
             format!(
                 "a rewind of the bucket {bucket} has not restored all its keys, so the history \
-                 from its time on does not expire"
+                 from the rewind's target time on does not expire"
             ),
             format!(
                 "run `hamster rewind {bucket}`, which names the cause and the command that \

@@ -345,7 +345,7 @@ function sharing({ shared_with: owners = [] }) {
 
   const names = [...new Set(owners.map(ownerName))];
   const list = names.map((text, index) => [index > 0 && ", ", name(text)]);
-  return [" The same shards hold ", list, ". Such a copy is not a second protection."];
+  return [" The same shards hold ", list, ". Such a copy adds no redundancy."];
 }
 
 function ownerName({ bucket, key, version, upload_id: uploadId }) {
