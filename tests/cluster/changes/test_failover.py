@@ -55,13 +55,14 @@ def slow_copies(node, key, count):
     s3 = node.s3()
     if "large" not in current_keys(s3, BUCKET):
         s3.put_object(Bucket=BUCKET, Key="large", Body=bytes(64 * MIB))
+
+    # A new checksum makes the server copy the bytes.
+    copy = {"Bucket": BOX, "Key": key, "CopySource": f"{BUCKET}/large", "ChecksumAlgorithm": "SHA256"}
     ids = []
     for lead_seconds in (0.04, 0.02, 0.1, 0.04, 0.2, 0.4):
         with concurrent.futures.ThreadPoolExecutor() as pool:
             node.process.send_signal(signal.SIGSTOP)
-            copies = [
-                pool.submit(s3.copy_object, Bucket=BOX, Key=key, CopySource=f"{BUCKET}/large") for _ in range(count)
-            ]
+            copies = [pool.submit(s3.copy_object, **copy) for _ in range(count)]
             time.sleep(0.5)
             node.process.send_signal(signal.SIGCONT)
             time.sleep(lead_seconds)
