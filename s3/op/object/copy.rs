@@ -254,7 +254,8 @@ impl CopyRequest {
             .is_some_and(|checksum| checksum.kind() == ChecksumType::FullObject);
         let has_checksum =
             self.algorithm.is_none() || (is_full_object && self.algorithm == algorithm_of(&source));
-        if source.size <= SMALL_BLOB_BYTES as u64 || !has_checksum {
+        let is_small = source.size <= SMALL_BLOB_BYTES as u64;
+        if is_small || !has_checksum || !have_all_shards(ex.service, &source.blobs) {
             return Ok(None);
         }
 
@@ -368,6 +369,14 @@ fn may_share(ex: &Exchange<'_, '_>, customer_key: Option<&CustomerKey>) -> S3Res
     let has_source_key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let has_generation = ex.service.metadata.generation() >= SHARING_GENERATION;
     Ok(has_generation && customer_key.is_none() && !has_source_key)
+}
+
+/// Whether every shard of these blobs is on a drive that works. A copy must be as safe as an upload, because it may replace a good
+/// object. So the bytes of a degraded source are copied, and the copy of an unreadable source fails.
+fn have_all_shards(service: &Service, blobs: &[BlobRecord]) -> bool {
+    let topology = service.cluster.topology();
+    let mut groups = blobs.iter().filter_map(BlobRecord::group);
+    groups.all(|group| topology.availability(&group).is_none())
 }
 
 /// Names all blobs of the source that [`find_source`] has found last.
@@ -511,6 +520,9 @@ impl PartCopy<'_> {
         let Some((position, blob)) = found else {
             return Ok(None);
         };
+        if !have_all_shards(ex.service, std::slice::from_ref(blob)) {
+            return Ok(None);
+        }
 
         // The digests of an object that a PUT has written are in its version, and not in its blob.
         let (md5, stored_checksum) = match (blob.md5, &source.checksum) {

@@ -18,6 +18,7 @@ from support.clients.history import moment, view_of
 from support.clients.replication import BOX, connect, contents, replicate, verify
 from support.faults.disk import rot_extents
 from support.faults.metadata import PURGE_SECONDS
+from support.faults.mounts import unmounted
 from support.nodes.lab import BUCKET, MIB, Lab, start_together, until
 from support.nodes.server import clean_env
 from support.tools import require
@@ -379,6 +380,26 @@ def test_a_scrub_a_restart_and_a_rebuild_of_the_metadata_keep_every_owner(lab):
     assert not [line for member in nodes for line in member.log().splitlines() if " ERROR " in line]
     node.check(objects)
     delete_one_by_one(lab, objects)
+
+
+@pytest.mark.ci
+def test_the_copy_of_an_unreadable_object_fails_and_leaves_its_destination(lab):
+    """Regression: the copy shared a blob whose drives were gone, and so replaced a good object with a dead one."""
+    node = lab.add(drives=4)
+    node.does("profile", "1+1", "--yes")
+    s3 = node.s3()
+    objects = node.fill("k", 40, 200_000)
+    node.stop()
+
+    with unmounted(*node.drives[:2]):
+        node.start()
+        unreadable = next(key for key in objects if outcome(s3.get_object, Bucket=BUCKET, Key=key) != "ok")
+        s3.put_object(Bucket=BUCKET, Key="backup", Body=b"good")
+
+        assert outcome(copy, s3=s3, source=unreadable, key="backup") != "ok"
+        assert outcome(copy_parts, s3=s3, source=unreadable, key="backup", ranges=[(0, 200_000)]) != "ok"
+        assert read(s3, "backup") == b"good"
+        node.stop()
 
 
 def test_damaged_names_every_owner_of_a_lost_blob(lab):
