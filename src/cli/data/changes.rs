@@ -203,9 +203,8 @@ impl Report {
 
         let (Some(burst), Some(command)) = (&self.burst, &self.rewind) else {
             return format!(
-                "{}\n\nNone of these changes is recorded as a client's delete or overwrite. One can \
-                 still be among the \"other\" changes: only a key's first change in a second is \
-                 recorded, and version 0.4 did not record its kind.",
+                "{}\n\nNone of these changes is recorded as a client's delete or overwrite. Version 0.4 \
+                 did not record the kind of a change, so its changes count as \"other\".",
                 text.trim()
             );
         };

@@ -118,6 +118,21 @@ def test_sessions_anonymous_callers_rules_rewinds_and_replication_are_named(requ
     assert caller.startswith("replication with key replica-")
 
 
+def test_a_change_of_tags_does_not_hide_a_delete_in_the_same_second(lab):
+    node = lab.add()
+    s3 = node.s3()
+    node.does("history", BUCKET, "--window", "1h")
+    keys = node.fill("k", 10, 1)
+    second = moment()
+
+    for key in keys:
+        s3.delete_object_tagging(Bucket=BUCKET, Key=key)
+        s3.delete_object(Bucket=BUCKET, Key=key)
+
+    listed = changes(node, "--since", stamp(second))
+    assert {key for key, change, _ in listed if change == "deleted"} == set(keys)
+
+
 def test_a_person_who_has_signed_in_with_a_provider_is_named(lab, tmp_path):
     node = lab.add()
     node.does("history", BUCKET, "--window", "1h")

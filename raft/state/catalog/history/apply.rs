@@ -1,6 +1,6 @@
 //! Writes a bucket's history as its keys change, and applies the commands that configure and trim it.
 
-use super::changes::{RecordedChange, SnapshotFields};
+use super::changes::{Effect, RecordedChange, SnapshotFields};
 use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SealHistory};
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
@@ -88,7 +88,7 @@ impl<R: Reader> Transaction<'_, R> {
 
         let value = match &existing {
             None => Some(snapshot_of(newest)),
-            Some(existing) if self.outranks_change_in(existing)? => {
+            Some(existing) if self.outranks_change_in(existing, kind)? => {
                 history.count(snapshot_bytes(&row, existing), u64::wrapping_sub);
                 Some(VersionRecord::from_row(existing)?.to_row())
             }
@@ -108,11 +108,25 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(existing.is_none().then_some(history.clock_s))
     }
 
-    /// Whether the current change must replace the one that a snapshot of the same second records. A rewind would otherwise
-    /// overlook a client's change that follows the change of a lifecycle rule.
-    fn outranks_change_in(&self, snapshot: &[u8]) -> Result<bool> {
-        let is_by_client = self.caller.as_deref().is_none_or(Caller::is_client);
-        Ok(is_by_client && !SnapshotFields::from_row(snapshot)?.is_by_client())
+    /// Whether the current change, of this `kind`, must replace the one that a snapshot of the same second records.
+    fn outranks_change_in(&self, snapshot: &[u8], kind: EventKind) -> Result<bool> {
+        if !self.caller.as_deref().is_none_or(Caller::is_client) {
+            return Ok(false);
+        }
+
+        // A rewind would overlook a client's change that follows the change of a lifecycle rule.
+        let recorded = SnapshotFields::from_row(snapshot)?;
+        if !recorded.is_by_client() {
+            return Ok(true);
+        }
+
+        // A thief could hide each delete behind a change of the object's tags.
+        let is_recorded_harmless = matches!(recorded.effect(), Effect::Tagged | Effect::AclChanged);
+        let is_destructive = matches!(
+            Effect::of(kind, true),
+            Effect::Overwritten | Effect::Deleted
+        );
+        Ok(is_recorded_harmless && is_destructive)
     }
 
     /// Keeps the blobs of a version that ends, if a view shows it. Returns whether it has kept them.

@@ -95,17 +95,23 @@ impl SnapshotFields {
 
     /// Returns what the change has done.
     pub fn effect(&self) -> Effect {
-        let Some(change) = &self.change else {
-            return Effect::Unknown;
-        };
+        match &self.change {
+            Some(change) => Effect::of(change.kind(), self.had_object()),
+            None => Effect::Unknown,
+        }
+    }
+}
 
-        match change.kind() {
-            kind if kind.creates_object() && self.had_object() => Effect::Overwritten,
+impl Effect {
+    /// Returns the effect of an event on a key that had an object before it, or had none.
+    pub(super) fn of(kind: EventKind, had_object: bool) -> Effect {
+        match kind {
+            kind if kind.creates_object() && had_object => Effect::Overwritten,
             kind if kind.creates_object() => Effect::Created,
             EventKind::PutTags | EventKind::DeleteTags => Effect::Tagged,
             EventKind::PutAcl => Effect::AclChanged,
             EventKind::Transition => Effect::Transitioned,
-            _ if self.had_object() => Effect::Deleted,
+            _ if had_object => Effect::Deleted,
             _ => Effect::MarkerChanged,
         }
     }
