@@ -188,6 +188,7 @@ impl fmt::Display for Outcome {
                 HistoryRefusal::WouldRaiseLimit => "the history's limit would become higher",
                 HistoryRefusal::SettingsChanged => "a setting of the bucket has changed",
                 HistoryRefusal::ViewIsHeld => "an incomplete rewind holds a view in that span",
+                HistoryRefusal::TooManyHeldViews => "the bucket has too many incomplete rewinds",
                 HistoryRefusal::TooManySpans => "the window has too many dropped spans",
                 HistoryRefusal::RewindRunning => "another rewind of the bucket is running",
                 HistoryRefusal::HasHistory => "the bucket has a history",
@@ -223,6 +224,8 @@ pub enum HistoryRefusal {
     SettingsChanged,
     /// A span to drop has the view of a rewind that has neither succeeded nor been given up.
     ViewIsHeld,
+    /// A new rewind cannot hold its view, because too many rewinds have neither succeeded nor been given up.
+    TooManyHeldViews,
     /// The bucket's record has no room for another dropped span.
     TooManySpans,
     /// Another rewind of the bucket is running.

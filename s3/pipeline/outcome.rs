@@ -94,6 +94,7 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
         | HistoryRefusal::WouldRaiseLimit
         | HistoryRefusal::SettingsChanged
         | HistoryRefusal::ViewIsHeld
+        | HistoryRefusal::TooManyHeldViews
         | HistoryRefusal::TooManySpans
         | HistoryRefusal::RewindRunning => Code::InternalError.into(),
     }

@@ -258,6 +258,39 @@ fn a_cancelled_rewind_holds_its_view_until_it_is_given_up() {
 }
 
 #[test]
+fn the_rewinds_of_a_thief_neither_release_a_held_view_nor_prevent_a_rewind_on_a_node() {
+    let (mut world, to_s) = after_an_overwrite();
+    let operators = new_rewind(&mut world, to_s);
+    start(&mut world, &operators);
+    end(&mut world, &operators, RewindState::Cancelled);
+
+    let mut refusals = 0;
+    for number in 0..10 {
+        let thiefs = RewindRecord {
+            id: id(1000 + number),
+            prefix: format!("x{number}"),
+            caller: Some(Caller::new(CallerKind::RewindByKey, "thief")),
+            ..operators.clone()
+        };
+        match start(&mut world, &thiefs) {
+            Outcome::Done => end(&mut world, &thiefs, RewindState::Cancelled),
+            Outcome::HistoryRefused(HistoryRefusal::TooManyHeldViews) => refusals += 1,
+            other => panic!("{other:?}"),
+        }
+    }
+    assert_eq!(refusals, 3);
+
+    let another = RewindRecord {
+        id: id(2000),
+        prefix: "a".into(),
+        ..operators.clone()
+    };
+    assert_eq!(start(&mut world, &another), Outcome::Done);
+    end(&mut world, &another, RewindState::Finished);
+    assert!(has_view_after_the_window(&mut world, to_s));
+}
+
+#[test]
 fn only_a_rewind_from_a_node_passes_a_full_history_and_only_a_node_raises_the_limit() {
     let full = KeyOutcome::Refused(Outcome::HistoryRefused(HistoryRefusal::Full));
     for (kind, expected) in [

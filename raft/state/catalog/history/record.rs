@@ -153,6 +153,13 @@ pub struct HeldView {
     pub keeps_new: bool,
 }
 
+impl HeldView {
+    /// Whether a rewind has the same second and the same keys as the one that holds this view.
+    pub(super) fn is_of(&self, rewind: &RewindRecord) -> bool {
+        self.to_s == rewind.to_s && self.prefix == rewind.prefix
+    }
+}
+
 /// How far a rewind has come. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]

@@ -26,8 +26,10 @@ use crate::state::record::{
     SettingChange, SettingKind, VersionRecord, Versioning,
 };
 
-/// Maximum number of held views in a rewind's record; see [`held_views_after`].
-const HELD_VIEWS_MAX: usize = 8;
+/// A rewind that is started with an access key cannot add a held view to this many. A held view is never dropped to make room.
+const HELD_VIEWS_FOR_KEYS_MAX: usize = 8;
+/// The same for a rewind that is started on a node. The further views are reserved, so that no thief can use them up.
+const HELD_VIEWS_MAX: usize = 32;
 
 /// What [`RewindKeys`] has done with one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +141,12 @@ impl<R: Reader> Transaction<'_, R> {
             }
             if bucket.unaccepted_change(&rewind).is_some() {
                 return refused(HistoryRefusal::SettingsChanged);
+            }
+            if latest
+                .as_ref()
+                .is_some_and(|it| !has_room_to_hold(&rewind, &it.held_views))
+            {
+                return refused(HistoryRefusal::TooManyHeldViews);
             }
         } else {
             match &latest {
@@ -326,6 +334,16 @@ impl VersionRecord {
     }
 }
 
+/// Whether a new rewind can hold its view besides those that are `held` already.
+fn has_room_to_hold(rewind: &RewindRecord, held: &[HeldView]) -> bool {
+    let views_max = if rewind.is_from_node() {
+        HELD_VIEWS_MAX
+    } else {
+        HELD_VIEWS_FOR_KEYS_MAX
+    };
+    held.len() < views_max || held.iter().any(|view| view.is_of(rewind))
+}
+
 /// Returns the views that a bucket holds once `rewind` is saved.
 fn held_views_after(rewind: &RewindRecord, mut held: Vec<HeldView>) -> Vec<HeldView> {
     if rewind.has_succeeded() {
@@ -333,18 +351,11 @@ fn held_views_after(rewind: &RewindRecord, mut held: Vec<HeldView>) -> Vec<HeldV
         return held;
     }
 
-    held.retain(|view| view.to_s != rewind.to_s || view.prefix != rewind.prefix);
+    held.retain(|view| !view.is_of(rewind));
     held.push(HeldView {
         to_s: rewind.to_s,
         prefix: rewind.prefix.clone(),
         keeps_new: rewind.keeps_new,
     });
-
-    // Holding a view also keeps all later ones. So forget the latest view, and widen the oldest to the whole bucket.
-    if held.len() > HELD_VIEWS_MAX {
-        held.sort_by_key(|view| view.to_s);
-        held.pop();
-        held[0].prefix.clear();
-    }
     held
 }

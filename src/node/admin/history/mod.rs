@@ -292,12 +292,19 @@ async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<
             "an incomplete rewind of the bucket {bucket} needs a view in that span: complete it, or \
              give it up with `hamster rewind {bucket} --cancel`"
         ),
+        Outcome::HistoryRefused(HistoryRefusal::TooManyHeldViews) => format!(
+            "cannot rewind the bucket {bucket}, because it has too many incomplete rewinds: complete \
+             those that `hamster history {bucket}` lists, or run this one on a node's machine, where \
+             the limit is higher and `hamster rewind {bucket} --cancel` can give them up"
+        ),
         Outcome::HistoryRefused(HistoryRefusal::TooManySpans) => format!(
-            "the window of the bucket {bucket} has too many dropped spans: drop a longer span that covers several of them, or wait until one has left the window"
+            "the window of the bucket {bucket} has too many dropped spans: drop a longer span that \
+             covers several of them, or wait until one has left the window"
         ),
         Outcome::HistoryRefused(HistoryRefusal::SettingsChanged) => format!(
             "cannot rewind the bucket {bucket}: a setting has changed that would lock, expire or \
-             replicate the restored objects. Preview the rewind again to see the change, and then undo or accept it"
+             replicate the restored objects. Preview the rewind again to see the change, and then \
+             undo or accept it"
         ),
         changed @ (Outcome::HistoryRefused(_) | Outcome::NoSuchBucket | Outcome::RecordChanged) => {
             format!("cannot change the history of the bucket {bucket}: {changed}; try again")
