@@ -358,7 +358,7 @@ fn follow(
         };
         answered_at = now();
         let latest = history.rewind.take();
-        let same = latest.filter(|latest| latest.started_s == rewind.started_s);
+        let same = latest.filter(|it| it.id == rewind.id && it.started_s == rewind.started_s);
         rewind = same.ok_or_else(|| {
             Error::failed(format!(
                 "another command has ended the rewind: see `hamster history {}`",

@@ -178,11 +178,15 @@ pub struct RewindReport {
     /// The second in which it has ended; absent while it runs.
     #[prost(uint64, optional, tag = "15")]
     pub ended_s: Option<u64>,
+    /// Tells this rewind from all others; empty if the node runs version 0.4.
+    #[prost(string, tag = "16")]
+    pub id: String,
 }
 
 impl From<RewindRecord> for RewindReport {
     fn from(record: RewindRecord) -> RewindReport {
         RewindReport {
+            id: record.id.to_hex(),
             to_s: record.to_s,
             started_s: record.started_s,
             is_running: record.is_running(),

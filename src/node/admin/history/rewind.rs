@@ -229,6 +229,13 @@ pub(crate) async fn cancel(admin: &Admin, request: CancelRequest) -> RpcResult<H
         return Err(ErrorCode::FailedPrecondition
             .with(format!("no rewind of the bucket {bucket} is running")));
     };
+    if rewind.is_from_node() && !admin.is_called_on_node() {
+        return Err(ErrorCode::Denied.with(format!(
+            "cannot cancel the rewind of the bucket {bucket} with an S3 credential, because it was \
+             started on a node: run `hamster rewind {bucket} --cancel` on a node's machine, with \
+             --data-dir instead of --endpoint"
+        )));
+    }
     rewind.set_state(RewindState::Cancelled);
 
     let cancel = SaveRewind {
