@@ -94,7 +94,12 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             0 => "all history".to_owned(),
             _ => format!("the history older than {}", window_text(window_s)),
         };
-        let question = format!("Destroy {lost} of the bucket {bucket}?");
+        let held = if window_s == 0 && !report.held_views.is_empty() {
+            ", including the objects that an incomplete rewind has yet to restore"
+        } else {
+            ""
+        };
+        let question = format!("Destroy {lost} of the bucket {bucket}{held}?");
         remote.confirm(out, &report, &question, flags.yes)?;
         request.confirmed = true;
     }

@@ -49,7 +49,7 @@ pub struct Flags {
     /// Start the rewind, and do not wait for it
     #[arg(long, requires = "to", conflicts_with = "dry_run")]
     detach: bool,
-    /// Stop the running rewind; what it has restored stays. On a node, also give up the views that rewinds hold
+    /// Stop the running rewind; what it has restored stays. On a node, repeat this or add --yes to give up the views that rewinds hold
     #[arg(long, conflicts_with = "to")]
     cancel: bool,
 }
@@ -285,7 +285,7 @@ fn preview_and_start(
     follow_unless_detached(flags, history, rewind, out)
 }
 
-/// Stops the running rewind. On a node, also gives up the held views, and asks first if that destroys history.
+/// Stops the running rewind. If none is running, or with `--yes` on a node, gives up the held views.
 fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let mut request = CancelRequest {
@@ -297,17 +297,12 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
         history = remote.call::<CancelRewind>(&request)?;
     }
 
-    // With an S3 credential, stopping a rewind is all that works. Trying more would only add an error.
-    let may_give_up = remote.connection.endpoint.is_none() || !is_running;
+    // Stopping a rewind is urgent and harmless, so it never waits for the answer to a question.
+    let is_on_node = remote.connection.endpoint.is_none();
+    let may_give_up = !is_running || (is_on_node && flags.yes);
     if may_give_up && !history.held_views.is_empty() {
-        if let Some(held) = history.held_views.iter().find(|it| it.is_outside_window) {
-            let question = format!(
-                "No rewind is running now. The view of {} has left the window, so what was not \
-                 restored from it is destroyed if you give it up. Give it up?",
-                iso8601_seconds(held.to_s)
-            );
-            remote.confirm(out, &history, &question, flags.yes)?;
-        }
+        let question = format!("{} Give that up?", describe_loss(&history));
+        remote.confirm(out, &history, &question, flags.yes)?;
         request.gives_up = true;
         history = remote.call::<CancelRewind>(&request)?;
     }
@@ -318,6 +313,25 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
         text += "\nits view is given up, and expires with the window";
     }
     remote.print(out, &rewind, &text)
+}
+
+/// Says which views are held, and when each would expire if it were given up.
+fn describe_loss(history: &HistoryReport) -> String {
+    let describe = |held: &HeldViewReport| {
+        let expiry = if held.is_outside_window {
+            "at once".to_owned()
+        } else {
+            format!("from {} on", iso8601_seconds(held.to_s + history.window_s))
+        };
+        format!(
+            "The rewind to {}{} is incomplete. What it has not restored is destroyed if you give it \
+             up, {expiry}.",
+            iso8601_seconds(held.to_s),
+            of_prefix(&held.prefix)
+        )
+    };
+    let sentences: Vec<String> = history.held_views.iter().map(describe).collect();
+    sentences.join(" ")
 }
 
 fn follow_unless_detached(

@@ -354,7 +354,9 @@ def test_a_rewind_outlives_its_leader_and_spares_later_writes(lab):
     wipe(node.s3(6))
     flags = ["rewind", BUCKET, "--to", stamp(second), "--yes", "--detach"]
     node.does(*flags)
-    assert "cancelled" in node.does("rewind", BUCKET, "--cancel")
+    assert "it was started on a node" in remote(node, "rewind", BUCKET, "--cancel")[1]
+    said = node.does("rewind", BUCKET, "--cancel")
+    assert "cancelled" in said and "is kept until" in said, said
     node.does(*flags)
     assert "is running" in node.refuses("history", BUCKET, "--window", "off", "--yes")
     leader.kill()
