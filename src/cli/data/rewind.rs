@@ -43,7 +43,7 @@ pub struct Flags {
     /// Do not ask for confirmation. This does not imply --accept-settings
     #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
-    /// Restore even if settings that changed after that time would lock, expire or replicate the objects
+    /// Restore even if changed settings would lock, expire or replicate the objects
     #[arg(long, requires = "to", conflicts_with = "dry_run")]
     accept_settings: bool,
     /// Start the rewind, and do not wait for it
@@ -155,7 +155,7 @@ impl Preview {
         .concat();
 
         if !self.settings.is_empty() {
-            lines.push("These settings changed after that time, and are not restored:".to_owned());
+            lines.push("A rewind does not restore settings. These changed after that time, or after the objects were written:".to_owned());
         }
         for changed in &self.settings {
             let time = iso8601_seconds(changed.changed_s);
@@ -266,8 +266,8 @@ fn preview_and_start(
     if preview.has_hazards() && !flags.accept_settings {
         if flags.yes || !std::io::stdin().is_terminal() {
             return Err(Error::failed(
-                "nothing was changed, because settings that changed after that time would lock, \
-                 expire or replicate the restored objects: change them back, or pass --accept-settings",
+                "nothing was changed, because changed settings would lock, expire or replicate \
+                 the restored objects: change them back, or pass --accept-settings",
             ));
         }
         let question = "Restore the objects under these settings?";

@@ -429,6 +429,23 @@ def test_the_preview_lists_the_settings_that_have_changed_and_stops_only_at_harm
     node.check(objects)
 
 
+def test_a_rewind_asks_about_the_settings_that_a_thief_has_changed_before_the_first_delete(node):
+    s3 = node.s3()
+    enable_versioning(s3)
+    node.fill("k", 2, KIB)
+    moment()
+    lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Years": 100}}}
+    node.boto3().put_object_lock_configuration(Bucket=BUCKET, ObjectLockConfiguration=lock)
+    s3.put_bucket_tagging(Bucket=BUCKET, Tagging={"TagSet": [{"Key": "by", "Value": "thief"}]})
+    second = moment()
+    delete_versions(s3, BUCKET)
+
+    said = node.refuses(*rewind_to(second), "--yes")
+
+    assert "WARNING: the default retention" in said and "tags, at" in said and "versioning" not in said, said
+    assert not bodies(s3)
+
+
 def test_consent_to_a_setting_does_not_cover_a_change_after_the_preview(node):
     s3 = node.s3()
     objects = node.fill("k", 1, KIB)

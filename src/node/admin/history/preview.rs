@@ -4,7 +4,8 @@ use raft::state::catalog::history::difference::{Difference, DifferenceKind};
 use raft::state::catalog::history::rewind::Hazard;
 use raft::state::generation::SHARING_GENERATION;
 use raft::state::record::{
-    BucketRecord, HistoryRecord, LockMode, RewindRecord, UsageRecord, Versioning,
+    BucketRecord, HistoryRecord, LockMode, RewindRecord, SettingChange, SettingKind, UsageRecord,
+    Versioning,
 };
 use s3::http::time::iso8601_seconds;
 use schemars::JsonSchema;
@@ -41,7 +42,8 @@ pub struct SkippedKey {
     pub caller: String,
 }
 
-/// A setting of the bucket that has changed after the chosen time. A rewind does not restore settings. Field numbers are frozen.
+/// A setting of the bucket that has changed after the chosen time, or after the restored objects were written.
+/// A rewind does not restore settings. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct ChangedSetting {
     /// The setting's name.
@@ -85,7 +87,7 @@ pub struct RewindPreview {
     /// The sums over this page and the earlier ones. Pass them with the request for the next page.
     #[prost(message, optional, tag = "8")]
     pub totals: Option<RewindTotals>,
-    /// On the last page: the settings that have changed after the chosen time.
+    /// On the last page: the settings that have changed after the chosen time, or after the restored objects were written.
     #[prost(message, repeated, tag = "9")]
     pub settings: Vec<ChangedSetting>,
     /// On the last page: the value of `accepted_settings_ms` that agrees to those settings.
@@ -119,7 +121,7 @@ pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
     }
 
     let usage = admin.metadata.usage(&bucket.name).await?;
-    preview.list_settings(&bucket, &rewind);
+    preview.list_settings(&bucket, &rewind, &totals);
     preview.check_quota(&bucket, &usage, &totals);
     preview.check_limit(
         &bucket,
@@ -164,6 +166,9 @@ impl RewindPreview {
             difference.is_written_in_second.into(),
         );
 
+        let written_ms = difference.earlier.as_ref().map(|object| object.modified_ms);
+        totals.oldest_written_ms = totals.oldest_written_ms.into_iter().chain(written_ms).min();
+
         // In a versioned bucket, the replaced objects stay as versions.
         self.history_bytes += difference.snapshot_bytes;
         if versioning == Versioning::Unversioned {
@@ -182,10 +187,29 @@ impl RewindPreview {
         });
     }
 
-    /// Lists the settings that have changed after the chosen time, and warns of the older ones that are harmful too.
-    fn list_settings(&mut self, bucket: &BucketRecord, rewind: &RewindRecord) {
+    /// Lists the settings that an attacker may have changed, and warns of the other ones that are harmful too.
+    fn list_settings(
+        &mut self,
+        bucket: &BucketRecord,
+        rewind: &RewindRecord,
+        totals: &RewindTotals,
+    ) {
         let mut hazards = bucket.hazards(&rewind.prefix);
-        for change in bucket.settings_changed_since(rewind.to_s) {
+        let window_start_s = rewind.started_s.saturating_sub(bucket.history_window_s);
+
+        // An attacker changes the settings before the first delete, and so before the time that the operator chooses. A setting
+        // that is older than the objects is not suspect. Neither is one from before the window, unless it cannot be undone.
+        let is_suspect = |change: &&SettingChange| {
+            let changed_s = change.changed_ms / 1000;
+            let is_newer_than_objects = totals
+                .oldest_written_ms
+                .is_some_and(|ms| change.changed_ms > ms);
+            let is_relevant =
+                changed_s >= window_start_s || change.setting() == SettingKind::ObjectLock;
+            changed_s >= rewind.to_s || (is_newer_than_objects && is_relevant)
+        };
+
+        for change in bucket.setting_changes.iter().filter(is_suspect) {
             let mut caused = hazards.extract_if(.., |it| it.setting() == change.setting());
             self.settings.push(ChangedSetting {
                 setting: change.setting().name().to_owned(),

@@ -76,6 +76,9 @@ pub struct RewindTotals {
     /// The number of those keys to which an object was written within the chosen second.
     #[prost(uint64, tag = "7")]
     pub written_in_second: u64,
+    /// When the oldest of the objects that would return or change was written, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "8")]
+    pub oldest_written_ms: Option<u64>,
 }
 
 /// The request of [`crate::admin::api::CancelRewind`]. Field numbers are frozen.

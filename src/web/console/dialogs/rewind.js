@@ -100,7 +100,7 @@ function changedSettings(preview) {
     );
   return notice(
     hazardsOf(preview).length > 0 ? "warn" : "plain",
-    "These settings have changed since then. A rewind does not restore them.",
+    "These settings have changed since then, or since the objects were written. A rewind does not restore them.",
     h("ul", preview.settings.map(item)),
   );
 }
