@@ -18,6 +18,10 @@ use crate::state::record::{
     VersionIdentity, VersionKind, VersionRecord,
 };
 
+/// The names of the owners that one command writes may take this many bytes for each owner that it allows a blob. Only objects
+/// with thousands of parts, long keys and many copies reach that.
+const NAME_BYTES_PER_OWNER_MAX: usize = 2 << 20;
+
 /// Some consecutive blobs of a version, which may have ended and be kept only by its bucket's history.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct BlobSource {
@@ -286,17 +290,24 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(has_room.then_some(blobs))
     }
 
-    /// Whether one more owner for each entry of `blobs` leaves every blob with at most `owners_max` owners.
+    /// Whether one more owner for each entry of `blobs` leaves every blob with at most `owners_max` owners, and the
+    /// command with a bounded number of bytes to write.
     pub(crate) fn have_fewer_owners(&self, blobs: &[OwnedBlob], owners_max: usize) -> Result<bool> {
         let mut shared: Vec<&BlobRecord> = blobs.iter().map(|owned| &owned.blob).collect();
         shared.retain(|blob| blob.is_shared);
         shared.sort_unstable_by_key(|blob| blob.data_id);
 
+        // Every row of the index that gets an owner is written again, with the names of all its owners.
+        let mut name_bytes = 0;
+
         // An object has the same blob several times if a client has copied one part to several.
         for occurrences in shared.chunk_by(|one, other| one.data_id == other.data_id) {
             let record = self.index_record(occurrences[0])?;
-            let owners = record.map_or(0, |record| 1 + record.other_owners.len());
-            if owners > 0 && owners + occurrences.len() > owners_max {
+            let Some(record) = record else { continue };
+            name_bytes += record.other_owners.iter().map(Vec::len).sum::<usize>();
+
+            let owners = 1 + record.other_owners.len() + occurrences.len();
+            if owners > owners_max || name_bytes > owners_max * NAME_BYTES_PER_OWNER_MAX {
                 engine::reach!("blob-has-too-many-owners");
                 return Ok(false);
             }
