@@ -166,7 +166,11 @@ impl Admin {
             let authority = authorise().ok_or_else(lost_authority)?;
             // Until the upgrade is complete, the check above is the last one.
             if self.metadata.generation() >= ADMIN_AUTHORITY_GENERATION {
-                command = command.under(authority);
+                // These commands record no caller.
+                command = command.under(Authority {
+                    caller: None,
+                    ..authority
+                });
             }
             match self.metadata.commit(command).await? {
                 Outcome::Stale(returned) => command = *returned,
@@ -190,8 +194,12 @@ impl Admin {
             return Caller::new(CallerKind::Node, "");
         }
 
-        // The root credential has no record.
         let authority = self.authorise.as_ref().and_then(|authorise| authorise());
+        if let Some(caller) = authority.as_ref().and_then(|it| it.caller.as_deref()) {
+            return caller.clone();
+        }
+
+        // The root credential has no record.
         let key = authority.as_ref().and_then(|it| it.keys.first());
         Caller::new(CallerKind::Key, key.map_or(ROOT_NAME, |key| &key.name))
     }

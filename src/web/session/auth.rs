@@ -57,7 +57,12 @@ impl Credential {
     pub(crate) fn authority(&self, backend: &Backend, level: Level) -> Option<Authority> {
         let verified = (self.verify)(&mut backend.verifier().ok()?.borrow_mut()).ok()?;
         let principal = verified.principal;
-        ((self.level_of)(&principal) >= Some(level)).then(|| principal.authority())
+
+        let has_level = (self.level_of)(&principal) >= Some(level);
+        has_level.then(|| Authority {
+            caller: Some(Box::new(principal.caller())),
+            ..principal.authority()
+        })
     }
 }
 

@@ -133,9 +133,8 @@ pub(super) async fn authorise(
         None => Authority::default(),
     };
     authority.bucket = record.access_version;
-    if admin.metadata.generation() >= CALLER_GENERATION {
-        authority.caller = Some(Box::new(admin.caller()));
-    }
+    let records_caller = admin.metadata.generation() >= CALLER_GENERATION;
+    authority.caller = records_caller.then(|| Box::new(admin.caller()));
 
     let bucket = record.name.as_str();
     if let Some(key) = authority.keys.first() {
