@@ -296,8 +296,12 @@ class FeaturesOf04(Features):
         facts = super()._read_facts(node)
         facts["transitions"] = without_transport(root(node).get_bucket_lifecycle_configuration(Bucket="hot"))
         report = node.report("history", "past")
-        for name in ("window_s", "from_s", "limit_bytes", "rewind"):
+        for name in ("window_s", "from_s", "limit_bytes"):
             facts["past", name] = report[name]
+
+        # Later versions report more about a rewind.
+        for name in ("to_s", "started_s", "prefix", "is_running", "restored", "restored_bytes", "failed"):
+            facts["rewind", name] = report["rewind"][name]
         return facts
 
     def check(self, node):
