@@ -99,8 +99,7 @@ def advice(said, command):
     return re.findall(rf"`hamster ({command} [^`]*)`", said)[-1].split()
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("is_versioned", [False, True])
+@pytest.mark.parametrize("is_versioned", [pytest.param(False, marks=pytest.mark.ci), True])
 def test_a_rewind_writes_no_shard_and_its_objects_outlive_the_history(lab, node, is_versioned):
     s3 = node.boto3()
     if is_versioned:

@@ -89,7 +89,6 @@ def test_a_copy_moves_no_bytes_and_has_its_own_metadata(lab):
     wait_for_blobs(lab, 3)
 
 
-@pytest.mark.ci
 def test_a_copy_onto_itself_from_a_version_or_from_a_view_moves_no_bytes(lab):
     node = lab.add()
     s3 = node.boto3()
