@@ -1,8 +1,11 @@
 //! `hamster history --changes`: lists who has changed what and when, sums that up, and suggests a rewind.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use hamster_node::admin::api::{ChangeCount, HistoryChange, ListHistory, ListHistoryRequest};
+use hamster_node::admin::api::{
+    ChangeCount, HistoryChange, HistoryReport, ListHistory, ListHistoryRequest,
+};
 use hamster_node::error::Result;
 use hamster_node::text::{counted, quoted};
 use s3::http::time::iso8601_seconds;
@@ -17,8 +20,11 @@ use crate::cli::values::parse_time;
 /// A caller's deletes and overwrites form one burst while no pause between them is longer than this, seconds.
 const BURST_PAUSE_MAX_S: u64 = 60;
 
+/// Maximum number of bursts that the summary names.
+const BURSTS_MAX: usize = 4;
+
 /// The flags that choose among the changes.
-#[derive(clap::Args)]
+#[derive(clap::Args, Default)]
 pub struct Filter {
     /// List only the changes of keys with this prefix
     #[arg(long, value_name = "TEXT", requires = "changes")]
@@ -52,8 +58,10 @@ struct Report {
     changes: Vec<HistoryChange>,
     /// By minute and caller.
     summary: Vec<ChangeCount>,
-    /// The largest burst of deletes and overwrites.
+    /// The burst of deletes and overwrites that is most likely the damage.
     burst: Option<Burst>,
+    /// The next most likely ones.
+    other_bursts: Vec<Burst>,
     /// The command that undoes that burst, and all changes after it.
     rewind: Option<String>,
 }
@@ -67,6 +75,8 @@ struct Burst {
     until_s: u64,
     deleted: u64,
     overwritten: u64,
+    /// Whether a rewind has changed objects since, and so may have undone the burst already.
+    precedes_rewind: bool,
 }
 
 /// Counts by the first second of their interval, and then by caller.
@@ -74,7 +84,69 @@ struct Burst {
 struct Counts(BTreeMap<(u64, String), ChangeCount>);
 
 /// Prints the changes of a bucket that pass the filter.
-pub fn run(remote: &Remote, bucket: &str, filter: &Filter, out: Out<'_>) -> Result<()> {
+pub fn run(remote: &Remote, history: &HistoryReport, filter: &Filter, out: Out<'_>) -> Result<()> {
+    let bucket = history.bucket.as_str();
+    let (changes, mut by_second) = read(remote, bucket, filter)?;
+
+    let mut by_minute = Counts::default();
+    by_second.0.values().for_each(|it| by_minute.add(it, 60));
+
+    // The seconds of a dropped span have no view to return to.
+    for span in &history.dropped_spans {
+        let dropped = span.after_s + 1..=span.until_s;
+        by_second
+            .0
+            .retain(|(second, _), _| !dropped.contains(second));
+    }
+    let mut bursts = likely_damage(&by_second).into_iter().take(BURSTS_MAX);
+    let burst = bursts.next();
+
+    let prefix = filter.key.as_deref().or(filter.prefix.as_deref());
+    let command = |burst: &Burst| rewind::command(bucket, burst.from_s, prefix.unwrap_or_default());
+    let report = Report {
+        changes,
+        summary: by_minute.0.into_values().collect(),
+        rewind: burst.as_ref().map(command),
+        burst,
+        other_bursts: bursts.collect(),
+    };
+    remote.print(out, &report, &report.text(filter))
+}
+
+/// Says how many objects each caller has written and destroyed from one second up to another, or up to now.
+pub(super) fn describe_span(
+    remote: &Remote,
+    bucket: &str,
+    since_s: u64,
+    until_s: Option<u64>,
+) -> Result<String> {
+    let filter = Filter {
+        since: Some(since_s),
+        until: until_s,
+        summary: true,
+        ..Filter::default()
+    };
+    let (_, by_second) = read(remote, bucket, &filter)?;
+
+    let mut by_caller = Counts::default();
+    by_second
+        .0
+        .values()
+        .for_each(|it| by_caller.add(it, u64::MAX));
+    let lines = by_caller.0.values().map(|count| {
+        format!(
+            "\n  {} created {}, overwrote {} and deleted {}",
+            count.caller,
+            counted(count.created, "object"),
+            count.overwritten,
+            count.deleted
+        )
+    });
+    Ok(lines.collect())
+}
+
+/// Returns the changes that pass the filter in the order of time, and their counts by second.
+fn read(remote: &Remote, bucket: &str, filter: &Filter) -> Result<(Vec<HistoryChange>, Counts)> {
     let prefix = filter.key.as_ref().or(filter.prefix.as_ref());
     let mut request = ListHistoryRequest {
         bucket: bucket.to_owned(),
@@ -98,20 +170,9 @@ pub fn run(remote: &Remote, bucket: &str, filter: &Filter, out: Out<'_>) -> Resu
         }
         request.cursor = page.cursor;
     }
-    changes.sort_by_key(|change| change.at_s);
 
-    let mut by_minute = Counts::default();
-    by_second.0.values().for_each(|it| by_minute.add(it, 60));
-    let burst = largest_burst(&by_second);
-    let report = Report {
-        changes,
-        summary: by_minute.0.into_values().collect(),
-        rewind: burst
-            .as_ref()
-            .map(|burst| rewind::command(bucket, burst.from_s, &request.prefix)),
-        burst,
-    };
-    remote.print(out, &report, &report.text(filter))
+    changes.sort_by_key(|change| change.at_s);
+    Ok((changes, by_second))
 }
 
 impl Counts {
@@ -125,20 +186,39 @@ impl Counts {
             overwritten: count.overwritten + more.overwritten,
             deleted: count.deleted + more.deleted,
             other: count.other + more.other,
+            short_lived: count.short_lived + more.short_lived,
             ..more.clone()
         };
     }
 }
 
-/// Returns the burst that has deleted and overwritten the most objects. Rewinds do not count, because they repair such damage.
-fn largest_burst(by_second: &Counts) -> Option<Burst> {
+/// Returns the bursts of deletes and overwrites, the most likely damage first: those since the last rewind, and then the larger.
+///
+/// An application that keeps replacing its temporary files would form one endless burst. So the seconds in which a caller has
+/// destroyed only short-lived objects count only if there are no others.
+fn likely_damage(by_second: &Counts) -> Vec<Burst> {
+    let (rewinds, mut counts): (Vec<_>, Vec<_>) = by_second.0.values().partition(|it| it.is_rewind);
+    counts.retain(|count| count.deleted + count.overwritten > 0);
+
+    let has_lasting = |count: &&ChangeCount| count.deleted + count.overwritten > count.short_lived;
+    if counts.iter().any(has_lasting) {
+        counts.retain(has_lasting);
+    }
+
+    let mut bursts = bursts_of(&counts);
+    for burst in &mut bursts {
+        burst.precedes_rewind = rewinds.last().is_some_and(|it| it.from_s > burst.until_s);
+    }
+    bursts.sort_by_key(|it| (it.precedes_rewind, Reverse(it.deleted + it.overwritten)));
+    bursts
+}
+
+/// Joins the counts of each caller into bursts. The counts must be in the order of time.
+fn bursts_of(counts: &[&ChangeCount]) -> Vec<Burst> {
     let mut bursts: Vec<Burst> = Vec::new();
     let mut latest_of_caller: BTreeMap<&str, usize> = BTreeMap::new();
 
-    for count in by_second.0.values() {
-        if count.is_rewind || count.deleted + count.overwritten == 0 {
-            continue;
-        }
+    for count in counts {
         let latest = latest_of_caller.get(count.caller.as_str()).copied();
         let ongoing = latest.filter(|it| count.from_s - bursts[*it].until_s <= BURST_PAUSE_MAX_S);
         let index = ongoing.unwrap_or_else(|| {
@@ -148,6 +228,7 @@ fn largest_burst(by_second: &Counts) -> Option<Burst> {
                 until_s: count.from_s,
                 deleted: 0,
                 overwritten: 0,
+                precedes_rewind: false,
             });
             bursts.len() - 1
         });
@@ -159,8 +240,23 @@ fn largest_burst(by_second: &Counts) -> Option<Burst> {
         burst.overwritten += count.overwritten;
     }
     bursts
-        .into_iter()
-        .max_by_key(|burst| burst.deleted + burst.overwritten)
+}
+
+impl Burst {
+    fn text(&self) -> String {
+        let mut text = format!(
+            "by {}, which deleted {} and overwrote {} between {} and {}",
+            self.caller,
+            counted(self.deleted, "object"),
+            self.overwritten,
+            iso8601_seconds(self.from_s),
+            iso8601_seconds(self.until_s)
+        );
+        if self.precedes_rewind {
+            text += ". A rewind has run since, and may have undone it already";
+        }
+        text
+    }
 }
 
 impl Report {
@@ -215,17 +311,17 @@ impl Report {
         } else {
             ""
         };
+
+        text = format!("{}\n\n", text.trim());
+        for other in &self.other_bursts {
+            text += &format!("Another burst is {}.\n", other.text());
+        }
         format!(
-            "{}\n\nThe largest burst is by {}, which deleted {} and overwrote {} between {} and {}.\n\
+            "{text}The most likely damage is {}.\n\
              The following command previews a rewind to the moment before, and asks before it changes anything.\n\
              {scope}Add --keep-new to keep later uploads.\n\
              {command}",
-            text.trim(),
-            burst.caller,
-            counted(burst.deleted, "object"),
-            burst.overwritten,
-            iso8601_seconds(burst.from_s),
-            iso8601_seconds(burst.until_s)
+            burst.text()
         )
     }
 }
@@ -244,21 +340,48 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_suggested_time_is_the_start_of_the_largest_burst_that_is_not_a_rewind() {
+    /// Returns the first second and the size of each burst, the most likely damage first.
+    fn bursts(all: impl IntoIterator<Item = ChangeCount>) -> Vec<(u64, u64)> {
         let mut counts = Counts::default();
-        for count in [
+        all.into_iter().for_each(|count| counts.add(&count, 1));
+
+        let bursts = likely_damage(&counts);
+        bursts.iter().map(|it| (it.from_s, it.deleted)).collect()
+    }
+
+    #[test]
+    fn a_burst_lasts_until_its_caller_pauses() {
+        let found = bursts([
             deletes("thief", 100, 9),
             deletes("app", 1010, 30),
             deletes("thief", 1000, 1),
             deletes("thief", 1055, 20),
             deletes("thief", 1110, 20),
-            deletes("rewind", 2000, 500),
-        ] {
-            counts.add(&count, 1);
-        }
+        ]);
 
-        let burst = largest_burst(&counts).unwrap();
-        assert_eq!((burst.from_s, burst.deleted), (1000, 41));
+        assert_eq!(found, [(1000, 41), (1010, 30), (100, 9)]);
+    }
+
+    #[test]
+    fn a_burst_since_the_last_rewind_comes_first() {
+        let found = bursts([
+            deletes("thief", 100, 500),
+            deletes("rewind", 200, 900),
+            deletes("thief", 300, 5),
+        ]);
+
+        assert_eq!(found, [(300, 5), (100, 500)]);
+    }
+
+    #[test]
+    fn temporary_files_count_only_if_nothing_else_was_destroyed() {
+        let temporary = (0..1000).map(|second| ChangeCount {
+            short_lived: 2,
+            ..deletes("app", second, 2)
+        });
+        let damage = deletes("app", 700, 61);
+
+        assert_eq!(bursts(temporary.clone().chain([damage])), [(700, 63)]);
+        assert_eq!(bursts(temporary), [(0, 2000)]);
     }
 }

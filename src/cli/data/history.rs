@@ -38,7 +38,7 @@ pub struct Flags {
     /// Last second whose view --drop-after destroys [default: now]
     #[arg(long, value_name = "TIME", requires = "drop_after", value_parser = parse_time)]
     drop_until: Option<u64>,
-    /// List the changes with their time and caller, and suggest a rewind to just before the largest burst of deletes and overwrites
+    /// List the changes with their time and caller, and suggest a rewind to just before the most likely damage
     #[arg(long, requires = "bucket", conflicts_with_all = ["window", "limit", "purge", "drop_after"])]
     changes: bool,
     #[command(flatten)]
@@ -58,15 +58,15 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             .retain(|usage| usage.history_bytes.is_some());
         return remote.print(out, &listing, &table(&listing.buckets));
     };
-    if flags.changes {
-        return changes::run(remote, &bucket, &flags.filter, out);
-    }
 
     let mut request = HistoryRequest {
         bucket: bucket.clone(),
         ..HistoryRequest::default()
     };
     let mut report = remote.call::<ChangeHistory>(&request)?;
+    if flags.changes {
+        return changes::run(remote, &report, &flags.filter, out);
+    }
     if let Some(key) = flags.purge {
         let question = format!(
             "Erase the earlier objects of {} in the bucket {bucket} for good?",

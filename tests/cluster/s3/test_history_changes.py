@@ -45,6 +45,7 @@ def test_the_changes_are_listed_with_their_time_and_caller_and_can_be_filtered(l
     assert changes(node, "--prefix", "a") == early[:2] + late[:2]
     assert changes(node, "--key", "a") == [early[0], late[0]]
     assert changes(node, "--caller", other.key_name) == late[:1]
+    assert changes(node, "--caller", f"key {other.key_name}") == late[:1]
     assert changes(node, "--since", stamp(second)) == late
     assert changes(node, "--until", stamp(second - 1)) == early
     assert "no such change" in node.does("history", BUCKET, "--changes", "--since", stamp(end))
@@ -75,7 +76,7 @@ def test_the_summary_ends_with_the_rewind_to_the_moment_before_the_damage(lab):
     assert node.report("history", BUCKET, "--changes", "--summary") == {**report, "changes": []}
 
     said = node.does("history", BUCKET, "--changes", "--summary", "--prefix", "it's/")
-    assert f"by key {thief.key_name}, which has deleted 299 objects" in said
+    assert f"by key {thief.key_name}, which deleted 299 objects" in said
     program, *words = shlex.split(said.splitlines()[-1])
     assert program == "hamster" and words[-2:] == ["--prefix", "it's/"]
     node.does(*words, "--yes")

@@ -26,6 +26,9 @@ pub struct SnapshotFields {
     /// The [`VersionKind`] of the key's state before the change.
     #[prost(enumeration = "VersionKind", tag = "3")]
     pub kind: i32,
+    /// When the key's object before the change was written, milliseconds since 1970.
+    #[prost(uint64, tag = "4")]
+    pub modified_ms: u64,
     /// The change; `None` if it was made before generation 10, or was purged.
     #[prost(message, optional, tag = "100")]
     pub change: Option<RecordedChange>,
@@ -65,6 +68,8 @@ pub struct KeyChange {
     pub second: u64,
     /// What the change has done.
     pub effect: Effect,
+    /// When the key's object before the change was written, milliseconds since 1970. It has no meaning if the key had none.
+    pub object_written_ms: u64,
     /// Who has made the change.
     pub caller: Caller,
 }
@@ -129,6 +134,7 @@ impl KeyChange {
             key: key.to_owned(),
             second,
             effect: fields.effect(),
+            object_written_ms: fields.modified_ms,
             caller: fields.change.unwrap_or_default().caller,
         }))
     }

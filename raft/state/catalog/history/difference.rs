@@ -148,6 +148,7 @@ impl ChangesSince {
                 key: name.key().to_owned(),
                 second: second_of(row)?,
                 effect: fields.effect(),
+                object_written_ms: fields.modified_ms,
                 caller: fields.change.unwrap_or_default().caller,
             });
             Ok(ControlFlow::Break(()))

@@ -21,6 +21,9 @@ const PAGE_ENTRIES: usize = 256;
 /// A page also ends after this time, so that a filter which matches little cannot make it time out.
 const PAGE_TIME: Duration = Duration::from_millis(500);
 
+/// An object that is deleted or overwritten sooner than this after it was written is short-lived, seconds.
+const SHORT_LIFE_S: u64 = 60;
+
 /// The request of [`crate::admin::api::ListHistory`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -94,6 +97,9 @@ pub struct ChangeCount {
     /// All other changes.
     #[prost(uint64, tag = "7")]
     pub other: u64,
+    /// How many of the overwritten and deleted objects had lived for less than a minute, as temporary files do.
+    #[prost(uint64, tag = "8")]
+    pub short_lived: u64,
 }
 
 /// The response of [`crate::admin::api::ListHistory`]. Field numbers are frozen.
@@ -132,7 +138,7 @@ pub(crate) async fn list(admin: &Admin, request: ListHistoryRequest) -> RpcResul
     let is_wanted = |change: &KeyChange| {
         let Caller { name, person, .. } = &change.caller;
         let wanted = request.caller.as_ref();
-        wanted.is_none_or(|wanted| wanted == name || wanted == person)
+        wanted.is_none_or(|it| it == name || it == person || *it == change.caller.to_string())
     };
 
     let mut changes = Vec::new();
@@ -182,6 +188,14 @@ impl Counts {
             Effect::Overwritten => count.overwritten += 1,
             Effect::Deleted => count.deleted += 1,
             _ => count.other += 1,
+        }
+
+        let is_destructive = matches!(change.effect, Effect::Overwritten | Effect::Deleted);
+        let age_s = change
+            .second
+            .saturating_sub(change.object_written_ms / 1000);
+        if is_destructive && age_s < SHORT_LIFE_S {
+            count.short_lived += 1;
         }
     }
 }
