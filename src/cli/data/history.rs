@@ -76,12 +76,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         return purge(remote, bucket, key, out);
     }
     if let Some(after_s) = flags.drop_after {
-        let until = flags.drop_until.map_or("now".to_owned(), iso8601_seconds);
-        let question = format!(
-            "Destroy the views of the bucket {bucket} after {} and up to {until}, with the objects \
-             that only they show and the record of who changed them?",
-            iso8601_seconds(after_s)
-        );
+        let question = question_to_drop(remote, &report, after_s, flags.drop_until)?;
         remote.confirm(out, &report, &question, flags.yes)?;
         drop_span(remote, &bucket, after_s, flags.drop_until)?;
         report = remote.call::<ChangeHistory>(&request)?;
@@ -109,6 +104,37 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         report = remote.call::<ChangeHistory>(&request)?;
     }
     remote.print(out, &report, &describe(&report))
+}
+
+/// Returns the question that says what dropping a span would destroy. Fails if the span begins before the history does.
+fn question_to_drop(
+    remote: &Remote,
+    report: &HistoryReport,
+    after_s: u64,
+    until_s: Option<u64>,
+) -> Result<String> {
+    let bucket = &report.bucket;
+    let after = iso8601_seconds(after_s);
+    if let Some(from_s) = report.from_s.filter(|from_s| after_s < *from_s) {
+        return Err(Error::failed(format!(
+            "cannot drop the history of the bucket {bucket} after {after}, because it begins only at \
+             {}: give a later time, or destroy the oldest history with a shorter --window",
+            iso8601_seconds(from_s)
+        )));
+    }
+
+    let changes = changes::describe_span(remote, bucket, after_s, until_s)?;
+    let until = until_s.map_or("now".to_owned(), iso8601_seconds);
+    Ok(format!(
+        "The span after {after} and up to {until} has these changes:{}\nAn object that was written in \
+         the span, and replaced or deleted in it, can never be restored once the span is dropped. \
+         Destroy the views of the bucket {bucket} in that span, and the record of who changed what?",
+        if changes.is_empty() {
+            " none"
+        } else {
+            &changes
+        }
+    ))
 }
 
 fn drop_span(remote: &Remote, bucket: &str, after_s: u64, until_s: Option<u64>) -> Result<()> {
