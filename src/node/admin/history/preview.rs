@@ -279,7 +279,7 @@ impl RewindPreview {
         if rewind.is_from_node() {
             self.warnings.push(format!(
                 "{problem}. The rewind goes on, but clients then cannot replace or delete objects \
-                 until you run `hamster history {name}` with --drop-after or a higher --limit"
+                 until you raise the limit with `hamster history {name} --limit`, or the history has shrunk"
             ));
         } else if rewind.caller.is_some() {
             self.obstacles.push(format!(

@@ -62,8 +62,9 @@ pub(super) fn explain_space(found: &mut Observations, status: &Status) {
             CheckKind::DriveFull | CheckKind::DriveAlmostFull
         ) {
             observation.check.next_step += &format!(
-                ". Deleted objects stay in a bucket's history ({} now) until you shorten its window \
-                 with `hamster history`",
+                ". Deleted objects stay in a bucket's history until you shorten its window with \
+                 `hamster history`. That frees at most {}, and nothing for objects that a rewind \
+                 has restored or that have copies",
                 bytes(history.bytes)
             );
         }
