@@ -107,6 +107,14 @@ impl Rewind {
             None => {
                 engine::reach!("rewind-finished");
                 rewind.set_state(RewindState::Finished);
+                tracing::info!(
+                    bucket,
+                    restored = rewind.restored,
+                    deleted = rewind.deleted,
+                    skipped = rewind.skipped,
+                    failed = rewind.failed,
+                    "a rewind has finished"
+                );
             }
         }
         Ok(true)
