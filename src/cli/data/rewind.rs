@@ -437,8 +437,8 @@ fn conclude(
         )
     } else if rewind.failed > 0 {
         format!(
-            "{} could not be rewound. The last failure was {}. To list them all, run \
-             `{again} --dry-run`. Fix the cause, and then run that command without --dry-run",
+            "{} could not be rewound. The last failure was {}. Fix the cause, and run `{again}` \
+             again. With --dry-run, that command lists all the objects that are left",
             counted(rewind.failed, "object"),
             rewind.error
         )
