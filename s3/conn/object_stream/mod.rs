@@ -73,9 +73,13 @@ struct Origin {
     view_s: Option<u64>,
 }
 
-/// The version whose shards the previous attempt to open did not find, if any.
+/// What the previous attempt to open a version has found, if that version may have been reclaimed.
 #[derive(Default)]
-pub(crate) struct Reclaimed(Option<Arc<VersionRecord>>);
+pub(crate) struct Reclaimed {
+    version: Option<Arc<VersionRecord>>,
+    /// The error of that attempt, unless all drives have answered that they do not have the blob.
+    error: Option<S3Error>,
+}
 
 /// What a stream needs in order to read and decrypt blobs.
 pub(crate) struct BlobAccess<'a> {
@@ -97,16 +101,16 @@ impl<'a> BlobAccess<'a> {
 
 impl ObjectStream {
     /// Opens a range, which must lie within the version, and loads its first slice. `located` is
-    /// the location of a single-blob object, if known. Returns `None` if the version was reclaimed
-    /// or moved since it was resolved; the caller must resolve the key again, and may serve the new
-    /// result.
+    /// the location of a single-blob object, if known. Returns `None` if the version may have been
+    /// reclaimed or moved since it was resolved; the caller must resolve the key again, and may serve
+    /// the new result.
     ///
     /// The blobs of the window stay pinned until they have been read, even if the version is
     /// replaced.
     ///
     /// # Errors
-    /// If the bytes cannot be read, or if the previous attempt (`reclaimed`) also found the shards
-    /// of this record missing.
+    /// If the bytes cannot be decrypted, or if the previous attempt (`reclaimed`) could not read the
+    /// shards of this same record.
     pub(crate) async fn open(
         access: BlobAccess<'_>,
         holder: &Rc<BudgetHolder>,
@@ -115,6 +119,13 @@ impl ObjectStream {
         located: Option<LocatedShard>,
         range: Range<u64>,
     ) -> S3Result<Option<Box<ObjectStream>>> {
+        // The record has not changed, so the error is real. Another attempt would wait for the same timeouts.
+        if let Some(error) = reclaimed.error.take()
+            && reclaimed.version.as_ref() == Some(&version)
+        {
+            return Err(error);
+        }
+
         let mut offset = range.start;
         let mut next_blob = 0;
         // Skip the blobs before the range.
@@ -145,7 +156,7 @@ impl ObjectStream {
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
             Err(Unreadable::NotStored) => {
-                let previous = reclaimed.0.replace(stream.version.clone());
+                let previous = reclaimed.version.replace(stream.version.clone());
                 // If the record has not changed since the last attempt, its bytes are really
                 // missing.
                 if previous.is_some_and(|previous| previous == stream.version) {
@@ -154,7 +165,12 @@ impl ObjectStream {
                 engine::reach!("reclaimed-version-resolved-again");
                 Ok(None)
             }
-            Err(unreadable) => Err(unreadable.into()),
+            Err(Unreadable::ShardsFailed(error)) => {
+                reclaimed.version = Some(stream.version.clone());
+                reclaimed.error = Some(error);
+                Ok(None)
+            }
+            Err(Unreadable::Failed(error)) => Err(error),
         }
     }
 
@@ -420,6 +436,9 @@ impl ObjectStream {
 enum Unreadable {
     /// A blob is not stored: it may have been reclaimed since the version was resolved.
     NotStored,
+    /// Too few shards could be read. This blob may have been reclaimed too: if one of its drives is down and the others have
+    /// deleted their shards, the read reports the drive that is down.
+    ShardsFailed(S3Error),
     Failed(S3Error),
 }
 
@@ -427,7 +446,7 @@ impl From<engine::Error> for Unreadable {
     fn from(error: engine::Error) -> Unreadable {
         match error {
             engine::Error::NotFound => Unreadable::NotStored,
-            error => Unreadable::Failed(error.into()),
+            error => Unreadable::ShardsFailed(error.into()),
         }
     }
 }
@@ -444,7 +463,7 @@ impl From<Unreadable> for S3Error {
             Unreadable::NotStored => {
                 Code::InternalError.with("The object's data cannot be found in storage.")
             }
-            Unreadable::Failed(error) => error,
+            Unreadable::ShardsFailed(error) | Unreadable::Failed(error) => error,
         }
     }
 }

@@ -335,6 +335,42 @@ fn a_download_does_not_continue_in_the_object_that_has_replaced_its_own() {
     });
 }
 
+/// Regression: such a read got 503, because the drive that did not answer might have had the blob.
+#[test]
+fn a_reclaimed_version_is_resolved_again_though_one_of_its_drives_is_down() {
+    on_a_node(async |service, _| {
+        let mut blob = write(&service, b"replaced").await;
+        reclaim(&service, std::slice::from_ref(&blob)).await;
+        blob.m = 1;
+        blob.set_drives(&[DriveId::FIRST, DriveId::new(2, 0)]);
+        let replaced = Arc::new(VersionRecord {
+            size: blob.size,
+            blobs: vec![blob],
+            ..VersionRecord::default()
+        });
+        let successor = object(&service, 1).await;
+
+        let holder = service.shard_store.budget().holder();
+        let mut reclaimed = Reclaimed::default();
+        let mut is_opened = async |version: &Arc<VersionRecord>| {
+            let access = BlobAccess::new(&service, None);
+            let range = 0..version.size;
+            let version = version.clone();
+            let opened = ObjectStream::open(access, &holder, &mut reclaimed, version, None, range);
+            match opened.await {
+                Ok(stream) => Ok(stream.is_some()),
+                Err(error) => Err(error.code()),
+            }
+        };
+        assert_eq!(is_opened(&replaced).await, Ok(false));
+        assert_eq!(is_opened(&successor).await, Ok(true));
+
+        // If the key still has the same version, the error counts.
+        assert_eq!(is_opened(&replaced).await, Ok(false));
+        assert_eq!(is_opened(&replaced).await, Err(Code::SlowDown));
+    });
+}
+
 #[test]
 fn a_long_object_is_read_through_several_windows() {
     on_a_node(async |service, _| {
