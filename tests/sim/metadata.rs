@@ -1,7 +1,7 @@
 //! A single node with several drives, whose metadata suffers: power cuts, hung and unplugged drives, a damaged, lost or
 //! outdated store, lost rows, an outdated log, and the loss of the whole data directory.
 //!
-//! Clients write all the time. No acknowledged write may be lost. The drives must prove that whenever they have been
+//! Clients write all the time, and one of them shares blobs. No acknowledged write may be lost. The drives must prove that whenever they have been
 //! healthy for a while, and must never claim it wrongly.
 
 use std::cell::{Cell, RefCell};
@@ -19,12 +19,12 @@ use raft::offline::{self, DriveMetadata, DriveSurvey, LogTip, Sources, Terms, Ti
 use raft::state::key;
 use raft::state::kv::{Batch, Kv, MemoryKv};
 
-use crate::check::{census, each_row, placement, run_in_process};
+use crate::check::{census, each_row, owners, placement, run_in_process};
 use crate::client::{Client, Request};
 use crate::machine::{Directory, Machine};
 use crate::report::Report;
-use crate::workload::BUCKET;
-use crate::{cluster, disasters, drive, operator};
+use crate::workload::{BUCKET, Shared, Tenants, Worker};
+use crate::{cluster, disasters, drive, operator, teardown};
 
 const CLIENTS: usize = 3;
 const KEYS_PER_CLIENT: usize = 8;
@@ -44,7 +44,7 @@ pub fn is_chosen(seed: u64) -> bool {
 }
 
 struct Run {
-    machine: Machine,
+    machine: Rc<Machine>,
     /// The values that each key may have: the last acknowledged one, and those of later writes without an answer.
     /// `None` stands for an absent key.
     ledger: RefCell<BTreeMap<String, BTreeSet<Option<u64>>>>,
@@ -57,7 +57,7 @@ pub async fn run() -> Report {
     let mut setup = cluster::choose(&mut random);
     setup.snapshot_every = 20;
     let run = Rc::new(Run {
-        machine: Machine::with_drives(setup, 1, 3 + random.index(3) as u16),
+        machine: Rc::new(Machine::with_drives(setup, 1, 3 + random.index(3) as u16)),
         ledger: RefCell::default(),
         is_writing: Cell::new(false),
     });
@@ -66,25 +66,32 @@ pub async fn run() -> Report {
         control::set_rates(drive.disk, cluster::delays(&mut random));
     }
     let mut report = Report::default();
-    report.verify(rounds(&run, &mut random).await);
+    let shared = Rc::new(Shared::new(vec![run.machine.address()], Vec::new(), 0));
+    report.verify(rounds(&run, &shared, &mut random).await);
+    report.add(&shared.history.borrow());
     report
 }
 
-async fn rounds(run: &Rc<Run>, random: &mut Random) -> Result<(), String> {
+async fn rounds(run: &Rc<Run>, shared: &Rc<Shared>, random: &mut Random) -> Result<(), String> {
     let machine = &run.machine;
     machine.start();
     for _ in 0..8 {
         wait_for_copies(machine).await?;
         run.is_writing.set(true);
-        let clients: Vec<_> = (0..CLIENTS)
+        shared.stop.set(false);
+        let mut clients: Vec<_> = (0..CLIENTS)
             .map(|number| spawn(write(run.clone(), number)))
             .collect();
+        clients.push(spawn(
+            Tenants::of_one_node(shared, machine).share_blobs(usize::MAX),
+        ));
         if random.one_in(3) {
             disasters::inject(machine, random).await?;
         } else {
             inject(machine, random).await?;
         }
         run.is_writing.set(false);
+        shared.stop.set(true);
         for client in clients {
             client.await;
         }
@@ -93,7 +100,11 @@ async fn rounds(run: &Rc<Run>, random: &mut Random) -> Result<(), String> {
             lose_row_and_scrub(machine, random).await?;
         }
         read_all(run).await?;
+        Worker::new(shared.clone(), 0, control::random())
+            .check_owners()
+            .await;
         census::check(&machine.kv())?;
+        owners::check(&machine.kv())?;
     }
     Ok(())
 }
@@ -311,6 +322,7 @@ pub fn lose_row(
 
 async fn lose_row_and_scrub(machine: &Machine, random: &mut Random) -> Result<(), String> {
     // Nothing notices the loss before the check, so no inventory or repair may be under way.
+    teardown::calm_down(machine).await?;
     sleep(Duration::from_secs(20)).await;
     let tag = [key::TAG_VERSION, key::TAG_INDEX][random.index(2)];
     lose_row(machine, &[tag], random)?;

@@ -15,9 +15,13 @@ use hamster_node::cluster::{
 };
 use prost::Message;
 
-use crate::check::encryption::{self, Rotation};
+use crate::check::encryption::{self, RetiringKeys, Rotation};
+use crate::check::replicas::applied_state;
 use crate::machine::{CLUSTER, Machine, address};
-use crate::workload::Shared;
+use crate::workload::{REWIND_BEGINS, Shared};
+
+/// The state that the operator reaches when a node has accepted the start of a key rotation.
+pub const ROTATION_BEGUN: &str = "rotation-begun";
 
 /// The timeout of an admin request, for which the node contacts its peers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +29,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The time within which a key rotation must finish once the faults have ended.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The rows are watched for this long after the start of a key rotation, at this interval.
+const WATCH_TIME: Duration = Duration::from_secs(3);
+const WATCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The master keys of a run.
 const OLD: [u8; KEY_BYTES] = [1; KEY_BYTES];
@@ -91,7 +99,7 @@ pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult
 }
 
 /// Enables encryption at a random moment, and later starts a key rotation, while clients work. In a cluster the rotation often
-/// begins just when repair works on a blob.
+/// begins just when repair works on a blob. Otherwise it often waits for a copy or a rewind that shares blobs.
 pub async fn encrypt_and_rotate(
     machines: impl Fn() -> Vec<Rc<Machine>>,
     shared: Rc<Shared>,
@@ -102,6 +110,9 @@ pub async fn encrypt_and_rotate(
         sleep(Duration::from_micros(pause_us)).await;
         if rotate && control::nodes() > 1 && !random.one_in(3) {
             wait_for_repair(&shared, &mut random).await;
+        } else if rotate && !random.one_in(3) {
+            let moment = ["version-shares-blobs", REWIND_BEGINS][random.index(2)];
+            let _ = timeout(Duration::from_secs(5), control::reached(moment)).await;
         }
         loop {
             let machines = machines();
@@ -118,6 +129,36 @@ pub async fn encrypt_and_rotate(
             sleep(Duration::from_millis(random.between(1, 300))).await;
         }
     }
+
+    control::reach(ROTATION_BEGUN);
+    shared.verify(watch_rotation(machines).await);
+}
+
+/// Checks that the old master key only loses rows while the job has yet to rewrap them all.
+async fn watch_rotation(machines: impl Fn() -> Vec<Rc<Machine>>) -> Result<(), String> {
+    let end = now() + WATCH_TIME;
+    let mut applied = None;
+    let mut earlier = None;
+    while now() < end && !Machine::is_only_log_damaged() {
+        for kv in machines().iter().map(|machine| machine.kv()) {
+            let last = applied_state(&kv).last;
+            if last <= applied || !matches!(encryption::rotation(&kv)?, Rotation::Running) {
+                continue;
+            }
+
+            let keys = RetiringKeys::of(&kv)?;
+            if let Some(earlier) = &earlier {
+                keys.check_after(earlier)?;
+            }
+            if keys.is_empty() {
+                return Ok(());
+            }
+            applied = last;
+            earlier = Some(keys);
+        }
+        sleep(WATCH_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Waits until repair has rebuilt a shard or re-encoded a blob, for at most a minute.

@@ -18,6 +18,17 @@ pub const REACHED: &[&str] = &[
     "view-of-an-existing-version",
     "view-seeks-in-a-key",
     "rewind-finished",
+    "rewind-shares-blobs",
+    "rewind-copies-bytes",
+    "rewind-halted",
+    "rewind-rewraps-a-key",
+    "history-dropped",
+    "version-shares-blobs",
+    "part-shares-a-blob",
+    "blob-has-too-many-owners",
+    "shared-blob-changed",
+    "shared-blob-outlives-an-owner",
+    "shared-blob-released",
     "rewind-uploads-parts",
     "version-transitioned",
     "moved-to-its-class",
@@ -295,7 +306,8 @@ pub const RARE: &[&str] = &[
 
 /// The states of [`REACHED`] that fewer than one seed in 20 reaches.
 const INFREQUENT: &[&str] = &[
-    "view-of-an-existing-version",
+    "history-dropped",
+    "rewind-rewraps-a-key",
     "rewind-uploads-parts",
     "asked-to-end",
     "batch-lost-before-a-later-one",
@@ -360,6 +372,11 @@ pub fn expected(seeds: u64) -> impl Iterator<Item = &'static str> {
         };
         seeds >= needed
     })
+}
+
+/// Returns how many of this many seeds must finish a rewind.
+pub fn rewinds_expected(seeds: u64) -> u64 {
+    if seeds >= FEW_SEEDS { seeds / 4 } else { 0 }
 }
 
 /// States that mark the start of a long operation, which faults and clients can interfere with.

@@ -521,6 +521,15 @@ impl Sums {
                 print_line(&format!("FAILED: no seed reached {name}"));
             }
         }
+
+        let seeds = self.number("seeds") as u64;
+        let rewound = self.number("reach rewind-finished") as u64;
+        if rewound < reach::rewinds_expected(seeds) {
+            self.failed = true;
+            print_line(&format!(
+                "FAILED: only {rewound} of {seeds} seeds finished a rewind"
+            ));
+        }
     }
 
     fn print_speed(&self, elapsed: Duration) {

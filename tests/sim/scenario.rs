@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
-use engine::io::{now, sleep, spawn};
+use engine::io::{now, sleep, spawn, unix_ms};
 use engine::limits::{
     EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES,
 };
 use engine::segment::Sizes;
+use futures_lite::future::zip;
 use hamster_node::startup::core::DRAIN_TIMEOUT;
 
 use crate::check::blobs::StopState;
@@ -20,7 +21,7 @@ use crate::client::{SABOTAGE_ONE_IN, SLOW_ONE_IN};
 use crate::drive::Loss;
 use crate::machine::{Machine, Setup};
 use crate::report::Report;
-use crate::workload::{KEYS, Op, Shared, Worker, abuse};
+use crate::workload::{KEYS, Op, Shared, Tenants, Worker, abuse};
 use crate::{check, operator, reach, teardown};
 
 /// The virtual time within which a node must serve again.
@@ -31,6 +32,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(60);
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// The maximum duration of the safety phase.
 const SAFETY_TIMEOUT: Duration = Duration::from_secs(400);
+/// The clients of views and of shared blobs prolong the safety phase up to this duration.
+const TENANTS_TIMEOUT: Duration = Duration::from_secs(25);
 /// The number of consecutive failed starts after which the supervisor gives up.
 const FAILED_STARTS_MAX: u32 = 10;
 const CORES_MAX: usize = 3;
@@ -88,6 +91,8 @@ struct Params {
     sync_errors_in: &'static str,
     /// The node encrypts, and its master key is replaced.
     encrypts: bool,
+    /// One client reads the views of a bucket and rewinds it, and another one shares blobs.
+    has_tenants: bool,
 }
 
 /// Draws the parameters of a run. `only` restricts it to one fault; `long` gives it thousands of operations.
@@ -126,6 +131,9 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
     } else {
         (1 + random.index(5), [10, 30, 30, 90, 200][random.index(5)])
     };
+    // Their models are exact, so they need the only copy of the data, and a clock that keeps the window.
+    let blurs = [Fault::BitRot, Fault::MisdirectedWrite, Fault::Clock];
+    let has_tenants = !crowd && !blurs.iter().any(|it| faults.contains(it)) && !random.one_in(5);
     let mut chosen = Params {
         setup,
         clients,
@@ -139,6 +147,7 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         sabotage_one_in: [SABOTAGE_ONE_IN, SABOTAGE_ONE_IN, 6][random.index(3)],
         sync_errors_in: "",
         encrypts: random.one_in(3),
+        has_tenants,
     };
     if crowd && random.one_in(2) {
         // Many large blobs are written to the same files at once.
@@ -260,7 +269,16 @@ async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
             worker.await;
         }
     });
-    let all_ended = engine::io::timeout(SAFETY_TIMEOUT, &mut all).await.is_ok();
+    let mut tenants = pin!(async {
+        if chosen.has_tenants {
+            Tenants::of_one_node(shared, machine).run_briefly().await;
+        }
+    });
+    let (all_ended, tenants_ended) = zip(
+        engine::io::timeout(SAFETY_TIMEOUT, &mut all),
+        engine::io::timeout(TENANTS_TIMEOUT, &mut tenants),
+    )
+    .await;
     shared.stop.set(true);
     shared.half_closes.set(false);
     shared.slow_one_in.set(SLOW_ONE_IN);
@@ -269,9 +287,12 @@ async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
     if let Some(operator) = operator {
         operator.await;
     }
-    if !all_ended {
-        // Wait for slow clients to finish or abandon their current operation.
+    // Wait for slow clients to finish or abandon their current operation.
+    if all_ended.is_err() {
         let _ = engine::io::timeout(SAFETY_TIMEOUT, all).await;
+    }
+    if tenants_ended.is_err() {
+        let _ = engine::io::timeout(SAFETY_TIMEOUT, tenants).await;
     }
 }
 
@@ -666,6 +687,11 @@ async fn liveness(
             return Err(format!("liveness: {key:?} can't be read"));
         }
     }
+    if !damaged {
+        teardown::calm_down(machine).await?;
+        let has_expired = async || check::history::check_expired(&machine.kv(), unix_ms() / 1000);
+        teardown::eventually(has_expired).await?;
+    }
     // The rotation must also cover the parts of open uploads.
     let is_rotated = !damaged && operator::wait_for_rotation(std::slice::from_ref(machine)).await?;
     for _ in 0..3 {
@@ -705,6 +731,7 @@ async fn liveness(
             worker.get(key).await;
         }
         worker.check_versions().await;
+        worker.check_owners().await;
     }
     sleep(SETTLE_TIME).await;
     check::limits::check_no_leak(machine).await?;
@@ -740,6 +767,7 @@ async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>) -> Result<(), S
         }
         worker.list().await;
         worker.check_versions().await;
+        worker.check_owners().await;
     }
     sleep(IDLE_TIME).await;
     if control::random().one_in(2) {

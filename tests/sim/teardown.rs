@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::drives::reserve_for;
 use engine::io::sim::{Random, control};
 use engine::io::{now, sleep};
-use hamster_node::admin::api::{ChangeHistory, HistoryRequest};
+use hamster_node::admin::api::{CancelRequest, CancelRewind, ChangeHistory, HistoryRequest};
 use raft::state::key::{self, RowKey};
 use raft::state::record::{BucketRecord, Record};
 
@@ -18,6 +18,7 @@ use crate::check::{self, each_row, space};
 use crate::client::{Request, element, elements, text_of};
 use crate::drive::Loss;
 use crate::machine::Machine;
+use crate::workload::SHARING_BUCKET;
 use crate::{metadata, operator};
 
 /// The virtual time within which nodes without faults must reach any expected state.
@@ -66,7 +67,63 @@ pub async fn run(machines: &[Rc<Machine>], random: &mut Random) -> Result<(), St
     Ok(())
 }
 
-async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
+/// Ends all that would change a bucket with a history, or its shared blobs, after the clients have stopped: its lifecycle
+/// rules, its rewind, and the views that this holds.
+///
+/// # Errors
+/// The node refuses, or a rewind does not end.
+pub async fn calm_down(at: &Machine) -> Result<(), String> {
+    for (bucket, record) in buckets(at)? {
+        if record.history_window_s > 0 || bucket == SHARING_BUCKET {
+            let request = || Request::new("DELETE", format!("/{bucket}")).query("lifecycle", "");
+            insist(at, &[204], request).await?;
+        }
+        if record.history_window_s > 0 {
+            eventually(async || release_views(at, &bucket).await).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails until a bucket's rewind has ended by itself, and then gives up its views.
+async fn release_views(at: &Machine, bucket: &str) -> Result<(), String> {
+    let failed = |error| format!("liveness: the views of {bucket} are not released: {error}");
+    let request = HistoryRequest {
+        bucket: bucket.to_owned(),
+        ..HistoryRequest::default()
+    };
+    let report = operator::call::<ChangeHistory>(at, &request).await;
+    let report = report.map_err(failed)?;
+    if let Some(rewind) = report.rewind.filter(|rewind| rewind.is_running) {
+        return Err(format!("liveness: a rewind does not end: {rewind:?}"));
+    }
+
+    if !report.held_views.is_empty() {
+        let request = CancelRequest {
+            name: bucket.to_owned(),
+            gives_up: true,
+        };
+        let cancelled = operator::call::<CancelRewind>(at, &request).await;
+        cancelled.map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn buckets(at: &Machine) -> Result<Vec<(String, BucketRecord)>, String> {
+    let mut buckets = Vec::new();
+    each_row(&at.kv(), |row, value| {
+        if let RowKey::Bucket(name) = key::decode(row)? {
+            buckets.push((name.to_owned(), BucketRecord::from_row(value)?));
+        }
+        Ok(())
+    })?;
+    Ok(buckets)
+}
+
+/// Repeats an attempt until it succeeds, for as long as nodes without faults may take.
+pub async fn eventually<T>(
+    mut attempt: impl AsyncFnMut() -> Result<T, String>,
+) -> Result<T, String> {
     let began = now();
     loop {
         match attempt().await {
@@ -111,16 +168,8 @@ async fn insist(
 
 /// Deletes all histories, uploads and versions. Returns the buckets and keys of the versions that are locked.
 async fn delete_everything(at: &Machine) -> Result<BTreeSet<(String, String)>, String> {
-    let mut buckets = Vec::new();
-    each_row(&at.kv(), |row, value| {
-        if let RowKey::Bucket(name) = key::decode(row)? {
-            buckets.push((name.to_owned(), BucketRecord::from_row(value)?));
-        }
-        Ok(())
-    })?;
-
     let mut locked = BTreeSet::new();
-    for (bucket, record) in buckets {
+    for (bucket, record) in buckets(at)? {
         if record.history_window_s > 0 {
             end_history(at, &bucket).await?;
         }

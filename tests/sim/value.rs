@@ -8,7 +8,9 @@ use std::rc::Rc;
 
 use engine::hash::Md5;
 use engine::io::sim::Random;
+use engine::limits::SMALL_BLOB_BYTES;
 use md5::Digest;
+use s3::request::checksum;
 
 use crate::headers::Headers;
 
@@ -77,12 +79,19 @@ pub struct Value {
     pub headers: Headers,
     /// Whether other values may have its ETag: the same bytes with other headers.
     pub varies: bool,
-    /// The value that copying it produces: the same bytes and headers, as a single PUT in the standard class.
+    /// The value that copying its bytes produces: the same bytes and headers, as a single PUT in the standard class.
     pub copy: ValueId,
     /// The id of the multipart upload that created it; empty if none.
     upload: String,
     /// The numbers and lengths of its parts. A value that was not uploaded in parts has one part.
     pub parts: Vec<(usize, usize)>,
+}
+
+impl Value {
+    /// Whether a copy may share its blobs.
+    pub fn may_be_shared(&self) -> bool {
+        self.contents.len() > SMALL_BLOB_BYTES
+    }
 }
 
 /// All values of a run, by number and by ETag.
@@ -128,8 +137,14 @@ impl Values {
 
     /// Returns the value that a copy of `id` with new headers produces.
     pub fn with_other_headers(&mut self, id: ValueId, random: &mut Random) -> ValueId {
+        // With its own checksum algorithm, a multipart object might share its blobs, and so keep its ETag.
+        let mut headers = Headers::new(random);
+        while self.get(id).etag.contains('-') && headers.algorithm() == Some(checksum::DEFAULT) {
+            headers = Headers::new(random);
+        }
+
         let contents = self.get(id).contents.clone();
-        self.single(contents, Headers::new(random).in_some_class(random), true)
+        self.single(contents, headers.in_some_class(random), true)
     }
 
     /// Adds the value of an object written by a single PUT.
@@ -212,7 +227,14 @@ impl Values {
             upload,
             parts,
         };
-        Some(self.add(|_| value))
+        let id = self.add(|_| value.clone());
+
+        // A copy that shares the blobs keeps the parts and the ETag.
+        if value.may_be_shared() {
+            let headers = headers.copied();
+            self.add(|_| Value { headers, ..value });
+        }
+        Some(id)
     }
 
     /// Returns the value of a part copied from a range of `whole`. Parts have no headers, so the first value with the
@@ -249,11 +271,23 @@ impl Values {
             .collect()
     }
 
-    /// Returns all values whose copies have this ETag.
+    /// Returns what a copy of a value may be, by its bytes or by sharing its blobs. The two differ for a multipart object.
+    pub fn copies(&self, id: ValueId) -> impl Iterator<Item = ValueId> {
+        let value = self.get(id);
+        let mut alike = self.same_etag(id).iter().copied();
+        let shared = alike.find(|other| self.get(*other).headers == value.headers.copied());
+        std::iter::once(value.copy).chain(shared.filter(|_| value.may_be_shared()))
+    }
+
+    /// Returns the copy of a value that has this ETag.
+    pub fn copy_with_etag(&self, id: ValueId, etag: &str) -> Option<ValueId> {
+        self.copies(id).find(|copy| self.get(*copy).etag == etag)
+    }
+
+    /// Returns all values whose copies may have this ETag.
     pub fn copied_as(&self, etag: &str) -> Vec<ValueId> {
-        let ids = (0..).map(ValueId).zip(&self.all);
-        ids.filter(|(_, value)| self.get(value.copy).etag == etag)
-            .map(|(id, _)| id)
+        let ids = (0..).map(ValueId).take(self.all.len());
+        ids.filter(|id| self.copy_with_etag(*id, etag).is_some())
             .collect()
     }
 

@@ -39,19 +39,32 @@ fn group_of(blob: &BlobRecord) -> Vec<u8> {
 
 impl Summary {
     fn add_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
-        if blob.size > 0 {
-            let group = group_of(blob);
-            let record = IndexRecord {
-                owner,
-                size: blob.size,
-                stored_as: blob.stored_as.clone(),
-            };
-            self.index
-                .insert([&group[..], &blob.data_id.to_bytes()].concat(), record);
-            let (blobs, bytes) = self.counts.entry(group).or_default();
-            *blobs += 1;
-            *bytes += blob.size;
+        if blob.size == 0 {
+            return;
         }
+        let group = group_of(blob);
+        let row = [&group[..], &blob.data_id.to_bytes()].concat();
+
+        // A shared blob counts once, and its row lists all owners in ascending order.
+        if let Some(record) = self.index.get_mut(&row) {
+            let first = std::mem::take(&mut record.owner);
+            record.other_owners.extend([first, owner]);
+            record.other_owners.sort();
+            record.owner = record.other_owners.remove(0);
+            return;
+        }
+
+        let record = IndexRecord {
+            owner,
+            size: blob.size,
+            stored_as: blob.stored_as.clone(),
+            other_owners: Vec::new(),
+            is_shared: blob.is_shared,
+        };
+        self.index.insert(row, record);
+        let (blobs, bytes) = self.counts.entry(group).or_default();
+        *blobs += 1;
+        *bytes += blob.size;
     }
 
     fn add_census_row(&mut self, record: &CensusRecord) {

@@ -27,9 +27,9 @@ impl DataIds {
         each_blob(kv, |blob| {
             let id = blob.data_id.to_bytes();
             let shape = (blob.size, blob.partition);
-            if blob.size > 0
-                && (!referenced.insert(id) || *self.blobs.entry(id).or_insert(shape) != shape)
-            {
+            // `owners.rs` compares the records of a shared blob.
+            let is_repeated = !referenced.insert(id) && !blob.is_shared;
+            if blob.size > 0 && (is_repeated || *self.blobs.entry(id).or_insert(shape) != shape) {
                 reused = Some(blob.clone());
             }
         })?;

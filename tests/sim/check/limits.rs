@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use engine::io::sim::control;
 use engine::io::sleep;
 use engine::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SPACE_BUDGET_BYTES};
 use hamster_node::telemetry::metrics::CoreStats;
@@ -104,7 +105,9 @@ pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), Strin
         .iter()
         .filter(|id| !referenced.contains_key(*id))
         .count();
-    if collected > unknown_writes + released as u64 && !had_disk_fault() {
+    // No client knows whether a crash has interrupted a rewind's copy.
+    let copied = control::reach_count("rewind-copies-bytes");
+    if collected > unknown_writes + copied + released as u64 && !had_disk_fault() {
         return Err(format!(
             "the start collected {collected} orphans, but only {unknown_writes} writes had an unknown outcome"
         ));

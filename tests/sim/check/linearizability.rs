@@ -101,12 +101,13 @@ fn with_copies(history: &History, entries: &[Entry], values: &Values) -> Vec<Ent
             all.push(entry.clone());
             continue;
         };
-        let flat: BTreeSet<ValueId> = possible(history, source)
+        let copies: BTreeSet<ValueId> = possible(history, source)
             .into_iter()
-            .map(|value| values.get(value).copy)
+            .flat_map(|value| values.copies(value))
             .collect();
-        let (found, not_found): (Vec<_>, Vec<_>) =
-            flat.into_iter().partition(|value| observed.contains(value));
+        let (found, not_found): (Vec<_>, Vec<_>) = copies
+            .into_iter()
+            .partition(|value| observed.contains(value));
         let possible = found.into_iter().chain(not_found.into_iter().next());
         all.extend(possible.map(|value| Entry {
             action: Action::Write(value),

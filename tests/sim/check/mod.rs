@@ -18,6 +18,7 @@ pub mod linearizability;
 pub mod lists;
 pub mod log;
 pub mod modified;
+pub mod owners;
 pub mod parts;
 pub mod placement;
 pub mod refusals;
@@ -91,6 +92,8 @@ pub async fn stopped_node(
     parts::check(&kv)?;
     encryption::check(&kv)?;
     census::check(&kv)?;
+    owners::check(&kv)?;
+    owners::check_recount(&kv)?;
     usage::check(&kv)?;
     history::check(&kv)?;
     let drives = machine.drives();

@@ -119,6 +119,8 @@ struct Cluster {
     repair_rate: u64,
     /// The latest generation that a new node supports.
     generation: Cell<u32>,
+    /// The generation with which the cluster has begun, and to which a rollback returns.
+    first_generation: u32,
     /// The members that were started and are not lost.
     nodes: RefCell<Vec<Rc<Node>>>,
     /// The number of the node that joined last.
@@ -181,6 +183,11 @@ impl Cluster {
         let mut shared = Shared::new(Vec::new(), keys, largest);
         shared.availability = Some(availability.clone());
         let shared = Rc::new(shared);
+        let generation = if random.one_in(2) {
+            OLDEST_GENERATION + random.below((GENERATION - OLDEST_GENERATION).into()) as u32
+        } else {
+            GENERATION
+        };
         Cluster {
             setup: choose(random),
             domains: (random.between(1, 4), [2, 3, 1000][random.index(3)]),
@@ -190,11 +197,8 @@ impl Cluster {
                 [0, 2, 3][random.index(3)]
             },
             repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
-            generation: Cell::new(if random.one_in(2) {
-                OLDEST_GENERATION
-            } else {
-                GENERATION
-            }),
+            generation: Cell::new(generation),
+            first_generation: generation,
             is_recovered: Cell::default(),
             nodes: RefCell::default(),
             last: Cell::default(),
@@ -574,7 +578,10 @@ async fn safety(
         )));
     }
     if faults.contains(&Fault::Clock) || random.one_in(2) {
-        tasks.push(spawn(serve_tenants(cluster.clone())));
+        tasks.push(spawn(tenants(cluster).run()));
+    }
+    if !random.one_in(4) {
+        tasks.push(spawn(tenants(cluster).share_blobs(usize::MAX)));
     }
     if faults.contains(&Fault::Garbage) {
         tasks.push(spawn(workload::abuse(shared.clone(), control::random())));
@@ -626,15 +633,12 @@ async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
     }
 }
 
-/// Runs the tenants' clients until the load stops.
-async fn serve_tenants(cluster: Rc<Cluster>) {
-    let shared = cluster.shared.clone();
-    let availability = cluster.availability.clone();
-    Tenants {
-        shared,
-        availability,
+/// Returns the clients that each use a bucket of their own.
+fn tenants(cluster: &Rc<Cluster>) -> Rc<Tenants> {
+    let cluster = cluster.clone();
+    Rc::new(Tenants {
+        shared: cluster.shared.clone(),
+        availability: cluster.availability.clone(),
         machines: Box::new(move || cluster.machines()),
-    }
-    .run()
-    .await;
+    })
 }

@@ -97,6 +97,7 @@ pub async fn run(cluster: Rc<Cluster>) {
                 .verify(voters::check_change(&before.rows, &view.rows));
             // All replicas have the same rows at the same index.
             cluster.shared.verify(check::census::check(&view.rows));
+            cluster.shared.verify(check::owners::check(&view.rows));
             cluster.shared.verify(check::usage::check(&view.rows));
             cluster
                 .shared

@@ -26,7 +26,7 @@ use crate::check::{self, placement, voters};
 use crate::drive::Loss;
 use crate::machine::Machine;
 use crate::scenario::can_get;
-use crate::workload::{Worker, check_keys, race};
+use crate::workload::{Worker, change_owners, check_keys, race};
 use crate::{operator, teardown};
 
 /// The time within which an idle cluster deletes its unreferenced shards and reports that.
@@ -69,6 +69,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         cluster.demand::<ChangeProfile>(&auto_profile()).await?;
     }
     consumers::settle(cluster, random).await?;
+    teardown::calm_down(&cluster.victim(random)).await?;
     heal(cluster, random).await?;
     if random.one_in(2) && lost.is_none() {
         check_optimize(cluster, random).await?;
@@ -108,7 +109,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         }
     }
     if lost.is_none() && random.one_in(4) {
-        // A shard that moves in an entry which the survivor lacks would be lost, as it may be in a real recovery.
+        // A shard that moves or expires in an entry which the survivor lacks would be lost, as it may be in a real recovery.
+        wait_for_expiry(cluster).await?;
         sleep(SETTLE_TIME).await;
         wait_for_redundancy(cluster).await?;
         recovery::run(cluster, random).await?;
@@ -158,8 +160,7 @@ async fn apply_load(cluster: &Cluster, random: &mut Random) -> Result<(), String
 /// Lets the cluster settle. Checks that no background work is left, and that all nodes have applied
 /// the log.
 async fn check_final_state(cluster: &Cluster, machines: &[Rc<Machine>]) -> Result<(), String> {
-    let has_expired = || check::history::check_expired(&cluster.rows(), unix_ms() / 1000);
-    cluster.eventually(has_expired).await?;
+    wait_for_expiry(cluster).await?;
     sleep(SETTLE_TIME).await;
     cluster.eventually(|| check_drives_used(cluster)).await?;
     wait_for_redundancy(cluster).await?;
@@ -174,6 +175,12 @@ async fn check_final_state(cluster: &Cluster, machines: &[Rc<Machine>]) -> Resul
         .wait_until(all_applied, "a node does not apply the log")
         .await?;
     cluster.check_data_ids()
+}
+
+/// Waits until nothing is left of the histories with a short window.
+async fn wait_for_expiry(cluster: &Cluster) -> Result<(), String> {
+    let has_expired = || check::history::check_expired(&cluster.rows(), unix_ms() / 1000);
+    cluster.eventually(has_expired).await
 }
 
 /// Lets the cluster find and repair all damage without any client's read.
@@ -257,6 +264,7 @@ async fn optimize(cluster: &Cluster) -> Result<(), String> {
     cluster
         .demand::<Optimize>(&commands::job(JobAction::Start))
         .await?;
+    change_owners(&cluster.shared).await;
     retry(cluster, async || {
         let show = commands::job(JobAction::Show);
         let progress = cluster.demand::<Optimize>(&show).await?;
@@ -394,6 +402,7 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
             }
         }
         worker.check_versions().await;
+        worker.check_owners().await;
         check_keys(shared, node.address()).await;
         cluster.probes.read_all(node.address()).await?;
     }

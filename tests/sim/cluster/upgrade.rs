@@ -1,11 +1,11 @@
-//! A rolling upgrade to the next generation, with rollbacks, during other faults. Apply stops a node at an entry of a later
+//! A rolling upgrade to the latest generation, with rollbacks, during other faults. Apply stops a node at an entry of a later
 //! generation, and the monitor reports that exit, so every command that passes the gate too early is found.
 
 use std::rc::Rc;
 
 use engine::io::sim::{Fault, control};
 use engine::io::sleep;
-use raft::state::generation::{GENERATION, OLDEST_GENERATION};
+use raft::state::generation::GENERATION;
 use raft::state::kv::Kv;
 
 use super::faults::up_to;
@@ -35,7 +35,7 @@ pub async fn step(cluster: Rc<Cluster>) {
         cluster.generation.set(GENERATION);
         cluster.stop(&node, random);
         node.generation.set(if rolls_back {
-            OLDEST_GENERATION
+            cluster.first_generation
         } else {
             GENERATION
         });

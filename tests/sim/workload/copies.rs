@@ -137,6 +137,7 @@ impl Worker {
         } else {
             OK
         };
+        self.shared.copied_to.borrow_mut().insert(key);
         let invoked = self.shared.tick();
         let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal, conflict]).await;
         let response = outcome.if_done(response);
@@ -189,7 +190,7 @@ impl Worker {
         let sources = values.copied_as(etag);
         let copies: BTreeSet<ValueId> = sources
             .iter()
-            .map(|source| values.get(*source).copy)
+            .filter_map(|source| values.copy_with_etag(*source, etag))
             .collect();
         let is_right = value.is_none_or(|value| values.get(value).etag == etag);
         if sources.is_empty() || !is_right {

@@ -1,36 +1,42 @@
-//! Tests the views of a bucket and its rewinds, in a multi-node run.
+//! Tests the views of a bucket. [`rewinds`] tests its rewinds.
 //!
 //! One client changes a few keys, and reads each after its change, which gives the model. At a *checkpoint* it changes nothing
 //! until the view of the next second opens. That view must equal the model, whatever the clocks do. A view between two checkpoints
 //! must equal one of the states between them. No view may ever change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now};
 use hamster_node::admin::api::{
-    ChangeHistory, HistoryReport, HistoryRequest, RewindRequest, StartRewind,
+    ChangeHistory, CreateKey, DropHistory, DropRequest, HistoryReport, HistoryRequest, KeyRequest,
+    Pair, Permissions,
 };
 use hamster_node::cluster::ErrorCode;
-use raft::limits::MIN_PART_BYTES;
+use raft::limits::{JOB_BATCH, MIN_PART_BYTES};
 
 use super::tenants::{SKEW, Tenants, VERSIONING};
-use super::{Expected, NO_CONTENT, NO_KEY, OK, Outcome};
+use super::{Expected, NO_CONTENT, NO_KEY, OK, Outcome, rewinds};
 use crate::check::history::SHORT_WINDOW_S;
 use crate::client::{Request, Response, element, elements, text_of};
+use crate::machine::Machine;
+use crate::sign::Credential;
 use crate::value::md5_of_body;
 
-const BUCKET: &str = "past";
+const BUCKETS_MAX: usize = 4;
+const DENIED: Expected = (403, "AccessDenied");
 const NO_VIEW: Expected = (400, "InvalidArgument");
-const KEYS: usize = 5;
+/// A rewind of so many keys takes more than one page.
+const KEYS: usize = JOB_BATCH + 2;
 /// A checkpoint is given up after this many attempts, because the history's clock may be ahead.
 const CHECKPOINT_ATTEMPTS: usize = 8;
 
 /// What a read shows of an object.
 #[derive(Clone, Debug, PartialEq)]
-struct Object {
+pub(super) struct Object {
     etag: String,
     md5: [u8; 16],
     has_tags: bool,
@@ -46,38 +52,42 @@ impl Object {
     }
 }
 
-type Objects = BTreeMap<String, Object>;
+pub(super) type Objects = BTreeMap<String, Object>;
 
-struct Checkpoint {
-    second: u64,
+pub(super) struct Checkpoint {
+    pub second: u64,
     /// No view of this second or a later one has begun before this.
-    began: Instant,
+    pub began: Instant,
     /// The state at this second, and those until the next checkpoint.
-    states: Vec<Objects>,
+    pub states: Vec<Objects>,
     /// Whether a rewind has followed, whose steps the client has not seen.
-    has_gap: bool,
+    pub has_gap: bool,
 }
 
-struct Client {
-    tenants: Rc<Tenants>,
-    random: Random,
-    window: Duration,
-    keys: Vec<String>,
+/// The client of one bucket.
+pub(super) struct Client {
+    pub tenants: Rc<Tenants>,
+    pub random: Random,
+    pub bucket: String,
+    pub window: Duration,
+    pub keys: Vec<String>,
     /// The keys that a request without a response may still change. They are compared no more.
-    abandoned: BTreeSet<String>,
-    objects: Objects,
+    pub abandoned: BTreeSet<String>,
+    pub objects: Objects,
+    pub checkpoints: Vec<Checkpoint>,
+    /// Whether versioning may be suspended, which prevents rewinds.
+    pub was_suspended: bool,
     /// The keys and ids of the versions and delete markers that were written.
     versions: Vec<(String, String)>,
-    checkpoints: Vec<Checkpoint>,
     /// The ETags that the listing of each view has shown.
     listings: BTreeMap<u64, BTreeMap<String, String>>,
+    /// The seconds whose views the client has asked to drop.
+    dropped: Vec<RangeInclusive<u64>>,
+    /// A key that may read and write the bucket, but not read its history.
+    stranger: Option<Credential>,
 }
 
-fn path(key: &str) -> String {
-    format!("/{BUCKET}/{key}")
-}
-
-fn with_body(request: Request, body: impl Into<Vec<u8>>) -> Request {
+pub(super) fn with_body(request: Request, body: impl Into<Vec<u8>>) -> Request {
     Request {
         body: body.into().into(),
         ..request
@@ -85,92 +95,158 @@ fn with_body(request: Request, body: impl Into<Vec<u8>>) -> Request {
 }
 
 impl Tenants {
-    /// Runs until the clients stop.
-    pub(super) async fn read_views(self: Rc<Self>) {
+    /// Runs until the clients stop, or for a number of rounds that each end with a rewind.
+    pub(super) async fn read_views(self: Rc<Self>, mut rounds: usize) {
+        for number in 0..BUCKETS_MAX {
+            let bucket = format!("past-{number}");
+            let Some(mut client) = Client::create(self.clone(), bucket).await else {
+                return;
+            };
+
+            // A bucket is given up once a request without a response may still change all its keys.
+            while rounds > 0 && client.round().await.is_some() {
+                rounds -= 1;
+            }
+            if rounds == 0 {
+                return;
+            }
+        }
+    }
+}
+
+impl Client {
+    /// Creates a bucket with a history. Returns `None` if the clients stop first.
+    async fn create(tenants: Rc<Tenants>, bucket: String) -> Option<Client> {
         let mut random = control::random();
-        self.insist(Request::new("PUT", format!("/{BUCKET}"))).await;
-        let window_s = [10, SHORT_WINDOW_S, 36_000][random.index(3)];
+        let window_s = [6, 10, SHORT_WINDOW_S, 36_000][random.index(4)];
         let request = HistoryRequest {
-            bucket: BUCKET.to_owned(),
+            bucket: bucket.clone(),
             window_s: Some(window_s),
             ..HistoryRequest::default()
         };
-        while self.pause(500).await && self.admin::<ChangeHistory>(&request).await.is_err() {}
-        let mut client = Client {
-            tenants: self,
+        tenants
+            .insist(Request::new("PUT", format!("/{bucket}")))
+            .await;
+        while tenants.pause(500).await && tenants.admin::<ChangeHistory>(&request).await.is_err() {}
+        if tenants.shared.stop.get() {
+            return None;
+        }
+
+        Some(Client {
+            stranger: create_stranger(&tenants, &bucket).await,
+            tenants,
             random,
+            bucket,
             window: Duration::from_secs(window_s),
             keys: (0..KEYS)
                 .map(|number| format!("{}/{number}", number % 2))
                 .collect(),
             abandoned: BTreeSet::new(),
             objects: Objects::new(),
-            versions: Vec::new(),
             checkpoints: Vec::new(),
+            was_suspended: false,
+            versions: Vec::new(),
             listings: BTreeMap::new(),
-        };
-        client.run().await;
+            dropped: Vec::new(),
+        })
     }
-}
 
-impl Client {
-    async fn run(&mut self) {
-        let mut may_write = true;
-        while self.tenants.pause(1500).await {
-            match self.random.below(16) {
-                0..6 if may_write => {
-                    for _ in 0..1 + self.random.index(4) {
-                        self.change().await;
-                    }
-                }
-                6..9 if may_write => self.add_checkpoint().await,
-                9 if may_write => may_write = self.rewind().await,
-                10 if self.random.one_in(2) => self.change_versioning().await,
-                _ => self.check_a_view().await,
-            }
+    /// Changes keys around a few checkpoints, reads views, and rewinds. Returns `None` if the bucket can be used no more.
+    async fn round(&mut self) -> Option<()> {
+        if self.random.one_in(3) {
+            self.change_versioning().await?;
+        }
+
+        // The first changes fill the bucket.
+        let mut changes = if self.checkpoints.is_empty() { KEYS } else { 2 };
+        for _ in 0..1 + self.random.index(3) {
+            self.change_some(changes).await;
+            self.add_checkpoint().await;
+            self.tenants.pause(1500).await.then_some(())?;
+            changes = 1;
+        }
+        match self.random.below(4) {
+            0 => self.delete_all("").await,
+            1 => self.change_some(KEYS).await,
+            _ => self.change_some(1).await,
+        }
+
+        if self.random.one_in(3) {
+            self.drop_a_span().await;
+        }
+        for _ in 0..2 {
+            let index = self.any_checkpoint()?;
+            self.check_view(index, false).await;
+        }
+        self.read_without_permission().await;
+
+        if self.was_suspended && !self.random.one_in(4) {
+            self.set_versioning("Enabled").await?;
+        }
+        let index = self.any_checkpoint()?;
+        rewinds::rewind(self, index).await?;
+        self.check_view(index, false).await;
+        Some(())
+    }
+
+    pub fn path(&self, key: &str) -> String {
+        format!("/{}/{key}", self.bucket)
+    }
+
+    fn path_in_view(&self, second: u64, key: &str) -> String {
+        format!("/{}/{key}", s3::view_name(&self.bucket, second))
+    }
+
+    pub fn any_key(&mut self) -> String {
+        self.keys[self.random.index(KEYS)].clone()
+    }
+
+    pub fn violation(&self, what: &str) {
+        // A node cannot detect the loss of the tail of its only Raft log.
+        if !Machine::is_only_log_damaged() {
+            self.tenants.shared.violation(format!("history: {what}"));
         }
     }
 
-    fn violation(&self, what: &str) {
-        self.tenants.shared.violation(format!("history: {what}"));
-    }
-
     /// Returns the response if it is an expected one.
-    async fn call(&self, request: &Request, expected: &[Expected]) -> Option<Response> {
+    pub async fn call(&self, request: &Request, expected: &[Expected]) -> Option<Response> {
         let (outcome, response) = self.tenants.worker().call(request, expected).await;
         outcome.if_done(response)
     }
 
-    async fn history(&self) -> Option<HistoryReport> {
+    pub async fn history(&self) -> Option<HistoryReport> {
         let request = HistoryRequest {
-            bucket: BUCKET.to_owned(),
+            bucket: self.bucket.clone(),
             ..HistoryRequest::default()
         };
         self.tenants.admin::<ChangeHistory>(&request).await.ok()
     }
 
-    async fn change_versioning(&mut self) {
+    async fn change_versioning(&mut self) -> Option<()> {
         let status = ["Enabled", "Enabled", "Suspended"][self.random.index(3)];
-        let request = Request::new("PUT", format!("/{BUCKET}")).query("versioning", "");
-        self.call(
-            &with_body(request, VERSIONING.replace("Enabled", status)),
-            &[OK],
-        )
-        .await;
+        self.set_versioning(status).await
     }
 
-    fn body(&mut self, length: usize) -> Vec<u8> {
+    async fn set_versioning(&mut self, status: &str) -> Option<()> {
+        let request = Request::new("PUT", format!("/{}", self.bucket)).query("versioning", "");
+        let request = with_body(request, VERSIONING.replace("Enabled", status));
+        self.call(&request, &[OK]).await?;
+        self.was_suspended = status == "Suspended";
+        Some(())
+    }
+
+    pub fn body(&mut self, length: usize) -> Vec<u8> {
         let pattern = self.random.number().to_be_bytes();
         pattern.into_iter().cycle().take(length).collect()
     }
 
     /// Uploads two parts, and returns the request that completes them.
     async fn upload(&mut self, key: &str) -> Option<Request> {
-        let create = Request::new("POST", path(key)).query("uploads", "");
+        let create = Request::new("POST", self.path(key)).query("uploads", "");
         let id = text_of(&self.call(&create, &[OK]).await?.text(), "UploadId")?;
         let mut list = String::new();
         for (number, length) in [(1, MIN_PART_BYTES as usize), (2, 100)] {
-            let part = Request::new("PUT", path(key))
+            let part = Request::new("PUT", self.path(key))
                 .query("uploadId", id.as_str())
                 .query("partNumber", number.to_string());
             let part = with_body(part, self.body(length));
@@ -180,55 +256,90 @@ impl Client {
         }
         let list = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
         Some(with_body(
-            Request::new("POST", path(key)).query("uploadId", id),
+            Request::new("POST", self.path(key)).query("uploadId", id),
             list,
         ))
     }
 
+    /// Makes at least `least` changes.
+    async fn change_some(&mut self, least: usize) {
+        for _ in 0..least + self.random.index(4) {
+            self.change().await;
+        }
+    }
+
+    /// Deletes the objects with a prefix.
+    pub async fn delete_all(&mut self, prefix: &str) {
+        for key in self.keys.clone() {
+            if key.starts_with(prefix) && self.objects.contains_key(&key) {
+                let request = Request::new("DELETE", self.path(&key));
+                self.send_change(&key, &request).await;
+            }
+        }
+    }
+
     /// Changes one key.
     async fn change(&mut self) {
-        let mut key = self.keys[self.random.index(KEYS)].clone();
-        let request = match self.random.below(10) {
-            0 | 1 => Request::new("DELETE", path(&key)),
+        let mut key = self.any_key();
+        let path = self.path(&key);
+        let request = match self.random.below(12) {
+            0 | 1 => Request::new("DELETE", path),
             2 | 3 if !self.versions.is_empty() => {
                 let id;
                 (key, id) = self
                     .versions
                     .swap_remove(self.random.index(self.versions.len()));
-                Request::new("DELETE", path(&key)).query("versionId", id)
+                Request::new("DELETE", self.path(&key)).query("versionId", id)
             }
             4 => {
                 let tags =
                     "<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>";
-                with_body(Request::new("PUT", path(&key)).query("tagging", ""), tags).with_md5()
+                with_body(Request::new("PUT", path).query("tagging", ""), tags).with_md5()
             }
             5 => match self.upload(&key).await {
                 Some(complete) => complete,
                 None => return,
             },
+            6 if !self.checkpoints.is_empty() => {
+                let second = self.checkpoints[self.checkpoints.len() - 1].second;
+                let source = self.any_key();
+                let source = self.path_in_view(second, &source);
+                Request::new("PUT", path).header("x-amz-copy-source", source)
+            }
             _ => {
                 let length = [0, 100, 3000, 140_000][self.random.index(4)];
-                with_body(Request::new("PUT", path(&key)), self.body(length))
+                with_body(Request::new("PUT", path), self.body(length))
             }
         };
-        let expected = [OK, NO_CONTENT, NO_KEY, (405, "MethodNotAllowed")];
-        match self.tenants.worker().call(&request, &expected).await {
-            (Outcome::Unknown, _) => self.abandon(&key),
-            (_, response) => {
-                let id = response
-                    .as_ref()
-                    .and_then(|it| it.header("x-amz-version-id"));
+        self.send_change(&key, &request).await;
+    }
+
+    /// Sends a request that changes a key, and reads the result into the model. Returns whether the request got its answer.
+    pub async fn send_change(&mut self, key: &str, request: &Request) -> bool {
+        let expected = [OK, NO_CONTENT, NO_KEY, NO_VIEW, (405, "MethodNotAllowed")];
+        let (outcome, response) = self.tenants.worker().call(request, &expected).await;
+
+        // A long copy or completion may fail after its response has begun.
+        let has_failed_late = |it: &Response| it.status == OK.0 && it.text().contains("<Error>");
+        match response {
+            _ if outcome == Outcome::Unknown => self.abandon(key),
+            Some(response) if has_failed_late(&response) => self.abandon(key),
+            Some(response) => {
+                let id = response.header("x-amz-version-id");
                 self.versions
-                    .extend(id.map(|id| (key.clone(), id.to_owned())));
-                self.observe(&key).await;
+                    .extend(id.map(|id| (key.to_owned(), id.to_owned())));
+                self.observe(key).await;
             }
+            None => {}
         }
+
         if let Some(last) = self.checkpoints.last_mut() {
             last.states.push(self.objects.clone());
         }
+        outcome == Outcome::Done
     }
 
-    fn abandon(&mut self, key: &str) {
+    pub fn abandon(&mut self, key: &str) {
         self.abandoned.insert(key.to_owned());
         for used in self.keys.iter_mut().filter(|used| *used == key) {
             used.push('+');
@@ -236,8 +347,8 @@ impl Client {
     }
 
     /// Reads a key's present object into the model.
-    async fn observe(&mut self, key: &str) {
-        let request = Request::new("GET", path(key));
+    pub async fn observe(&mut self, key: &str) {
+        let request = Request::new("GET", self.path(key));
         let Some(response) = self.call(&request, &[OK, NO_KEY]).await else {
             return self.abandon(key);
         };
@@ -246,27 +357,27 @@ impl Client {
             .extend(Object::of(&response).map(|object| (key.to_owned(), object)));
     }
 
-    fn push_checkpoint(&mut self, second: u64, began: Instant) {
-        self.checkpoints.push(Checkpoint {
-            second,
-            began,
-            states: vec![self.objects.clone()],
-            has_gap: false,
-        });
-    }
-
-    async fn add_checkpoint(&mut self) {
+    /// Returns the index of the new checkpoint, unless the view of the next second does not open.
+    pub async fn add_checkpoint(&mut self) -> Option<usize> {
         let began = now();
         // Every change so far is filed under this second or an earlier one.
-        let Some(to_s) = self.history().await.and_then(|report| report.to_s) else {
-            return;
-        };
+        let to_s = self.history().await?.to_s?;
+        let last_s = self.checkpoints.last().map_or(0, |last| last.second);
+        let second = to_s.max(last_s) + 1;
+
         for _ in 0..CHECKPOINT_ATTEMPTS {
-            if let Some(Some(_)) = self.list(to_s + 1).await {
-                return self.push_checkpoint(to_s + 1, began);
+            if let Some(Some(_)) = self.list(second).await {
+                self.checkpoints.push(Checkpoint {
+                    second,
+                    began,
+                    states: vec![self.objects.clone()],
+                    has_gap: false,
+                });
+                return Some(self.checkpoints.len() - 1);
             }
-            self.tenants.pause(500).await;
+            self.tenants.pause(500).await.then_some(())?;
         }
+        None
     }
 
     /// Returns the ETags in a view; `Some(None)` if it is refused, and `None` after a failure.
@@ -274,7 +385,7 @@ impl Client {
         let max_keys = [1, 2, 1000][self.random.index(3)].to_string();
         let mut etags = BTreeMap::<String, String>::new();
         loop {
-            let request = Request::new("GET", format!("/{}", s3::view_name(BUCKET, second)))
+            let request = Request::new("GET", format!("/{}", s3::view_name(&self.bucket, second)))
                 .query("marker", etags.keys().last().cloned().unwrap_or_default())
                 .query("max-keys", max_keys.as_str());
             let response = self.call(&request, &[OK, NO_VIEW]).await?;
@@ -316,36 +427,45 @@ impl Client {
         Some(last.saturating_sub(self.random.index(span)))
     }
 
-    async fn check_a_view(&mut self) {
-        let Some(index) = self.any_checkpoint() else {
-            return;
-        };
+    /// Whether the view of a checkpoint must still exist. `is_held` says that a rewind holds it.
+    pub fn must_have_view(&self, index: usize, is_held: bool) -> bool {
+        let Checkpoint { second, began, .. } = self.checkpoints[index];
+        let is_young = began.elapsed() + 2 * SKEW < self.window;
+        let had_wrong_clock =
+            self.tenants.availability.wrong_clock_until.get() != Instant::default();
+        (is_young || is_held) && !had_wrong_clock && !self.is_dropped(second)
+    }
+
+    fn is_dropped(&self, second: u64) -> bool {
+        self.dropped.iter().any(|span| span.contains(&second))
+    }
+
+    /// Compares the view of a checkpoint, or of a second before the next, with the model.
+    pub async fn check_view(&mut self, index: usize, is_held: bool) {
         let mut second = self.checkpoints[index].second;
-        let next_s = self
-            .checkpoints
-            .get(index + 1)
-            .map_or(second, |next| next.second);
-        if next_s > second && !self.checkpoints[index].has_gap && self.random.one_in(2) {
-            second += self.random.below(next_s - second);
+        if let Some(next) = self.checkpoints.get(index + 1)
+            && !self.checkpoints[index].has_gap
+            && self.random.one_in(2)
+        {
+            second += self.random.below(next.second - second);
         }
         let Some(listing) = self.list(second).await else {
             return;
         };
-        let key = &self.keys[self.random.index(KEYS)];
-        let request = Request::new("GET", format!("/{}/{key}", s3::view_name(BUCKET, second)));
-        let response = self.call(&request, &[OK, NO_KEY, NO_VIEW]).await;
-        let checkpoint = &self.checkpoints[index];
         let Some(etags) = listing else {
-            let age = checkpoint.began.elapsed();
-            let had_wrong_clock =
-                self.tenants.availability.wrong_clock_until.get() != Instant::default();
-            if age + 2 * SKEW < self.window && !had_wrong_clock {
+            if self.must_have_view(index, is_held) && !self.is_dropped(second) {
+                let age = self.checkpoints[index].began.elapsed();
                 self.violation(&format!(
                     "the view of {second} is refused at the age of {age:?}"
                 ));
             }
             return;
         };
+
+        let key = &self.any_key();
+        let request = Request::new("GET", self.path_in_view(second, key));
+        let response = self.call(&request, &[OK, NO_KEY, NO_VIEW]).await;
+        let checkpoint = &self.checkpoints[index];
         let object = response
             .filter(|it| it.status != NO_VIEW.0)
             .map(|it| Object::of(&it));
@@ -368,52 +488,92 @@ impl Client {
         }
     }
 
-    /// Rewinds the bucket to a checkpoint. Returns false if a rewind may still change it.
-    async fn rewind(&mut self) -> bool {
+    /// Drops the history after a checkpoint, and checks that the view of that checkpoint stays.
+    async fn drop_a_span(&mut self) {
         let Some(index) = self.any_checkpoint() else {
-            return true;
+            return;
         };
-        let request = RewindRequest {
-            bucket: BUCKET.to_owned(),
-            to_s: self.checkpoints[index].second,
-            prefix: ["", "", "1/"][self.random.index(3)].to_owned(),
-            ..RewindRequest::default()
+        let Some(end) = self.add_checkpoint().await else {
+            return;
         };
-        let began = now();
-        if let Some(last) = self.checkpoints.last_mut() {
-            last.has_gap = true;
-        }
-        if let Err(error) = self.tenants.admin::<StartRewind>(&request).await {
-            return error.code() == ErrorCode::FailedPrecondition;
-        }
-        let rewind = loop {
-            if !self.tenants.pause(1000).await {
-                return false;
-            }
-            let latest = self.history().await.and_then(|report| report.rewind);
-            if let Some(rewind) = latest.filter(|rewind| !rewind.is_running) {
-                break rewind;
-            }
+        let end = index + 1 + self.random.index(end - index);
+        let mut request = DropRequest {
+            bucket: self.bucket.clone(),
+            after_s: self.checkpoints[index].second,
+            until_s: Some(self.checkpoints[end].second - self.random.below(2)),
+            cursor: Vec::new(),
         };
-        self.push_checkpoint(rewind.started_s, began);
-        let mut expected = self.objects.clone();
-        expected.retain(|key, _| !key.starts_with(&request.prefix));
-        let mut restored = self.checkpoints[index].states[0].clone();
-        restored.retain(|key, _| key.starts_with(&request.prefix));
-        expected.append(&mut restored);
-        for key in self.keys.clone() {
-            self.observe(&key).await;
-            let found = self.objects.get(&key);
-            if rewind.failed == 0 && !self.abandoned.contains(&key) && found != expected.get(&key) {
-                self.violation(&format!(
-                    "after {rewind:?}, {key} has {found:?} instead of {:?}",
-                    expected.get(&key)
-                ));
-            }
+
+        self.dropped
+            .extend(request.until_s.map(|until_s| request.after_s + 1..=until_s));
+        while let Ok(report) = self.tenants.admin::<DropHistory>(&request).await
+            && !report.cursor.is_empty()
+        {
+            request.cursor = report.cursor;
         }
-        if let Some(last) = self.checkpoints.last_mut() {
-            last.has_gap = true;
-        }
-        true
+        self.check_view(index, false).await;
     }
+
+    /// Checks that a key which may read the bucket can neither read, list nor copy from a view.
+    async fn read_without_permission(&mut self) {
+        let (Some(credential), Some(index)) = (self.stranger.clone(), self.any_checkpoint()) else {
+            return;
+        };
+        let second = self.checkpoints[index].second;
+        let key = self.any_key();
+
+        let in_view = self.path_in_view(second, &key);
+        let request = match self.random.below(4) {
+            0 => Request::new("GET", in_view),
+            1 => Request::new("HEAD", in_view),
+            2 => Request::new("GET", self.path_in_view(second, "")),
+            _ => Request::new("PUT", self.path(&key)).header("x-amz-copy-source", in_view),
+        };
+        let request = Request {
+            credential,
+            ..request
+        };
+
+        let response = self.call(&request, &[DENIED, OK, NO_KEY, NO_VIEW]).await;
+        if let Some(response) = response.filter(|response| response.status != DENIED.0) {
+            self.violation(&format!(
+                "{} {} gets {} without the permission to read the history",
+                request.method, request.path, response.status
+            ));
+        }
+    }
+}
+
+/// Creates a key that may read and write the objects of a bucket and of its views, but lacks `s3:ReadBucketHistory`.
+async fn create_stranger(tenants: &Tenants, bucket: &str) -> Option<Credential> {
+    let credential = Credential {
+        id: format!("stranger-of-{bucket}"),
+        secret: "secret-of-a-stranger".to_owned(),
+    };
+    let policy = format!(
+        r#"{{"Version": "2012-10-17", "Statement": [{{"Effect": "Allow", "Resource": "arn:aws:s3:::{bucket}*",
+            "Action": ["s3:GetObject", "s3:GetObjectTagging", "s3:ListBucket", "s3:PutObject"]}}]}}"#
+    );
+    let request = KeyRequest {
+        name: credential.id.clone(),
+        permissions: Some(Permissions {
+            policy: Some(policy),
+            ..Permissions::default()
+        }),
+        pair: Some(Pair {
+            access_key_id: credential.id.clone(),
+            secret_access_key: credential.secret.clone(),
+        }),
+        ..KeyRequest::default()
+    };
+
+    let created = tenants.admin::<CreateKey>(&request).await;
+    if let Err(error) = &created
+        && error.code() == ErrorCode::InvalidRequest
+    {
+        tenants
+            .shared
+            .violation(format!("history: a key cannot be created: {error}"));
+    }
+    created.ok().map(|_| credential)
 }

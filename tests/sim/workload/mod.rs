@@ -17,13 +17,15 @@ mod pipeline;
 mod probes;
 mod race;
 mod retention;
+mod rewinds;
 mod sentinel;
+mod sharing;
 mod tenants;
 mod uploads;
 mod versions;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,7 +39,9 @@ pub use mix::Op;
 pub use probes::{BlobSize, Probes};
 pub use race::race;
 pub use retention::test_retention;
+pub use rewinds::REWIND_BEGINS;
 pub use sentinel::Sentinel;
+pub use sharing::{BUCKET as SHARING_BUCKET, change_owners};
 pub use tenants::{Tenants, check_keys};
 
 use crate::check::availability::Availability;
@@ -112,6 +116,10 @@ pub struct Shared {
     pub availability: Option<Rc<Availability>>,
     /// The last value seen at each key, for conditional requests.
     seen: RefCell<BTreeMap<&'static str, ValueId>>,
+    /// The keys that were the target of a copy.
+    copied_to: RefCell<BTreeSet<&'static str>>,
+    /// The model of the objects that share their blobs.
+    owners: RefCell<sharing::Model>,
     pub largest: usize,
     /// The uploads that clients began.
     uploads: RefCell<Vec<Rc<uploads::Upload>>>,
@@ -175,6 +183,8 @@ impl Shared {
             sabotage_one_in: Cell::new(SABOTAGE_ONE_IN),
             availability: None,
             seen: RefCell::default(),
+            copied_to: RefCell::default(),
+            owners: RefCell::default(),
             largest,
             uploads: RefCell::default(),
             versioned: RefCell::default(),

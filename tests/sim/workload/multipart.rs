@@ -342,7 +342,10 @@ impl Worker {
                 Reply::Unknown => outcome = Outcome::Unknown,
                 Reply::Refused(text) => match element(&text, "Code") {
                     Some("NoSuchUpload") => {
-                        self.observe(upload.key, Action::IsNot(value), invoked);
+                        // A copy may have brought the same value back, but not the upload's id.
+                        if !self.shared.copied_to.borrow().contains(upload.key) {
+                            self.observe(upload.key, Action::IsNot(value), invoked);
+                        }
                         break;
                     }
                     Some("InvalidPart") => {

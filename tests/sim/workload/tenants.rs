@@ -18,6 +18,7 @@ use hamster_node::admin::api::{
 };
 use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
+use raft::state::kv::Kv;
 use s3::auth::sigv4::SKEW_SECONDS_MAX;
 
 use super::{Expected, NO_CONTENT, NO_PART, NO_UPLOAD, OK, Outcome, Shared, Worker};
@@ -77,22 +78,39 @@ pub struct Tenants {
 }
 
 impl Tenants {
+    /// Creates the clients of a run that has only one node, and no clock that jumps.
+    pub fn of_one_node(shared: &Rc<Shared>, machine: &Rc<Machine>) -> Rc<Tenants> {
+        let machine = machine.clone();
+        Rc::new(Tenants {
+            shared: shared.clone(),
+            availability: Rc::default(),
+            machines: Box::new(move || vec![machine.clone()]),
+        })
+    }
+
     /// Runs until the clients stop.
-    pub async fn run(self) {
-        let tenants = Rc::new(self);
+    pub async fn run(self: Rc<Self>) {
         let tasks = [
-            spawn(tenants.clone().follow_changes()),
-            spawn(tenants.clone().read_views()),
-            spawn(tenants.clone().revoke_keys()),
-            spawn(tenants.clone().watch_expiry()),
-            spawn(tenants.clone().watch_versions_expire()),
-            spawn(tenants.clone().watch_kept_upload()),
-            spawn(tenants.clone().watch_suspended_bucket()),
+            spawn(self.clone().follow_changes()),
+            spawn(self.clone().read_views(usize::MAX)),
+            spawn(self.clone().revoke_keys()),
+            spawn(self.clone().watch_expiry()),
+            spawn(self.clone().watch_versions_expire()),
+            spawn(self.clone().watch_kept_upload()),
+            spawn(self.clone().watch_suspended_bucket()),
         ];
-        tenants.fill_quota().await;
+        self.fill_quota().await;
         for task in tasks {
             task.await;
         }
+    }
+
+    /// Runs only the clients of views and of shared blobs, for two rewinds and about as long.
+    pub async fn run_briefly(self: Rc<Self>) {
+        let views = spawn(self.clone().read_views(2));
+        let sharing = spawn(self.share_blobs(14));
+        views.await;
+        sharing.await;
     }
 
     pub(super) fn worker(&self) -> Worker {
@@ -105,6 +123,15 @@ impl Tenants {
     pub(super) async fn admin<O: Operation>(&self, request: &O::Request) -> RpcResult<O::Response> {
         let machines = (self.machines)();
         operator::call::<O>(&machines[control::random().index(machines.len())], request).await
+    }
+
+    /// Returns a generation that the cluster has reached on every node.
+    pub(super) fn generation(&self) -> u32 {
+        let of_node = |machine: &Rc<Machine>| {
+            let settings = raft::state::read::settings(&machine.kv().snapshot());
+            settings.map_or(0, |settings| settings.generation())
+        };
+        (self.machines)().iter().map(of_node).min().unwrap_or(0)
     }
 
     /// Sleeps for up to `most_ms`. Returns false if the clients have stopped.

@@ -479,7 +479,6 @@ impl Worker {
             crate::sign::encode_path(&bucket.object(key))
         );
         let request = Request::new("PUT", bucket.object(key)).header("x-amz-copy-source", source);
-        let value = value.map(|value| self.shared.values.borrow().get(value).copy);
         let (outcome, response) = self.call(&request, &[OK]).await;
         let Some(response) = outcome.if_done(response) else {
             return outcome != Outcome::Unknown;
@@ -487,6 +486,15 @@ impl Worker {
         // A long copy may fail after its response has begun, and that response cannot report the new version id.
         let is_done = response.header("transfer-encoding").is_none();
         if is_done {
+            let etag = text_of(&response.text(), "ETag").unwrap_or_default();
+            let etag = etag.trim_matches('"');
+            let value =
+                value.and_then(|value| self.shared.values.borrow().copy_with_etag(value, etag));
+            if value.is_none() {
+                self.mismatch(format!("a copy of {key:?} {id} has the ETag {etag}"));
+                return false;
+            }
+
             // Unlike a PUT, a copy reports the id `null` while versioning is suspended.
             let is_suspended = bucket.state == Versioning::Suspended;
             let id = response
