@@ -306,7 +306,15 @@ def test_a_forced_removal_says_that_the_copies_of_a_blob_are_lost_with_it(lab):
     said = asked.refuses("remove", needed.name, "--force")
     assert f'"{BUCKET}/source0", with any copies' in said, said
 
+    # A copy shares a blob only while all its shards are available.
+    down.start()
+    lab.healed()
+    asked.shows(lambda status: status["health"]["status"] == "OK")
     asked.s3(6).copy_object(Bucket=BUCKET, Key="copy", CopySource=f"{BUCKET}/source0")
+    down.stop()
+    asked.wait_down(down)
+    lab.leader()
+
     said = asked.refuses("remove", needed.name, "--force")
     assert f'"{BUCKET}/copy" and "{BUCKET}/source0"' in said and "adds no redundancy" in said, said
 
