@@ -489,8 +489,8 @@ pub(super) fn command(bucket: &str, to_s: u64, prefix: &str) -> String {
 /// Says that a view is held, and how to end that.
 pub(super) fn describe_held(bucket: &str, held: &HeldViewReport) -> String {
     format!(
-        "the history from {} on is kept until `{}` has succeeded, or `hamster rewind {bucket} \
-         --cancel` on a node gives it up",
+        "the history from {} on is kept until `{}` has succeeded, on a node or with the same \
+         access key, or until `hamster rewind {bucket} --cancel` on a node gives it up",
         iso8601_seconds(held.to_s),
         command(bucket, held.to_s, &held.prefix) + keep_new_flag(held.keeps_new)
     )

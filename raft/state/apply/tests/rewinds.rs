@@ -280,6 +280,14 @@ fn the_rewinds_of_a_thief_neither_release_a_held_view_nor_prevent_a_rewind_on_a_
     }
     assert_eq!(refusals, 3);
 
+    let succeeding = RewindRecord {
+        id: id(1500),
+        caller: Some(Caller::new(CallerKind::RewindByKey, "thief")),
+        ..operators.clone()
+    };
+    assert_eq!(start(&mut world, &succeeding), Outcome::Done);
+    end(&mut world, &succeeding, RewindState::Finished);
+
     let another = RewindRecord {
         id: id(2000),
         prefix: "a".into(),

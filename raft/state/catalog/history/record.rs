@@ -151,9 +151,18 @@ pub struct HeldView {
     /// Whether that rewind keeps the objects that were added later. The advice to complete it must keep them too.
     #[prost(bool, tag = "3")]
     pub keeps_new: bool,
+    /// Who has started that rewind.
+    #[prost(message, optional, tag = "4")]
+    pub caller: Option<Caller>,
 }
 
 impl HeldView {
+    /// Whether a rewind may release this view, or take it over. An object that is restored and deleted within one second is in no
+    /// view, so a thief could destroy the held objects with a rewind of their own.
+    pub(super) fn yields_to(&self, rewind: &RewindRecord) -> bool {
+        rewind.is_from_node() || self.caller == rewind.caller
+    }
+
     /// Whether a rewind has the same second and the same keys as the one that holds this view.
     pub(super) fn is_of(&self, rewind: &RewindRecord) -> bool {
         self.to_s == rewind.to_s && self.prefix == rewind.prefix

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A rewind never undoes what a client has changed since its preview.
 //! - A rewind's view does not expire until a rewind of the same keys to that view has succeeded, or an operator on a node has
-//!   given it up.
+//!   given it up. No other access key can release it.
 //! - No object is restored under a harmful setting that has changed since the view, unless the operator has agreed to it.
 
 use super::apply::refused;
@@ -347,15 +347,21 @@ fn has_room_to_hold(rewind: &RewindRecord, held: &[HeldView]) -> bool {
 /// Returns the views that a bucket holds once `rewind` is saved.
 fn held_views_after(rewind: &RewindRecord, mut held: Vec<HeldView>) -> Vec<HeldView> {
     if rewind.has_succeeded() {
-        held.retain(|view| view.to_s != rewind.to_s || !view.prefix.starts_with(&rewind.prefix));
+        held.retain(|view| {
+            let is_restored = view.to_s == rewind.to_s && view.prefix.starts_with(&rewind.prefix);
+            !(is_restored && view.yields_to(rewind))
+        });
         return held;
     }
 
-    held.retain(|view| !view.is_of(rewind));
-    held.push(HeldView {
-        to_s: rewind.to_s,
-        prefix: rewind.prefix.clone(),
-        keeps_new: rewind.keeps_new,
-    });
+    held.retain(|view| !(view.is_of(rewind) && view.yields_to(rewind)));
+    if !held.iter().any(|view| view.is_of(rewind)) {
+        held.push(HeldView {
+            to_s: rewind.to_s,
+            prefix: rewind.prefix.clone(),
+            keeps_new: rewind.keeps_new,
+            caller: rewind.caller.clone(),
+        });
+    }
     held
 }
