@@ -61,14 +61,14 @@ impl Restorer {
         let sources = differences.iter().map(source_of).collect();
         let blobs = context.metadata.blobs_of_sources(sources).await?;
 
-        // Only reading a blob that counts as lost shows whether it is. Sharing it would report a success.
+        // Only reading a blob that counts as unreadable shows whether it is. Sharing it would report a success.
         let topology = context.cluster.topology();
-        let is_lost = |owned: &OwnedBlob| {
+        let is_unreadable = |owned: &OwnedBlob| {
             let state = owned.blob.group().and_then(|it| topology.availability(&it));
-            state == Some(State::Lost)
+            matches!(state, Some(State::Lost | State::Unavailable))
         };
         let mut shareable = Vec::from_iter(0..differences.len());
-        shareable.retain(|index| !blobs[*index].iter().any(is_lost));
+        shareable.retain(|index| !blobs[*index].iter().any(is_unreadable));
 
         for owned in shareable.iter().flat_map(|index| &blobs[*index]) {
             self.rewrap_if_retiring(owned).await?;
