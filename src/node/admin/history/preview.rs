@@ -195,10 +195,10 @@ impl RewindPreview {
         totals: &RewindTotals,
     ) {
         let mut hazards = bucket.hazards(&rewind.prefix);
-        let window_start_s = rewind.started_s.saturating_sub(bucket.history_window_s);
+        let window_start_s = rewind.to_s.saturating_sub(bucket.history_window_s);
 
         // An attacker changes the settings before the first delete, and so before the time that the operator chooses. A setting
-        // that is older than the objects is not suspect. Neither is one from before the window, unless it cannot be undone.
+        // that is older than the objects is not suspect. Neither is one from a whole window before that time, unless it cannot be undone.
         let is_suspect = |change: &&SettingChange| {
             let changed_s = change.changed_ms / 1000;
             let is_newer_than_objects = totals
