@@ -106,7 +106,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     remote.print(out, &report, &describe(&report))
 }
 
-/// Returns the question that says what dropping a span would destroy. Fails if the span begins before the history does.
+/// Returns the question that says what dropping a span would destroy.
 fn question_to_drop(
     remote: &Remote,
     report: &HistoryReport,
@@ -115,18 +115,16 @@ fn question_to_drop(
 ) -> Result<String> {
     let bucket = &report.bucket;
     let after = iso8601_seconds(after_s);
-    if let Some(from_s) = report.from_s.filter(|from_s| after_s < *from_s) {
-        return Err(Error::failed(format!(
-            "cannot drop the history of the bucket {bucket} after {after}, because it begins only at \
-             {}: give a later time, or destroy the oldest history with a shorter --window",
-            iso8601_seconds(from_s)
-        )));
-    }
+    let scope = if report.from_s.is_some_and(|from_s| after_s < from_s) {
+        "WARNING: this span begins before the oldest view, so no earlier view would be left.\n"
+    } else {
+        ""
+    };
 
     let changes = changes::describe_span(remote, bucket, after_s, until_s)?;
     let until = until_s.map_or("now".to_owned(), iso8601_seconds);
     Ok(format!(
-        "The span after {after} and up to {until} has these changes:{}\nAn object that was written in \
+        "{scope}The span after {after} and up to {until} has these changes:{}\nAn object that was written in \
          the span, and replaced or deleted in it, can never be restored once the span is dropped. \
          Destroy the views of the bucket {bucket} in that span, and the record of who changed what?",
         if changes.is_empty() {

@@ -300,9 +300,12 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
     // Stopping a rewind is urgent and harmless, so it never waits for the answer to a question.
     let is_on_node = remote.connection.endpoint.is_none();
     let may_give_up = !is_running || (is_on_node && flags.yes);
+    let mut loss = String::new();
     if may_give_up && !history.held_views.is_empty() {
-        let question = format!("{} Give that up?", describe_loss(&history));
-        remote.confirm(out, &history, &question, flags.yes)?;
+        // With an S3 credential the call is denied, so there is nothing to ask.
+        loss = describe_loss(&history);
+        let question = format!("{loss} Give that up?");
+        remote.confirm(out, &history, &question, flags.yes || !is_on_node)?;
         request.gives_up = true;
         history = remote.call::<CancelRewind>(&request)?;
     }
@@ -310,7 +313,7 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
     let rewind = history.rewind.take().unwrap_or_default();
     let mut text = conclusion(&history, &rewind);
     if request.gives_up {
-        text += "\nits view is given up, and expires with the window";
+        text += &format!("\nall held views are given up. {loss}");
     }
     remote.print(out, &rewind, &text)
 }

@@ -499,7 +499,9 @@ def test_dropping_a_span_frees_its_junk_and_keeps_the_views_before_and_after_it(
 
     code, said = remote(node, *drop, "--yes")
     assert code == 1 and "needs the level local" in said, said
-    assert "--yes" in node.refuses(*drop)
+    said = node.refuses(*drop)
+    assert "key user created 0 objects, overwrote 8 and deleted 0" in said and "--yes" in said, said
+    assert "no earlier view would be left" in node.refuses("history", BUCKET, "--drop-after", "2h ago")
     wait_for_blobs(lab, 10)
 
     assert "dropped" in node.does(*drop, "--yes")
