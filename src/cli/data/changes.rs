@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use hamster_node::admin::api::{
-    ChangeCount, HistoryChange, HistoryReport, ListHistory, ListHistoryRequest,
+    ChangeCount, HistoryChange, HistoryReport, ListHistory, ListHistoryRequest, RewindReport,
 };
 use hamster_node::error::Result;
 use hamster_node::text::{counted, quoted};
@@ -75,8 +75,14 @@ struct Burst {
     until_s: u64,
     deleted: u64,
     overwritten: u64,
+    /// How many of those objects had lived for less than a minute.
+    short_lived: u64,
+    /// Whether the caller is a rewind.
+    is_rewind: bool,
     /// Whether a rewind has changed objects since, and so may have undone the burst already.
     precedes_rewind: bool,
+    /// Whether the bucket's latest rewind has undone the burst.
+    is_undone: bool,
 }
 
 /// Counts by the first second of their interval, and then by caller.
@@ -98,15 +104,23 @@ pub fn run(remote: &Remote, history: &HistoryReport, filter: &Filter, out: Out<'
             .0
             .retain(|(second, _), _| !dropped.contains(second));
     }
-    let mut bursts = likely_damage(&by_second).into_iter().take(BURSTS_MAX);
-    let burst = bursts.next();
 
     let prefix = filter.key.as_deref().or(filter.prefix.as_deref());
-    let command = |burst: &Burst| rewind::command(bucket, burst.from_s, prefix.unwrap_or_default());
+    let prefix = prefix.unwrap_or_default();
+    let completed = history
+        .rewind
+        .as_ref()
+        .filter(|it| has_restored(it, prefix));
+    let mut bursts = likely_damage(&by_second, completed)
+        .into_iter()
+        .take(BURSTS_MAX);
+    let burst = bursts.next();
+
+    let command = |burst: &Burst| rewind::command(bucket, burst.from_s, prefix);
     let report = Report {
         changes,
         summary: by_minute.0.into_values().collect(),
-        rewind: burst.as_ref().map(command),
+        rewind: burst.as_ref().filter(|it| !it.is_undone).map(command),
         burst,
         other_bursts: bursts.collect(),
     };
@@ -192,57 +206,92 @@ impl Counts {
     }
 }
 
-/// Returns the bursts of deletes and overwrites, the most likely damage first: those since the last rewind, and then the larger.
-///
-/// An application that keeps replacing its temporary files would form one endless burst. So the seconds in which a caller has
-/// destroyed only short-lived objects count only if there are no others.
-fn likely_damage(by_second: &Counts) -> Vec<Burst> {
-    let (rewinds, mut counts): (Vec<_>, Vec<_>) = by_second.0.values().partition(|it| it.is_rewind);
-    counts.retain(|count| count.deleted + count.overwritten > 0);
+/// Whether a rewind has restored all keys with a prefix.
+fn has_restored(rewind: &RewindReport, prefix: &str) -> bool {
+    let has_finished = !rewind.is_running && !rewind.is_cancelled && !rewind.is_halted;
+    has_finished && rewind.failed + rewind.skipped == 0 && prefix.starts_with(&rewind.prefix)
+}
 
-    let has_lasting = |count: &&ChangeCount| count.deleted + count.overwritten > count.short_lived;
-    if counts.iter().any(has_lasting) {
-        counts.retain(has_lasting);
+/// Returns the bursts of deletes and overwrites, the most likely damage first. `completed` is the latest rewind, if it has succeeded.
+fn likely_damage(by_second: &Counts, completed: Option<&RewindReport>) -> Vec<Burst> {
+    let mut by_caller: BTreeMap<&str, Vec<&ChangeCount>> = BTreeMap::new();
+    for count in by_second
+        .0
+        .values()
+        .filter(|it| it.deleted + it.overwritten > 0)
+    {
+        by_caller.entry(&count.caller).or_default().push(count);
     }
+    let runs = by_caller
+        .values()
+        .flat_map(|counts| counts.chunk_by(is_without_pause));
+    let mut bursts: Vec<Burst> = runs.flat_map(bursts_in_run).collect();
 
-    let mut bursts = bursts_of(&counts);
+    let last_rewind = by_second.0.values().rfind(|it| it.is_rewind);
     for burst in &mut bursts {
-        burst.precedes_rewind = rewinds.last().is_some_and(|it| it.from_s > burst.until_s);
+        burst.precedes_rewind = last_rewind.is_some_and(|it| it.from_s > burst.until_s);
+        burst.is_undone =
+            completed.is_some_and(|it| it.to_s <= burst.from_s && burst.until_s < it.started_s);
     }
-    bursts.sort_by_key(|it| (it.precedes_rewind, Reverse(it.deleted + it.overwritten)));
+
+    bursts.sort_by_key(|it| (it.is_rewind, it.is_undone, Reverse(it.weight())));
     bursts
 }
 
-/// Joins the counts of each caller into bursts. The counts must be in the order of time.
-fn bursts_of(counts: &[&ChangeCount]) -> Vec<Burst> {
-    let mut bursts: Vec<Burst> = Vec::new();
-    let mut latest_of_caller: BTreeMap<&str, usize> = BTreeMap::new();
+fn is_without_pause(earlier: &&ChangeCount, later: &&ChangeCount) -> bool {
+    later.from_s - earlier.from_s <= BURST_PAUSE_MAX_S
+}
 
-    for count in counts {
-        let latest = latest_of_caller.get(count.caller.as_str()).copied();
-        let ongoing = latest.filter(|it| count.from_s - bursts[*it].until_s <= BURST_PAUSE_MAX_S);
-        let index = ongoing.unwrap_or_else(|| {
-            bursts.push(Burst {
-                caller: count.caller.clone(),
-                from_s: count.from_s,
-                until_s: count.from_s,
-                deleted: 0,
-                overwritten: 0,
-                precedes_rewind: false,
-            });
-            bursts.len() - 1
-        });
+/// Returns the bursts in a run of one caller's seconds that has no long pause.
+///
+/// An application that keeps replacing its temporary files has one endless run. So in a long run, only the seconds count in which
+/// older objects were destroyed.
+fn bursts_in_run(run: &[&ChangeCount]) -> Vec<Burst> {
+    let whole = Burst::of(run);
+    let mut with_older = run.to_vec();
+    with_older.retain(|count| count.deleted + count.overwritten > count.short_lived);
+    if whole.is_brief() || with_older.is_empty() {
+        return vec![whole];
+    }
 
-        latest_of_caller.insert(&count.caller, index);
-        let burst = &mut bursts[index];
-        burst.until_s = count.from_s;
-        burst.deleted += count.deleted;
-        burst.overwritten += count.overwritten;
+    // The damage may have begun with a few new objects.
+    let mut bursts: Vec<Burst> = with_older
+        .chunk_by(is_without_pause)
+        .map(Burst::of)
+        .collect();
+    if bursts[0].from_s - whole.from_s <= BURST_PAUSE_MAX_S {
+        bursts[0].from_s = whole.from_s;
     }
     bursts
 }
 
 impl Burst {
+    /// Sums up one caller's counts, which must be in the order of time. There must be at least one.
+    fn of(counts: &[&ChangeCount]) -> Burst {
+        Burst {
+            caller: counts[0].caller.clone(),
+            from_s: counts[0].from_s,
+            until_s: counts[counts.len() - 1].from_s,
+            deleted: counts.iter().map(|it| it.deleted).sum(),
+            overwritten: counts.iter().map(|it| it.overwritten).sum(),
+            short_lived: counts.iter().map(|it| it.short_lived).sum(),
+            is_rewind: counts[0].is_rewind,
+            precedes_rewind: false,
+            is_undone: false,
+        }
+    }
+
+    fn is_brief(&self) -> bool {
+        self.until_s - self.from_s <= BURST_PAUSE_MAX_S
+    }
+
+    /// How much the burst looks like damage. Short-lived objects weigh a tenth of the others, and nothing in a long burst.
+    fn weight(&self) -> u64 {
+        let older = (self.deleted + self.overwritten).saturating_sub(self.short_lived);
+        let short_lived = if self.is_brief() { self.short_lived } else { 0 };
+        10 * older + short_lived
+    }
+
     fn text(&self) -> String {
         let mut text = format!(
             "by {}, which deleted {} and overwrote {} between {} and {}",
@@ -252,7 +301,9 @@ impl Burst {
             iso8601_seconds(self.from_s),
             iso8601_seconds(self.until_s)
         );
-        if self.precedes_rewind {
+        if self.is_undone {
+            text += ". The latest rewind has undone it";
+        } else if self.precedes_rewind {
             text += ". A rewind has run since, and may have undone it already";
         }
         text
@@ -297,9 +348,9 @@ impl Report {
         page.table(titles, self.summary.iter().map(row));
         text += &page.text;
 
-        let (Some(burst), Some(command)) = (&self.burst, &self.rewind) else {
+        let Some(burst) = &self.burst else {
             return format!(
-                "{}\n\nNone of these changes is recorded as a client's delete or overwrite. Version 0.4 \
+                "{}\n\nNone of these changes is recorded as a delete or an overwrite. Version 0.4 \
                  did not record the kind of a change, so its changes count as \"other\".",
                 text.trim()
             );
@@ -316,12 +367,16 @@ impl Report {
         for other in &self.other_bursts {
             text += &format!("Another burst is {}.\n", other.text());
         }
+        text += &format!("The most likely damage is {}.", burst.text());
+
+        let Some(command) = &self.rewind else {
+            return text;
+        };
         format!(
-            "{text}The most likely damage is {}.\n\
+            "{text}\n\
              The following command previews a rewind to the moment before, and asks before it changes anything.\n\
              {scope}Add --keep-new to keep later uploads.\n\
-             {command}",
-            burst.text()
+             {command}"
         )
     }
 }
@@ -340,48 +395,82 @@ mod tests {
         }
     }
 
+    fn of_new_objects(count: ChangeCount) -> ChangeCount {
+        ChangeCount {
+            short_lived: count.deleted,
+            ..count
+        }
+    }
+
     /// Returns the first second and the size of each burst, the most likely damage first.
-    fn bursts(all: impl IntoIterator<Item = ChangeCount>) -> Vec<(u64, u64)> {
+    fn bursts(
+        all: impl IntoIterator<Item = ChangeCount>,
+        completed: Option<&RewindReport>,
+    ) -> Vec<(u64, u64)> {
         let mut counts = Counts::default();
         all.into_iter().for_each(|count| counts.add(&count, 1));
 
-        let bursts = likely_damage(&counts);
+        let bursts = likely_damage(&counts, completed);
         bursts.iter().map(|it| (it.from_s, it.deleted)).collect()
     }
 
     #[test]
     fn a_burst_lasts_until_its_caller_pauses() {
-        let found = bursts([
+        let counts = [
             deletes("thief", 100, 9),
             deletes("app", 1010, 30),
             deletes("thief", 1000, 1),
             deletes("thief", 1055, 20),
             deletes("thief", 1110, 20),
-        ]);
+        ];
 
-        assert_eq!(found, [(1000, 41), (1010, 30), (100, 9)]);
+        assert_eq!(bursts(counts, None), [(1000, 41), (1010, 30), (100, 9)]);
     }
 
     #[test]
-    fn a_burst_since_the_last_rewind_comes_first() {
-        let found = bursts([
+    fn only_a_rewind_that_has_undone_a_burst_puts_it_behind_smaller_ones() {
+        let counts = [
             deletes("thief", 100, 500),
             deletes("rewind", 200, 900),
             deletes("thief", 300, 5),
-        ]);
+        ];
+        let completed = RewindReport {
+            to_s: 100,
+            started_s: 200,
+            ..RewindReport::default()
+        };
 
-        assert_eq!(found, [(300, 5), (100, 500)]);
+        assert_eq!(
+            bursts(counts.clone(), None),
+            [(100, 500), (300, 5), (200, 900)]
+        );
+        assert_eq!(
+            bursts(counts, Some(&completed)),
+            [(300, 5), (100, 500), (200, 900)]
+        );
     }
 
     #[test]
-    fn temporary_files_count_only_if_nothing_else_was_destroyed() {
-        let temporary = (0..1000).map(|second| ChangeCount {
-            short_lived: 2,
-            ..deletes("app", second, 2)
-        });
-        let damage = deletes("app", 700, 61);
+    fn the_temporary_files_of_an_application_do_not_hide_damage() {
+        let temporary = (0..1000).map(|second| of_new_objects(deletes("app", second, 2)));
 
-        assert_eq!(bursts(temporary.clone().chain([damage])), [(700, 63)]);
-        assert_eq!(bursts(temporary), [(0, 2000)]);
+        let by_itself = temporary.clone().chain([deletes("app", 700, 61)]);
+        assert_eq!(bursts(by_itself, None), [(700, 63)]);
+        let by_another = temporary.chain([deletes("thief", 700, 61)]);
+        assert_eq!(bursts(by_another, None), [(700, 61), (0, 2000)]);
+    }
+
+    #[test]
+    fn damage_to_new_objects_counts_too() {
+        let counts = [
+            deletes("app", 10, 1),
+            of_new_objects(deletes("thief", 100, 30)),
+            of_new_objects(deletes("script", 500, 1)),
+            deletes("script", 501, 10),
+            deletes("script", 561, 10),
+            deletes("script", 562, 10),
+        ];
+
+        assert_eq!(bursts(counts, None), [(500, 30), (100, 30), (10, 1)]);
     }
 }
