@@ -1,7 +1,8 @@
 //! Says who has changed a key, and how. Apply stores that in the key's snapshot, so it is part of the commit.
 //!
 //! A key has one snapshot for each second in which it has changed. The snapshot records the first change of that second,
-//! except that a client's change takes the place of one by a lifecycle rule or a rewind.
+//! except that a client's change takes the place of one by a lifecycle rule or a rewind, and that a delete or an overwrite takes the
+//! place of a change of tags or of an ACL.
 
 use prost::Message;
 
