@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hamster_node::admin::api::{Labels, Tune, TuneRequest};
+use hamster_node::admin::api::{Labels, Settings, Tune, TuneRequest};
 use hamster_node::admin::default_cors;
 use hamster_node::error::{Error, Result};
 use hamster_node::text::{bytes, duration};
@@ -108,6 +108,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         capacity_bytes: flags.capacity,
         confirmed: flags.yes,
     })?;
+
     let origins = if settings.default_cors.is_empty() {
         default_cors::OFF.to_owned()
     } else {
@@ -137,6 +138,25 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     if flags.default_history.is_some() && settings.default_history_s.is_none() {
         return Err(ignored_by_node("--default-history"));
     }
+
+    let mut lines = describe(&settings, &origins);
+    if flags.trust_clock {
+        lines.push(
+            "The clock is trusted: within a minute, lifecycle resumes and its warning clears."
+                .to_owned(),
+        );
+    }
+    if !settings.is_repair_rate_set {
+        lines.push(
+            "The cluster sets no repair rate: each node has its own, and this node's is shown."
+                .to_owned(),
+        );
+    }
+    flags.remote.print(out, &settings, &lines.join("\n"))
+}
+
+/// Returns a line for each setting. `origins` is the text of the default CORS rule.
+fn describe(settings: &Settings, origins: &str) -> Vec<String> {
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
@@ -166,6 +186,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             on_or_off(settings.signature_v2 != Some(false))
         ),
     ];
+
     if let Some(Labels {
         name,
         zone,
@@ -178,19 +199,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             "node {name}: zone {zone}, host {host}, capacity {capacity}"
         ));
     }
-    if flags.trust_clock {
-        lines.push(
-            "The clock is trusted: within a minute, lifecycle resumes and its warning clears."
-                .to_owned(),
-        );
-    }
-    if !settings.is_repair_rate_set {
-        lines.push(
-            "The cluster sets no repair rate: each node has its own, and this node's is shown."
-                .to_owned(),
-        );
-    }
-    flags.remote.print(out, &settings, &lines.join("\n"))
+    lines
 }
 
 fn on_or_off(is_on: bool) -> &'static str {
