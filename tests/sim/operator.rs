@@ -30,6 +30,8 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The time within which a key rotation must finish once the faults have ended.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How long a rotation may wait for a copy or a rewind.
+const SHARING_WAIT: Duration = Duration::from_secs(15);
 /// The rows are watched for this long after the start of a key rotation, at this interval.
 const WATCH_TIME: Duration = Duration::from_secs(3);
 const WATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -99,10 +101,11 @@ pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult
 }
 
 /// Enables encryption at a random moment, and later starts a key rotation, while clients work. In a cluster the rotation often
-/// begins just when repair works on a blob. Otherwise it often waits for a copy or a rewind that shares blobs.
+/// begins just when repair works on a blob. In a run that `has_tenants`, it often waits for a copy or a rewind that shares blobs.
 pub async fn encrypt_and_rotate(
     machines: impl Fn() -> Vec<Rc<Machine>>,
     shared: Rc<Shared>,
+    has_tenants: bool,
     mut random: Random,
 ) {
     for rotate in [false, true] {
@@ -110,9 +113,9 @@ pub async fn encrypt_and_rotate(
         sleep(Duration::from_micros(pause_us)).await;
         if rotate && control::nodes() > 1 && !random.one_in(3) {
             wait_for_repair(&shared, &mut random).await;
-        } else if rotate && !random.one_in(3) {
+        } else if rotate && has_tenants && !random.one_in(4) {
             let moment = ["version-shares-blobs", REWIND_BEGINS][random.index(2)];
-            let _ = timeout(Duration::from_secs(5), control::reached(moment)).await;
+            let _ = timeout(SHARING_WAIT, control::reached(moment)).await;
         }
         loop {
             let machines = machines();

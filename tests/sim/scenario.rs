@@ -133,7 +133,7 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
     };
     // Their models are exact, so they need the only copy of the data, and a clock that keeps the window.
     let blurs = [Fault::BitRot, Fault::MisdirectedWrite, Fault::Clock];
-    let has_tenants = !crowd && !blurs.iter().any(|it| faults.contains(it)) && !random.one_in(5);
+    let has_tenants = !crowd && !blurs.iter().any(|it| faults.contains(it)) && !random.one_in(10);
     let mut chosen = Params {
         setup,
         clients,
@@ -250,6 +250,7 @@ async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
         spawn(operator::encrypt_and_rotate(
             move || machines.clone(),
             shared.clone(),
+            chosen.has_tenants,
             control::random(),
         ))
     });

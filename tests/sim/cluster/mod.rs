@@ -491,6 +491,7 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
             spawn(operator::encrypt_and_rotate(
                 move || machines.machines(),
                 cluster.shared.clone(),
+                true,
                 control::random(),
             ))
         });

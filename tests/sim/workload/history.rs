@@ -171,6 +171,9 @@ impl Client {
             _ => self.change_some(1).await,
         }
 
+        if !self.versions.is_empty() && self.random.one_in(2) {
+            self.delete_a_shown_version().await;
+        }
         if self.random.one_in(3) {
             self.drop_a_span().await;
         }
@@ -442,6 +445,12 @@ impl Client {
 
     /// Compares the view of a checkpoint, or of a second before the next, with the model.
     pub async fn check_view(&mut self, index: usize, is_held: bool) {
+        let key = self.any_key();
+        self.check_view_at(index, is_held, &key).await;
+    }
+
+    /// Like [`Client::check_view`], and reads this key in the view.
+    async fn check_view_at(&mut self, index: usize, is_held: bool, key: &str) {
         let mut second = self.checkpoints[index].second;
         if let Some(next) = self.checkpoints.get(index + 1)
             && !self.checkpoints[index].has_gap
@@ -462,7 +471,6 @@ impl Client {
             return;
         };
 
-        let key = &self.any_key();
         let request = Request::new("GET", self.path_in_view(second, key));
         let response = self.call(&request, &[OK, NO_KEY, NO_VIEW]).await;
         let checkpoint = &self.checkpoints[index];
@@ -485,6 +493,23 @@ impl Client {
             self.violation(&format!(
                 "the view of {second} lists {etags:?}, and has {object:?} at {key}, but the model has {states:?}"
             ));
+        }
+    }
+
+    /// Replaces the latest version after a checkpoint, deletes it by its id, and checks that the view still has it.
+    async fn delete_a_shown_version(&mut self) {
+        let (Some((key, id)), Some(index)) = (self.versions.pop(), self.add_checkpoint().await)
+        else {
+            return;
+        };
+
+        let replace = with_body(Request::new("PUT", self.path(&key)), self.body(100));
+        self.send_change(&key, &replace).await;
+        let delete = Request::new("DELETE", self.path(&key)).query("versionId", id);
+        self.send_change(&key, &delete).await;
+
+        if !self.abandoned.contains(&key) {
+            self.check_view_at(index, false, &key).await;
         }
     }
 
