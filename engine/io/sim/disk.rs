@@ -278,6 +278,9 @@ impl Inode {
         }
         let length = self.length();
         self.pages.retain(|page, _| page * PAGE < length);
+        // A file system commits a length together with its blocks, so a lost length takes no space.
+        self.holes.split_off(&length.div_ceil(PAGE));
+        self.reserved = self.reserved.min(length.div_ceil(PAGE));
     }
 }
 
@@ -719,7 +722,9 @@ impl Disk {
             .retain(|path, _| !lost_directories.iter().any(|lost| path.starts_with(lost)));
 
         for inode in self.inodes.values_mut() {
+            let before = inode.space();
             inode.settle(unsynced, &mut losses, random);
+            self.pages_used -= before - inode.space();
         }
         let files: Vec<FileId> = self.inodes.keys().copied().collect();
         self.delete_unreferenced(&files);
