@@ -306,6 +306,8 @@ pub const RARE: &[&str] = &[
 
 /// The states of [`REACHED`] that fewer than one seed in 20 reaches.
 const INFREQUENT: &[&str] = &[
+    "rewind-copies-bytes",
+    "rewind-halted",
     "history-dropped",
     "rewind-rewraps-a-key",
     "rewind-uploads-parts",
