@@ -87,10 +87,13 @@ impl DataDir {
             return Ok(());
         }
 
-        match offline_work(async { Ok(TimelineHistory::read(&old_log).await) })? {
-            Some(history) => save_history(self, &history),
-            None => Ok(()),
-        }
+        let stored = offline_work(async { Ok(TimelineHistory::read(&old_log).await) })?;
+        let Some(mut history) = stored else {
+            return Ok(());
+        };
+
+        history.end_branch_for_resync();
+        save_history(self, &history)
     }
 
     /// Copies the incarnation log from `replaced/` into the new log directory, unless it is damaged too.

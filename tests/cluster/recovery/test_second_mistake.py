@@ -293,6 +293,26 @@ def test_a_cluster_that_has_run_on_clones_of_all_disks_does_not_erase_the_newer_
     second.restart()
 
 
+def test_a_member_with_a_damaged_log_takes_back_the_drives_that_missed_its_resynchronisation(lab):
+    nodes = lab.cluster(3)
+    node = nodes[0]
+    objects = fill(node, "k")
+    until(lambda: b"node3" in (node.data_dir / "identity/node").read_bytes())
+    node.stop()
+    disk.rot(min((node.data_dir / "raft").glob("*.wal")), range(4096, 40_000, 4096))
+
+    with unmounted(node.drives[0]):
+        node.start()
+        assert "gets the metadata from the other members again" in node.log()
+        node.restart()
+        node.stop()
+
+    node.start()
+    wait_for_inventory(node)
+    with lab.without(nodes[1]):
+        node.check(objects)
+
+
 def test_a_running_node_leaves_a_late_drive_with_newer_metadata_alone(lab):
     node = lab.add(drives=2)
     node.stop()

@@ -646,9 +646,10 @@ impl Source {
         (self.log.continues(last) && last <= self.log.last_durable()).then_some(newest)
     }
 
-    /// If the log has no history, records what the node has learned about its past while it caught up.
+    /// Records what the node has learned about its past while it caught up.
     fn complete_history(&self, is_only_voter: bool) {
         let mut history = self.history.borrow_mut();
+        history.complete_resync(self.last_index());
         if history.has_ancestors() {
             return;
         }

@@ -26,6 +26,8 @@ use crate::consensus::wal::salvage::SalvagedLog;
 pub const FILE_NAME: &str = "timeline";
 /// The most ancestors, and the most abandoned branches, in a history. With more, a manifest would not fit in its page.
 const BRANCHES_MAX: usize = 32;
+/// The last index of a branch whose log was given up, until the member has caught up with its cluster.
+const UNKNOWN_END: u64 = u64::MAX;
 
 /// The part of a log that one process has written. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
@@ -132,6 +134,22 @@ impl TimelineHistory {
         self.end_branch(last_index, absent_drives > self.absent_drives);
         self.nonce = nonce;
         self.absent_drives = absent_drives;
+    }
+
+    /// Ends the present branch of a member that gives up its log and gets the log from its cluster again. The cluster has
+    /// every entry that the branch has committed, so the new log takes over all of the branch, even while it is still empty.
+    pub fn end_branch_for_resync(&mut self) {
+        self.begin_branch(0, UNKNOWN_END, self.absent_drives);
+    }
+
+    /// Records that a member has got the log up to `last_index` from its cluster. No branch that a resynchronisation has ended
+    /// can have committed more.
+    pub fn complete_resync(&mut self, last_index: u64) {
+        for branch in &mut self.ancestors {
+            if branch.last_index == UNKNOWN_END {
+                branch.last_index = last_index;
+            }
+        }
     }
 
     /// Records that a member without a history has got the log up to `last_index` from its cluster. That log has every

@@ -163,3 +163,23 @@ fn a_resynchronised_member_contains_its_forgotten_branches_up_to_where_it_caught
     assert!(resynchronised.contains(&restarted(&founded(10), 2, 30)));
     assert!(!resynchronised.contains(&restarted(&founded(10), 2, 31)));
 }
+
+#[test]
+fn a_log_that_is_fetched_again_contains_its_earlier_branches_but_no_other_run() {
+    let damaged = restarted(&founded(10), 2, 20);
+    let other_run = restarted(&founded(10), 3, 15);
+    let mut history = damaged.history.clone();
+    history.end_branch_for_resync();
+
+    let empty = LogTip::new(history.clone(), 0, 0);
+    assert!(empty.contains(&damaged));
+    assert!(!empty.contains(&other_run));
+
+    history.complete_resync(25);
+    history.begin_branch(4, 0, 0);
+    let caught_up = LogTip::new(history, 99, 99);
+    assert!(caught_up.contains(&damaged));
+    assert!(caught_up.contains(&founded(10)));
+    assert!(!caught_up.contains(&other_run));
+    assert!(!caught_up.contains(&restarted(&founded(10), 2, 26)));
+}
