@@ -451,7 +451,9 @@ def test_versions_tags_retention_and_shards(console, cluster, s3):
     )
     for node in cluster.running():
         console.sees(node.name, console.card("Shards"))
-    console.sees("adds no redundancy", console.card("Shards"))
+    # A copy shares only a blob that has its full redundancy.
+    if len(cluster.running()) == len(cluster.nodes):
+        console.sees("adds no redundancy", console.card("Shards"))
     console.look("object")
     console.submit("Delete", "Delete", within=console.card("Versions").get_by_role("row").nth(1), closes=False)
     console.sees("protected by object lock", console.dialog)
