@@ -8,6 +8,7 @@ import threading
 import pytest
 from botocore.exceptions import ClientError
 
+from support.clients.admin import call
 from support.clients.failover import ClusterWorker
 from support.clients.load import verify_all
 from support.clients.values import value
@@ -151,11 +152,46 @@ class DataSet:
 
 
 def needed_bytes(node, profile):
-    """Returns the space that all versions and parts need with a profile such as "4+2", computed from S3's listings."""
-    (k, m), s3, sizes = map(int, profile.split("+")), node.s3(6), []
+    """Returns the space that all versions and parts need with a profile such as "4+2", computed from S3's listings.
+
+    Bytes that several versions share count once."""
+    data_shards, parity_shards = map(int, profile.split("+"))
+    s3 = node.s3(6)
+
+    def space(size):
+        if size <= SMALL_BYTES:
+            return size * (parity_shards + 1)
+        return size * (data_shards + parity_shards) / data_shards
+
+    total = 0
     for bucket in (entry["Name"] for entry in s3.list_buckets()["Buckets"]):
-        sizes += [version["Size"] for version in s3.list_object_versions(Bucket=bucket).get("Versions", [])]
+        for version in s3.list_object_versions(Bucket=bucket).get("Versions", []):
+            total += space(version["Size"])
+            for size, owners in shared_blobs(node, bucket, version):
+                total -= space(size) * (owners - 1) / owners
+
         for upload in s3.list_multipart_uploads(Bucket=bucket).get("Uploads", []):
             parts = s3.list_parts(Bucket=bucket, Key=upload["Key"], UploadId=upload["UploadId"]).get("Parts", [])
-            sizes += [part["Size"] for part in parts]
-    return sum(size * (m + 1) if size <= SMALL_BYTES else size * (k + m) / k for size in sizes)
+            total += sum(space(part["Size"]) for part in parts)
+    return total
+
+
+def shared_blobs(node, bucket, version):
+    """Returns the size and the number of owners of each blob that a listed version shares with other versions."""
+    if version["Size"] <= SMALL_BYTES:
+        return []
+
+    status, location, *_ = call(
+        node, "locate-object", bucket=bucket, key=version["Key"], version_id=version["VersionId"]
+    )
+    if status == 404:
+        # A lifecycle rule has expired the version since the listing.
+        return []
+    assert status == 200, location
+
+    shared = []
+    for blob in location["blobs"]:
+        others = [owner for owner in blob["shared_with"] if owner["version"]]
+        if others:
+            shared.append((blob["bytes"], 1 + len(others)))
+    return shared
