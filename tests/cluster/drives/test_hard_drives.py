@@ -63,15 +63,19 @@ def sample(objects):
 
 
 @contextlib.contextmanager
-def reading_sequentially(drive, work, bytes_per_seek=BYTES_PER_SEEK):
-    """Checks and prints the seeks of the block. Yields its `Counts`."""
+def reading_sequentially(drive, work, bytes_per_seek=BYTES_PER_SEEK, other_reads=0):
+    """Checks and prints the seeks of the block, during which other work may read `other_reads` times. Yields its `Counts`."""
     with drive.counting() as counts:
         yield counts
     # Probes, deletes and the copy of the metadata are written at intervals, so a slow machine has more of them. Each takes the
     # head away, and the next read brings it back.
     own_seeks = max(counts.read_seeks - counts.write_seeks, 0)
     print(f"\n{work}: {own_seeks} seeks of its own, {counts.seeks} in all; {counts}")
-    assert own_seeks <= FIXED_SEEKS + counts.read_bytes / bytes_per_seek
+    assert own_seeks <= FIXED_SEEKS + 2 * other_reads + counts.read_bytes / bytes_per_seek
+
+
+def mirror_bytes(drive):
+    return sum(path.stat().st_size for path in (drive.point / "metadata").rglob("*") if path.is_file())
 
 
 def scrub_report(said):
@@ -85,14 +89,16 @@ def scrub_report(said):
 def test_the_scrub_reads_a_drive_from_front_to_back(lab, size, count):
     node, drive = add_node(lab)
     fill(node, size, count)
-    mirror_bytes = sum(path.stat().st_size for path in (drive.point / "metadata").rglob("*") if path.is_file())
+    # Beside the shards, the scrub reads the drive's mirror of the metadata in pieces of 1 MiB: once as it is, and again when
+    # the mirror has the scrub's new checkpoint.
+    mirror_read_bytes = 2 * mirror_bytes(drive)
 
-    with reading_sequentially(drive, f"scrub of {count} x {size // KIB} KiB") as counts:
+    work = f"scrub of {count} x {size // KIB} KiB"
+    with reading_sequentially(drive, work, other_reads=mirror_read_bytes // MIB) as counts:
         assert scrub_report(node.does("scrub")) == (count, 0)
 
-    # The scrub reads the drive's mirror of the metadata as it is, and again once the mirror has the scrub's new checkpoint.
     shard_bytes_max = (size + 8 * KIB) * count * 1.01
-    assert size * count <= counts.read_bytes <= shard_bytes_max + 2 * mirror_bytes + MIB
+    assert size * count <= counts.read_bytes <= shard_bytes_max + mirror_read_bytes + MIB
 
 
 @pytest.mark.parametrize(
@@ -185,7 +191,8 @@ def test_the_scrub_continues_after_a_restart_and_misses_nothing(lab):
         node.does("tune", "--scrub-rate", "1GiB")
         node.wait_logged("scrub finished")
     assert re.search(rf"scrub finished .*shards={count} skipped=0", node.log())
-    assert counts.read_bytes < 0.75 * size * count
+    # The drive's mirror of the metadata is read back as well.
+    assert counts.read_bytes - mirror_bytes(drive) < 0.75 * size * count
 
 
 @contextlib.contextmanager
