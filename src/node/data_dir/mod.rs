@@ -39,6 +39,7 @@
 
 pub mod drives;
 pub mod files;
+pub mod lock;
 pub mod mirrored;
 pub mod record;
 pub mod remedy;
@@ -48,12 +49,13 @@ pub mod space;
 pub mod user;
 
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use files::Secrecy;
+use lock::FileLock;
 use raft::state::generation::{self, GENERATION};
 use record::RecordType;
 use serde::{Deserialize, Serialize};
@@ -83,8 +85,7 @@ pub const METADATA_DIR: &str = "meta";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    // The kernel releases the lock with the descriptor, even if the process is killed.
-    _lock: File,
+    _lock: FileLock,
 }
 
 /// The listen addresses of a running node, which CLI commands read to call it.
@@ -117,7 +118,7 @@ impl DataDir {
         })?;
         files::make_private_dir(path)?;
         let lock_path = path.join("lock");
-        let mut lock = OpenOptions::new()
+        let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
@@ -125,18 +126,17 @@ impl DataDir {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|error| files::cannot("open", &lock_path, &error))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(in_use(path, &mut lock)),
-            Err(TryLockError::Error(error)) => {
-                return Err(files::cannot("lock", &lock_path, &error));
-            }
-        }
+        let lock = FileLock::try_acquire(file).map_err(|error| match error {
+            TryLockError::WouldBlock => in_use(path, &lock_path),
+            TryLockError::Error(error) => files::cannot("lock", &lock_path, &error),
+        })?;
         reserve::draw(path);
+
         // The process id is only for the error message of a second process.
         let written = lock
+            .file()
             .set_len(0)
-            .and_then(|()| writeln!(lock, "{}", std::process::id()));
+            .and_then(|()| writeln!(lock.file(), "{}", std::process::id()));
         written.map_err(|error| files::cannot("write", &lock_path, &error))?;
         // Use an absolute path, so that nothing depends on the working directory.
         let path =
@@ -298,11 +298,9 @@ pub fn addresses(data_dir: &Path) -> Result<Option<Addresses>> {
     })
 }
 
-fn in_use(path: &Path, lock: &mut File) -> Error {
+fn in_use(path: &Path, lock_path: &Path) -> Error {
     let mut owner = String::new();
-    let read = lock
-        .seek(SeekFrom::Start(0))
-        .and_then(|_| lock.take(20).read_to_string(&mut owner));
+    let read = File::open(lock_path).and_then(|file| file.take(20).read_to_string(&mut owner));
     let owner = match read {
         Ok(_) if !owner.trim().is_empty() => format!(" (process {})", owner.trim()),
         _ => String::new(),

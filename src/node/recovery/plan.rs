@@ -27,6 +27,7 @@ use super::sources::{self, OtherTimeline, Scratch};
 use super::store::{log_at, offline_work};
 use crate::checks;
 use crate::config::{IoMode, LISTEN_ADDRESS};
+use crate::data_dir::lock::FileLock;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result, note};
 use crate::identity::{self, Identity, NodeRecord};
@@ -127,7 +128,7 @@ pub struct Recovery<'a> {
     /// The directory of the new store, which is in `_scratch`.
     store: PathBuf,
     _scratch: Scratch,
-    _drive_locks: Vec<File>,
+    _drive_locks: Vec<FileLock>,
     /// Where the entries of the new store end.
     tip: LogTip,
     /// The tips of all logs outside `replaced/`, and the tips that the manifests record.

@@ -14,6 +14,7 @@ use raft::state::record::{DriveRecord, DriveState, MemberRecord};
 
 use super::probe::Marker;
 use super::{DataDir, DriveEntry, DrivesRecord, files, probe};
+use crate::data_dir::lock::FileLock;
 use crate::data_dir::user::Owner;
 use crate::error::{Error, Result, note};
 
@@ -96,7 +97,7 @@ pub fn of_node(paths: &[PathBuf], node: &[u8]) -> BTreeMap<u32, PathBuf> {
 ///
 /// # Errors
 /// A node uses one of them.
-pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<File>> {
+pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<FileLock>> {
     let open = |path: &Path| {
         let directory = File::open(path).map_err(|error| error.to_string())?;
         let metadata = directory.metadata().map_err(|error| error.to_string())?;
@@ -114,13 +115,13 @@ pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<File>> {
         if !inodes.insert(inode) {
             continue;
         }
-        if directory.try_lock().is_err() {
+        let Ok(lock) = FileLock::try_acquire(directory) else {
             return Err(Error::refused(format!(
                 "another process uses the drive {}: stop it, or check --data-dir and --drive",
                 path.display()
             )));
-        }
-        locks.push(directory);
+        };
+        locks.push(lock);
     }
     Ok(locks)
 }

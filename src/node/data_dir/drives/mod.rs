@@ -20,7 +20,6 @@ mod volume;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -168,7 +167,7 @@ pub struct Drive {
     /// Its file system and disks; `None` if it is missing.
     pub volume: Option<Volume>,
     /// Keeps other processes from using it. The data directory has a lock of its own.
-    pub lock: Option<File>,
+    pub lock: Option<super::lock::FileLock>,
 }
 
 /// The result of [`DataDir::open_drives`].

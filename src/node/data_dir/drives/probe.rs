@@ -12,6 +12,7 @@ use engine::io::copy_on_write;
 
 use super::Volume;
 use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::lock::FileLock;
 use crate::data_dir::mirrored;
 use crate::data_dir::record::{self, RecordType};
 use crate::data_dir::sectors;
@@ -53,8 +54,8 @@ impl Marker {
 /// A drive's directory that this process has locked.
 #[derive(Debug)]
 pub struct Opened {
-    /// The lock, which lasts as long as the descriptor.
-    pub lock: File,
+    /// Keeps other processes from using the directory.
+    pub lock: FileLock,
     /// The size of its file system, bytes.
     pub size: u64,
     /// Its file system and disks.
@@ -194,8 +195,8 @@ pub fn remove_unreadable_probe(path: &Path) {
 
 /// Locks a directory, and checks that it responds.
 fn open(path: &Path) -> Result<Opened, String> {
-    let lock = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
-    lock.try_lock().map_err(|error| match error {
+    let directory = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
+    let lock = FileLock::try_acquire(directory).map_err(|error| match error {
         // A thread that `for_each` has left behind still holds its lock.
         TryLockError::WouldBlock => {
             "another process uses it, it was given twice, or an earlier access to it still hangs"
@@ -266,8 +267,9 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     sectors::check(path)?;
     files::make_private_dir(path).map_err(|error| error.to_string())?;
     files::sync_dir(path.parent().unwrap_or(path)).map_err(|error| error.to_string())?;
-    let claim = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
-    if claim.try_lock().is_err() || path.join(MARKER_FILE).exists() {
+    let directory = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
+    let claim = FileLock::try_acquire(directory);
+    if claim.is_err() || path.join(MARKER_FILE).exists() {
         return Err("another process uses it, or it was given twice".to_owned());
     }
     mirrored::write(MARKER_RECORD, &path.join(MARKER_FILE), marker)

@@ -1,0 +1,53 @@
+//! An exclusive lock on a file or a directory, which ends when it is dropped or its process dies.
+
+use std::fs::{File, TryLockError};
+
+/// A file that this process has locked with `flock`.
+#[derive(Debug)]
+pub struct FileLock(File);
+
+impl FileLock {
+    /// Locks a file without waiting.
+    ///
+    /// # Errors
+    /// Another descriptor holds the lock, or the file system refuses it.
+    pub fn try_acquire(file: File) -> Result<FileLock, TryLockError> {
+        file.try_lock()?;
+        Ok(FileLock(file))
+    }
+
+    /// Returns the locked file.
+    pub fn file(&self) -> &File {
+        &self.0
+    }
+}
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough. A child process that another thread is starting has a copy of every descriptor
+        // until it calls exec, and would keep the lock for that long.
+        if let Err(error) = self.0.unlock() {
+            tracing::warn!(
+                "cannot release the lock of a directory ({error}); it ends with this process"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a drive that had just been closed counted as missing, because "another process uses it".
+    #[test]
+    fn a_lock_ends_even_if_a_copy_of_its_descriptor_is_still_open() {
+        let directory = tempfile::tempdir().unwrap();
+        let acquire = || FileLock::try_acquire(File::open(directory.path()).unwrap());
+        let lock = acquire().unwrap();
+        let _inherited = lock.file().try_clone().unwrap();
+        assert!(acquire().is_err());
+
+        drop(lock);
+        assert!(acquire().is_ok());
+    }
+}
