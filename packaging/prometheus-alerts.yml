@@ -286,11 +286,11 @@ groups:
           summary: "Body buffers are over 90% full on core {{ $labels.core }} of {{ $labels.instance }}"
           runbook_url: docs/reference/alerts.md#hamsterbuffersfull
       - alert: HamsterQuotaAlmostFull
-        expr: max by (bucket) (hamster_bucket_bytes / hamster_bucket_quota_bytes > 0.9 or hamster_bucket_objects / hamster_bucket_quota_objects > 0.9)
+        expr: max by (bucket) (hamster_bucket_quota_used_ratio) > 0.9 or max by (prefix) (hamster_prefix_quota_used_ratio) > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The bucket {{ $labels.bucket }} has used {{ $value | humanizePercentage }} of its quota"
+          summary: "{{ $labels.bucket }}{{ $labels.prefix }} has used {{ $value | humanizePercentage }} of its quota"
           runbook_url: docs/reference/alerts.md#hamsterquotaalmostfull
       - alert: HamsterHistoryAlmostFull
         expr: max by (bucket) (hamster_bucket_history_bytes / hamster_bucket_history_limit_bytes > 0.9)

@@ -129,6 +129,8 @@ pub const CHANGE_LOG_EVENTS: u64 = 10_000_000;
 pub const TRIM_EVENTS: u64 = if cfg!(any(sim, test)) { 5 } else { 2048 };
 /// Maximum number of versions that one command sets aside or resolves.
 pub const DEFERRED_PER_SAVE: usize = if cfg!(sim) { 3 } else { 256 };
+/// Maximum number of tenants and folders whose usage is kept. Apply keeps their records in memory.
+pub const QUOTA_PREFIXES_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 /// Maximum number of targets.
 pub const TARGETS_MAX: u32 = 100;
 /// Maximum number of consumers of one bucket, including those whose rules were removed and that are not done yet.

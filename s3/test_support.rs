@@ -60,6 +60,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             balancer,
             credentials: Credentials::single(ACCESS_KEY, Secret::new(SECRET)),
             throttle: Arc::default(),
+            upload_ledger: Arc::default(),
             keys: Arc::default(),
             tls: Box::new(|_| None),
             log: Box::new(|_| {}),

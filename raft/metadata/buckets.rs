@@ -14,8 +14,7 @@ use crate::state::key::{self, RowKey};
 use crate::state::kv::ScanBudget;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, RewindRecord,
-    Usage, UsageRecord, VersionRecord,
+    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, Quota, Record, RewindRecord, UsageRecord,
 };
 
 /// A bucket with the rows that jobs keep for it.
@@ -249,43 +248,6 @@ impl Metadata {
         let mut cursor = Cursor::default();
         self.scan_for_job(move |view| {
             list::uploads(view, &query.bucket, query.borrowed(), after, &mut cursor)
-        })
-        .await
-    }
-
-    /// Returns the usage that a bucket had when the cluster began to track usage. Counts its
-    /// contents in one view, and subtracts the changes that were tracked up to that view.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn initial_usage(&self, bucket: &str) -> Result<Usage> {
-        let row = key::usage(bucket);
-        let mut sum = Usage::default();
-        let mut ranges = [key::TAG_VERSION, key::TAG_UPLOAD]
-            .map(|tag| key::in_bucket(tag, bucket))
-            .map(|start| (key::prefix_end(&start), start))
-            .to_vec();
-        self.scan_for_job(move |view| {
-            let Some((end, start)) = ranges.pop() else {
-                let tracked: UsageRecord = read::record(view, &row)?.unwrap_or_default();
-                return Ok(Some(sum.combine(tracked.usage, u64::wrapping_sub)));
-            };
-            let resume = ScanBudget::default().scan(view, &start, &end, &mut |row, value| {
-                match key::decode(row)? {
-                    RowKey::Part(..) => sum.part_bytes += PartRecord::from_row(value)?.size,
-                    RowKey::Newest(_) | RowKey::Version(..) => {
-                        let version = VersionRecord::from_row(value)?;
-                        sum.objects += u64::from(!version.is_delete_marker());
-                        sum.object_bytes += version.size;
-                    }
-                    _ => {}
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-            if let Some(start) = resume {
-                ranges.push((end, start));
-            }
-            Ok(None)
         })
         .await
     }

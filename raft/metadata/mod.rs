@@ -25,6 +25,7 @@ mod keys;
 mod listing;
 mod read_index;
 mod reclaim;
+mod usage;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -52,6 +53,7 @@ pub use index::IndexCursor;
 pub use keys::KeyTable;
 pub use listing::ListQuery;
 pub use reclaim::Reclaimer;
+pub use usage::KeyQuota;
 
 use crate::consensus::feed::Progress;
 use crate::consensus::lifetime::{CancellationToken, Lifetime};

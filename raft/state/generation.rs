@@ -55,6 +55,8 @@ pub const REWIND_GENERATION: u32 = 10;
 pub const SHORT_VIEW_NAME_GENERATION: u32 = 10;
 /// The generation from which a bucket can have a history from its creation, and the cluster a default window.
 pub const DEFAULT_HISTORY_GENERATION: u32 = 10;
+/// The generation from which delete markers, uploads and metadata count towards quotas, and tenants and folders have quotas.
+pub const QUOTA_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

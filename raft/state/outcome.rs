@@ -7,7 +7,7 @@ use engine::placement::Profile;
 use engine::placement::group::BlobCount;
 
 use super::catalog::history::rewind::KeyOutcome;
-use super::command::CommandKind;
+use super::command::{CommandKind, PrefixRefusal};
 use super::record::{Bytes16, VersionRecord};
 
 /// The result of a command. It goes to the proposer and is not stored.
@@ -111,8 +111,10 @@ pub enum Outcome {
     LayoutChanged,
     /// Refused: a change of a node, a drive or the profile.
     TopologyRefused(TopologyRefusal),
-    /// Refused: the bucket would exceed its quota.
+    /// Refused: the bucket, its tenant or the key's folder would exceed its quota.
     QuotaExceeded,
+    /// Refused: a tenant or a folder cannot get a quota.
+    PrefixRefused(PrefixRefusal),
     /// Refused: an ACL would grant access in a bucket whose ACLs are disabled.
     AclsDisabled,
     /// Refused: a change of an access key.
@@ -172,6 +174,7 @@ impl fmt::Display for Outcome {
             Outcome::JoinRefused(_) => "the node may not join",
             Outcome::LayoutChanged => "the drives changed during the write",
             Outcome::QuotaExceeded => "the quota would be exceeded",
+            Outcome::PrefixRefused(_) => "the prefix cannot have a quota",
             Outcome::AclsDisabled => "the bucket's ACLs are disabled",
             Outcome::KeyRefused(_) => "the change of the access key was refused",
             Outcome::TargetRefused(_) => "the target cannot be used or changed",

@@ -62,6 +62,8 @@ pub(crate) struct Access {
     pub(crate) source_names: Option<Box<SourceNames>>,
     /// The open upload that the request completes.
     pub(crate) upload: Option<Box<UploadRecord>>,
+    /// What the request's new blob may take of its quotas, if the blob is large.
+    pub(crate) reservation: Option<Box<super::quota::Reservation>>,
     /// When the request was last authorised.
     pub(crate) authorised_at: Option<Instant>,
     /// When the request was last authorised, in milliseconds since 1970; `None` if it was
@@ -100,6 +102,7 @@ impl Access {
             source: None,
             source_names: None,
             upload: None,
+            reservation: None,
             authorised_at: None,
             reauthorised_ms: None,
             denial: RefCell::new(None),

@@ -14,6 +14,7 @@ pub(crate) mod import;
 pub(crate) mod lookup;
 pub(crate) mod minio_keys;
 pub(crate) mod outcome;
+pub(crate) mod quota;
 pub(crate) mod receive;
 pub(crate) mod replication;
 pub(crate) mod targets;

@@ -61,6 +61,7 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         // No S3 request produces these outcomes.
         Outcome::InvalidRecord
         | Outcome::Cancelled
+        | Outcome::PrefixRefused(_)
         | Outcome::CannotShare
         | Outcome::Rewound(_)
         | Outcome::RecordChanged

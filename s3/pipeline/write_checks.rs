@@ -87,6 +87,8 @@ impl Exchange<'_, '_> {
             | CommandKind::ChangeSettings(_)
             | CommandKind::ChangeTopology(_)
             | CommandKind::ChangeUsage(_)
+            | CommandKind::ChangePrefix(_)
+            | CommandKind::CountPrefix(_)
             | CommandKind::Expire(_)
             | CommandKind::Transition(_)
             | CommandKind::ChangeDriveClasses(_)

@@ -48,6 +48,7 @@ use crate::http::response::DateCache;
 use crate::iam::principal::Principal;
 use crate::minio;
 use crate::operation::Operation;
+pub use crate::pipeline::quota::UploadLedger;
 use crate::route::{Route, bucket_of_host};
 
 /// Returns the current TLS configuration of a port; `None` if the port is plain.
@@ -115,6 +116,8 @@ pub struct ServiceConfig {
     pub credentials: Credentials,
     /// The node's throttle of wrong credentials.
     pub throttle: Arc<Throttle>,
+    /// The bytes that the node's uploads in progress have reserved.
+    pub upload_ledger: Arc<UploadLedger>,
     /// The master keys that this node has.
     pub keys: Arc<KeyRing>,
     /// See [`TlsSource`].
@@ -150,6 +153,7 @@ pub struct Service {
     ids: RefCell<IdGenerator>,
     pub(crate) verifier: RefCell<Verifier>,
     throttle: Arc<Throttle>,
+    pub(crate) upload_ledger: Arc<UploadLedger>,
     policies: RefCell<LruCache<LoadedBucket>>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) balancer: Balancer,
@@ -198,6 +202,7 @@ impl Service {
             ids: RefCell::new(ids),
             verifier: RefCell::new(verifier),
             throttle: config.throttle,
+            upload_ledger: config.upload_ledger,
             policies: RefCell::new(LruCache::new(POLICY_CACHE_BYTES)),
             settings: config.settings,
             balancer: config.balancer,

@@ -38,6 +38,7 @@ const FILES: &[(&str, &str)] = &files![
     "pages/objects.js",
     "pages/overview.js",
     "pages/preview.js",
+    "pages/quotas.js",
     "pages/recovery.js",
     "pages/replication.js",
     "pages/rewind.js",

@@ -27,7 +27,7 @@ const OF_CLUSTERS: &[&str] = &[
     "pending-version-expires",
     "removal-of-an-older-version-not-logged",
     "command-in-a-snapshot-counts-as-cancelled",
-    "completion-over-a-kept-version-evades-the-quota",
+    "completed-upload-stays-counted",
     "disabled-rule-aborts-uploads",
     "dropped-pair-of-a-changed-key-still-signs",
     "encryption-settings-of-apply-outlive-a-snapshot",

@@ -66,6 +66,7 @@ pub const REACHED: &[&str] = &[
     "repair-group-interrupted",
     "shards-moved-together",
     "quota-exceeded",
+    "prefix-counted",
     "version-expired",
     "unfilled-segment-removed",
     "extent-file-not-grown-yet",

@@ -35,6 +35,7 @@ pub use overlay::Overlay;
 
 use super::catalog::access_key::KeyIndex;
 use super::catalog::usage::Usages;
+use super::catalog::usage::prefix::Prefixes;
 use super::cluster::index::Derived;
 use super::command::{Command, Outcome};
 use super::key;
@@ -107,6 +108,8 @@ pub struct Applier {
     /// `None` until loaded.
     pub(super) keys: Option<KeyIndex>,
     pub(super) usages: Usages,
+    /// Loaded together with `derived`.
+    pub(super) prefixes: Prefixes,
     pub(super) derived: Derived,
     /// The buckets whose change logs or consumers the last batch has changed.
     pub(crate) changed_logs: Vec<String>,

@@ -198,7 +198,9 @@ impl<R: Reader> Transaction<'_, R> {
 
         // Check the destination first, because the source may have a thousand rows.
         let (state, refused) = self.state_for_write(name, &bucket, precondition)?;
-        if let Some(refusal) = refused.or_else(|| self.refuse_object(&bucket, &version, &state)) {
+        if let Some(refusal) =
+            refused.or_else(|| self.refuse_object(name, &bucket, &version, &state))
+        {
             return Ok(refusal);
         }
 

@@ -8,7 +8,7 @@ use crate::state::key::{self, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, ConsumerRecord, EventKind, EventRecord, Record, Requester, VersionRecord,
+    BucketRecord, ConsumerRecord, EventKind, EventRecord, Record, Requester, Usage, VersionRecord,
 };
 
 /// The extent of a bucket's change log, and its readers.
@@ -150,6 +150,7 @@ impl<R: Reader> Transaction<'_, R> {
         let excess = (log.last - log.trimmed).saturating_sub(limit).min(2);
         engine::reach!("change-log-overflows", excess > 0);
         self.rows.put(key::event(bucket, sequence), event.to_row());
+        self.count_in_tenant(bucket, Usage::of_events(1));
         self.drop_oldest(bucket, excess)?;
         Ok(sequence)
     }
@@ -168,6 +169,7 @@ impl<R: Reader> Transaction<'_, R> {
         for sequence in first..first + count {
             self.rows.delete(key::event(bucket, sequence));
         }
+        self.count_in_tenant(bucket, -Usage::of_events(count));
         Ok(())
     }
 

@@ -20,6 +20,7 @@ use engine::shard::{BlobRef, ShardAddress};
 use crate::Result;
 use crate::error::corrupt;
 use crate::state::apply::{Applier, Transaction};
+use crate::state::catalog::usage::prefix::Prefixes;
 use crate::state::cluster::census::Census;
 use crate::state::cluster::topology::layout;
 use crate::state::key::RowKey;
@@ -334,6 +335,7 @@ impl<R: Reader> Transaction<'_, R> {
                 census,
                 ..Derived::default()
             };
+            self.applier.prefixes = Prefixes::load(&self.rows)?;
             self.reload_layout()?;
         }
         Ok(())

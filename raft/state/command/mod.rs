@@ -35,6 +35,7 @@ pub use super::catalog::object::command::{
 };
 pub use super::catalog::object::import::Import;
 pub use super::catalog::usage::ChangeUsage;
+pub use super::catalog::usage::prefix::{ChangePrefix, CountPrefix, PrefixRefusal};
 pub use super::changes::command::{
     ChangeTarget, ClaimConsumer, SaveConsumer, SteerConsumer, Steering, TrimLog, WatchBucket,
 };

@@ -23,7 +23,7 @@ use crate::Result;
 use crate::state::apply::{Change, Transaction};
 use crate::state::generation::{
     CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION, MINIO_GENERATION,
-    REWIND_GENERATION, SHARING_GENERATION,
+    QUOTA_GENERATION, REWIND_GENERATION, SHARING_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
@@ -253,7 +253,7 @@ commands! {
     ChangeKey(Box<ChangeKey>) = 39, since varies, AllCores, Internal, known, no_blob, described
         => transaction.change_key(*command, changes);
     /// Changes a bucket's quota, or completes its usage: [`Outcome::Done`].
-    ChangeUsage(ChangeUsage) = 40, since 8, Cluster, Internal, known, no_blob, described
+    ChangeUsage(ChangeUsage) = 40, since varies, Cluster, Internal, known, no_blob, described
         => transaction.change_usage(&command);
     /// Applies a lifecycle rule to a version or an upload: [`Outcome::Done`].
     Expire(Box<Expire>) = 41, since 8, Key(command), Internal, known, no_blob, undescribed
@@ -325,6 +325,12 @@ commands! {
     /// Drops the history of a span of time for an operator: [`Outcome::Done`].
     DropHistory(DropHistory) = 64, since REWIND_GENERATION, Bucket(command.bucket), Internal, known, no_blob, described
         => transaction.drop_history(&command, changes);
+    /// Creates, changes or deletes the record of a tenant or a folder: [`Outcome::Done`].
+    ChangePrefix(ChangePrefix) = 65, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, described
+        => Ok(transaction.change_prefix(&command));
+    /// Completes the usage of a tenant or a folder: [`Outcome::Done`].
+    CountPrefix(Box<CountPrefix>) = 66, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, undescribed
+        => Ok(transaction.count_prefix(&command));
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

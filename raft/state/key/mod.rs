@@ -291,6 +291,8 @@ pub fn check(node: u16) -> Vec<u8> {
 
 /// The prefix of the rows of the buckets' usage.
 pub const USAGES: &[u8] = b"susage";
+/// The prefix of the rows of the usage of tenants and folders.
+pub const PREFIXES: &[u8] = b"sprefix";
 /// The row of the clock that the lifecycle job last saw.
 pub const CLOCK: &[u8] = b"sclock";
 
@@ -481,6 +483,24 @@ pub enum RowKey<'a> {
     Snapshot(Name<'a>, u64),
     /// `x/`: the blob at a position in a version that has ended.
     RetainedBlob(Name<'a>, VersionIdentity, u16),
+}
+
+impl<'a> RowKey<'a> {
+    /// Returns the bucket and the key, if the row belongs to one key.
+    pub fn name(self) -> Option<Name<'a>> {
+        match self {
+            RowKey::Newest(name)
+            | RowKey::Version(name, _)
+            | RowKey::VersionPart(name, ..)
+            | RowKey::Null(name)
+            | RowKey::Alias(name, _)
+            | RowKey::Upload(name, _)
+            | RowKey::Part(name, ..)
+            | RowKey::Snapshot(name, _)
+            | RowKey::RetainedBlob(name, ..) => Some(name),
+            _ => None,
+        }
+    }
 }
 
 /// Returns the bucket and key of the object that a row with a blob belongs to.

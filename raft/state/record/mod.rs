@@ -35,7 +35,8 @@ pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType}
 pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
 pub use super::catalog::object::tag::{Tag, Tags};
 pub use super::catalog::storage_class::StorageClass;
-pub use super::catalog::usage::{Quota, Usage, UsageRecord};
+pub use super::catalog::usage::prefix::{PrefixRecord, QuotaPrefix};
+pub use super::catalog::usage::{FREE_METADATA_BYTES, Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{
     ListedFields, VersionIdentity, VersionKind, VersionPointer, VersionRecord, public_id,
     write_etag,

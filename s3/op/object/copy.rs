@@ -707,6 +707,10 @@ impl Source {
         checksum: ChecksumAlgorithm,
         customer_key: Option<&CustomerKey>,
     ) -> S3Result<Box<Received>> {
+        if ex.needs_reservation(self.size) {
+            Box::pin(ex.reserve_quota(self.size)).await?;
+        }
+
         let plan = Plan {
             md5: self.md5.is_none(),
             checksum: Some(checksum),

@@ -263,6 +263,10 @@ async fn store(
         if writer.received() + length as u64 > max_size {
             return Err(Code::EntityTooLarge.field("MaxSizeAllowed", max_size.to_string()));
         }
+        if ex.needs_reservation(writer.received()) {
+            Box::pin(ex.reserve_quota(writer.received())).await?;
+        }
+
         let mut content = &buffer.buffered()[..length];
         while !content.is_empty() {
             let space = writer.space().await?;

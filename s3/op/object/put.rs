@@ -2,17 +2,14 @@
 
 use std::sync::Arc;
 
-use raft::state::record::{Bytes16, VersionRecord, Versioning};
+use raft::state::record::{Bytes16, VersionRecord};
 
 use crate::conn::Reply;
-use crate::error::{Code, S3Result};
+use crate::error::S3Result;
 use crate::pipeline::receive::{self, NewObject, Received};
 use crate::pipeline::{Exchange, expiry, headers, import};
 use crate::request::encryption::{self, CustomerKey};
 use crate::request::{checksum, object_headers, tags};
-
-/// For a body of at least this many bytes, the quota is also checked before the body is read.
-const EARLY_QUOTA_BYTES: u64 = 16 << 20;
 
 /// Handles PutObject.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -26,11 +23,6 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
     }
     let (new_object, customer_key) = described?;
-    if let Some(size) = ex.body.declared_length()
-        && size >= EARLY_QUOTA_BYTES
-    {
-        Box::pin(check_quota(ex, size)).await?;
-    }
     let destination = new_object.destination(ex)?;
     let received =
         receive::receive(ex, destination, checksum::DEFAULT, customer_key.as_ref()).await?;
@@ -61,26 +53,6 @@ pub(crate) async fn describe(
         precondition,
     });
     Ok((new_object, customer_key))
-}
-
-/// Refuses a body that certainly exceeds the quota. The state machine makes the final check.
-async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
-    let usage = ex.service.metadata.usage(ex.bucket()?).await?;
-    if usage.allows(0, size) {
-        return Ok(());
-    }
-    // The bytes that the write may free. With suspended versioning they are not looked up, so the
-    // write passes.
-    let freed_bytes = match ex.bucket_record().await?.versioning() {
-        Versioning::Enabled => 0,
-        Versioning::Unversioned => ex.current_object().await?.map_or(0, |current| current.size),
-        Versioning::Suspended => size,
-    };
-    if usage.allows(0, size.saturating_sub(freed_bytes)) {
-        Ok(())
-    } else {
-        Err(Code::QuotaExceeded.into())
-    }
 }
 
 /// Commits a received body as the new object. Returns the version and the reply.

@@ -80,6 +80,12 @@ pub(crate) async fn receive(
     if size.is_some_and(|size| size > limits::OBJECT_PUT_BYTES_MAX) {
         return Err(too_large());
     }
+    if let Some(size) = size
+        && ex.needs_reservation(size)
+    {
+        Box::pin(ex.reserve_quota(size)).await?;
+    }
+
     let plan = Plan {
         md5: true,
         sha256: matches!(ex.payload, PayloadMode::Signed(_)),
@@ -164,6 +170,9 @@ async fn read_body_into(
                 writer.advance(count).await?;
                 if writer.received() > limits::OBJECT_PUT_BYTES_MAX {
                     return Err(too_large());
+                }
+                if ex.needs_reservation(writer.received()) {
+                    Box::pin(ex.reserve_quota(writer.received())).await?;
                 }
             }
             BodyEvent::Shrink => Box::pin(writer.park()).await?,

@@ -124,6 +124,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         balancer,
         credentials: credentials(),
         throttle: Arc::default(),
+        upload_ledger: Arc::default(),
         keys: Arc::default(),
         tls: Box::new(|_| None),
         log: Box::new(|_| {}),

@@ -28,6 +28,10 @@ pub(super) fn contents(state: &State) -> Result<Contents> {
                 .insert(name.clone(), bucket(report, usage)?);
         }
     }
+    for (prefix, report) in &state.prefixes {
+        let quota = super::quotas::export(report);
+        contents.quotas.insert(prefix.clone(), quota);
+    }
     for (name, report) in &state.keys {
         contents.keys.insert(name.clone(), key(report));
     }

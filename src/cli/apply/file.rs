@@ -25,9 +25,21 @@ pub struct Contents {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub buckets: BTreeMap<String, Bucket>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub quotas: BTreeMap<String, Quota>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<String, Key>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub targets: BTreeMap<String, Target>,
+}
+
+/// The limits of a tenant or a folder. Without any, its usage is only tracked.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Quota {
+    pub bytes: Option<Size>,
+    pub objects: Option<u64>,
+    pub buckets: Option<u64>,
+    pub history: Option<Size>,
 }
 
 /// A bucket. Each `Table` has the elements of S3's document.

@@ -10,6 +10,7 @@ mod elements;
 pub(super) mod export;
 mod file;
 mod plan;
+mod quotas;
 mod state;
 mod steps;
 

@@ -10,10 +10,10 @@ use hamster_node::error::Result;
 use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::bucket_and_prefix;
 
-use super::buckets;
 use super::file::{Contents, File, Key, Place, Target};
 use super::state::State;
 use super::steps::{Action, Plan};
+use super::{buckets, quotas};
 use crate::cli::access::key::parse_expiry;
 use crate::cli::values::parse_period_ms;
 
@@ -52,6 +52,7 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
             state,
         )?;
     }
+    plan_quotas(&mut plan, files, state)?;
     // A bucket has its retention before a key can write to it, and its policy may name the keys.
     for (name, (place, bucket)) in &buckets {
         buckets::plan_settings(&mut plan, place, name, bucket, state)?;
@@ -133,6 +134,16 @@ fn declared<'a, T>(
         }
     }
     Ok(all)
+}
+
+/// Adds the steps for tenants and folders. They precede the keys, so that no key can write before its quota exists.
+fn plan_quotas(plan: &mut Plan, files: &[File], state: &State) -> Result<()> {
+    let all = declared(files, "quotas", |contents| &contents.quotas)?;
+    let prefixes: Vec<&str> = all.keys().copied().collect();
+    for (prefix, (place, quota)) in &all {
+        quotas::plan_quota(plan, place, (prefix, quota), &prefixes, state)?;
+    }
+    Ok(())
 }
 
 fn plan_encryption(plan: &mut Plan, files: &[File], state: &State) -> Result<()> {

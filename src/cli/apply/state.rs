@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use hamster_node::admin::api::{
-    BucketReport, BucketRequest, Empty, GetStatus, KeyReport, ListTargets, ShowBucket,
-    StatusRequest, TargetReport, Tune, TuneRequest, UsageReport,
+    BucketReport, BucketRequest, Empty, GetStatus, KeyReport, ListTargets, PrefixReport,
+    ShowBucket, StatusRequest, TargetReport, Tune, TuneRequest, UsageReport,
 };
 use hamster_node::error::Result;
 
@@ -21,6 +21,8 @@ pub struct State {
     pub buckets: BTreeMap<String, BucketReport>,
     /// Also has the quotas of names without a bucket.
     pub usage: BTreeMap<String, UsageReport>,
+    /// The tenants and folders that are tracked.
+    pub prefixes: BTreeMap<String, PrefixReport>,
     pub keys: BTreeMap<String, KeyReport>,
     pub targets: BTreeMap<String, TargetReport>,
 }
@@ -36,6 +38,9 @@ impl State {
                 state.buckets.insert(name.clone(), bucket);
             }
             state.usage.insert(name, usage);
+        }
+        for report in quota::all_prefixes(remote)? {
+            state.prefixes.insert(report.prefix.clone(), report);
         }
         for key in key::all_keys(remote)?.keys {
             state.keys.insert(key.name.clone(), key);

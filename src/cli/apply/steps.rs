@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use hamster_node::admin::api::{
-    ChangeBucket, ChangeEncryption, ChangeHistory, ChangeQuota, CreateBucket, DeclaredKey,
-    DeclaredTarget, EncryptionRequest, HistoryRequest, KeyName, KeyRequest, NewBucket, Pair,
-    QuotaRequest, ReconcileKey, ReconcileTarget, RevokeKey, SettingRequest, TargetRequest,
+    ChangeBucket, ChangeEncryption, ChangeHistory, ChangePrefixQuota, ChangeQuota, CreateBucket,
+    DeclaredKey, DeclaredTarget, EncryptionRequest, HistoryRequest, KeyName, KeyRequest, NewBucket,
+    Pair, PrefixQuotaRequest, QuotaRequest, ReconcileKey, ReconcileTarget, RevokeKey,
+    SettingRequest, TargetRequest,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
@@ -27,6 +28,7 @@ pub enum Action {
     CreateBucket(NewBucket),
     Setting(SettingRequest),
     Quota(QuotaRequest),
+    PrefixQuota(PrefixQuotaRequest),
     History(HistoryRequest),
     Key(KeyRequest),
     Revoke(String),
@@ -67,6 +69,7 @@ impl Plan {
             Action::Encrypt
             | Action::CreateBucket(_)
             | Action::Quota(_)
+            | Action::PrefixQuota(_)
             | Action::History(_)
             | Action::Revoke(_) => 0,
         };
@@ -180,6 +183,7 @@ impl Step {
             Action::CreateBucket(request) => remote.call::<CreateBucket>(request).map(drop),
             Action::Setting(request) => remote.call::<ChangeBucket>(request).map(drop),
             Action::Quota(request) => remote.call::<ChangeQuota>(request).map(drop),
+            Action::PrefixQuota(request) => remote.call::<ChangePrefixQuota>(request).map(drop),
             Action::History(request) => remote.call::<ChangeHistory>(request).map(drop),
             Action::Key(key) => remote
                 .call::<ReconcileKey>(&DeclaredKey {

@@ -223,14 +223,22 @@ After a change of labels, shards move to restore their spread over zones and hos
     },
     Command {
         name: "quota",
-        summary: "Show the usage of buckets, or limit it",
+        summary: "Show the usage of buckets, tenants and folders, or limit it",
         description: "\
-Usage counts all versions and the parts of open uploads. A write that would exceed a quota gets
-403 QuotaExceeded. A quota belongs to the bucket's name: you can set it before creating the
-bucket, and it remains after the bucket is deleted.",
+A tenant, such as 'alice-*', is all buckets whose names begin with that prefix. A folder, such as
+home/alice/, is the keys of one bucket that begin with it. Naming either makes the cluster track
+its exact usage from then on, even without a limit. Tenants cannot be nested, and neither can
+folders.
+
+Versions, delete markers and open uploads count as objects. Versions, uploaded parts and the
+metadata beyond its first MiB count as bytes. A write that would exceed a quota gets 403
+QuotaExceeded, but an object can still be deleted. A quota belongs to its name: you can set it
+before creating a bucket, and it remains after the bucket is deleted.",
         examples: &[
             "hamster quota --data-dir /var/lib/hamster",
             "hamster quota photos --bytes 500GiB --objects none",
+            "hamster quota 'alice-*' --bytes 2TiB --buckets 20",
+            "hamster quota home/alice/",
         ],
         flags: quota::Flags::augment_args,
         run: |matches, out| quota::run(flags(matches)?, out),

@@ -43,6 +43,9 @@ pub use super::minio::{
     MinioUserRequest,
 };
 pub use super::owners::BlobOwner;
+pub use super::prefix_quota::{
+    PrefixName, PrefixPage, PrefixPageRequest, PrefixQuotaRequest, PrefixReport,
+};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::recovery::{
@@ -61,8 +64,8 @@ pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
     Admin, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure,
-    history, keys, locate, minio, progress, quota, recovery, settings, status, targets, token,
-    topology, trace,
+    history, keys, locate, minio, prefix_quota, progress, quota, recovery, settings, status,
+    targets, token, topology, trace,
 };
 pub use crate::changes::targets::{
     KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
@@ -405,6 +408,15 @@ operations! {
     ListHistory = 131: ListHistoryRequest => HistoryPage, TIMEOUT, history::changes::list, Operate;
     /// Drops the next records of a span of a bucket's history.
     DropHistory = 133: DropRequest => DropReport, TIMEOUT, history::drop_span, Local;
+    /// Starts to track the usage of a tenant or a folder, and changes the given limits.
+    ChangePrefixQuota = 151: PrefixQuotaRequest => PrefixReport, TIMEOUT, prefix_quota::change,
+        Operate;
+    /// Reports the usage and the limits of a tenant or a folder that is tracked.
+    ShowPrefixQuota = 153: PrefixName => PrefixReport, TIMEOUT, prefix_quota::show, Observe;
+    /// Lists one page of the tenants and folders that are tracked.
+    ListPrefixQuotas = 155: PrefixPageRequest => PrefixPage, TIMEOUT, prefix_quota::list, Observe;
+    /// Removes the limits of a tenant or a folder, and stops tracking its usage.
+    RemovePrefixQuota = 157: PrefixName => Empty, TIMEOUT, prefix_quota::remove, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {

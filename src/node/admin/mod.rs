@@ -26,6 +26,7 @@ pub(crate) mod minio;
 mod owners;
 mod parts;
 mod peers;
+mod prefix_quota;
 mod progress;
 mod quota;
 mod recovery;

@@ -27,7 +27,7 @@ pub struct QuotaRequest {
     /// The limit in bytes.
     #[prost(uint64, optional, tag = "2")]
     pub bytes: Option<u64>,
-    /// The limit in object versions.
+    /// The limit of versions, delete markers and open uploads together.
     #[prost(uint64, optional, tag = "3")]
     pub objects: Option<u64>,
 }
@@ -63,7 +63,7 @@ pub struct UsageReport {
     /// The bucket's limit in bytes.
     #[prost(uint64, optional, tag = "5")]
     pub quota_bytes: Option<u64>,
-    /// The bucket's limit in object versions.
+    /// The bucket's limit of versions, delete markers and open uploads together.
     #[prost(uint64, optional, tag = "6")]
     pub quota_objects: Option<u64>,
     /// No bucket has this name now. The next bucket with this name gets the quota.
@@ -78,6 +78,21 @@ pub struct UsageReport {
     /// The limit of that size, bytes.
     #[prost(uint64, optional, tag = "10")]
     pub history_limit_bytes: Option<u64>,
+    /// The bucket's delete markers.
+    #[prost(uint64, optional, tag = "11")]
+    pub delete_markers: Option<u64>,
+    /// The bucket's open uploads.
+    #[prost(uint64, optional, tag = "12")]
+    pub uploads: Option<u64>,
+    /// The size of the bucket's metadata, bytes. Its first MiB does not count towards the quota.
+    #[prost(uint64, optional, tag = "13")]
+    pub metadata_bytes: Option<u64>,
+    /// The bytes that count towards `quota_bytes`.
+    #[prost(uint64, optional, tag = "14")]
+    pub charged_bytes: Option<u64>,
+    /// The number that counts towards `quota_objects`.
+    #[prost(uint64, optional, tag = "15")]
+    pub charged_objects: Option<u64>,
 }
 
 /// The request of [`super::api::ListUsage`]. Field numbers are frozen.
@@ -107,7 +122,10 @@ fn report(bucket: String, record: UsageRecord) -> UsageReport {
         is_counted,
         quota,
         history,
+        is_metadata_counted,
     } = record;
+    let usage = usage.at_least_zero();
+
     UsageReport {
         bucket,
         objects: is_counted.then_some(usage.objects),
@@ -116,6 +134,11 @@ fn report(bucket: String, record: UsageRecord) -> UsageReport {
         quota_bytes: Some(quota.bytes).filter(|limit| *limit > 0),
         quota_objects: Some(quota.objects).filter(|limit| *limit > 0),
         is_absent: false,
+        delete_markers: is_metadata_counted.then_some(usage.delete_markers),
+        uploads: is_metadata_counted.then_some(usage.uploads),
+        metadata_bytes: is_metadata_counted.then_some(usage.metadata_bytes),
+        charged_bytes: is_counted.then_some(usage.charged_bytes()),
+        charged_objects: is_counted.then_some(usage.charged_objects()),
         history_window_s: None,
         history_bytes: history.map(|history| history.bytes),
         history_limit_bytes: history
@@ -145,7 +168,7 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
             bucket: bucket.clone(),
             quota_bytes: bytes,
             quota_objects: objects,
-            initial: None,
+            ..ChangeUsage::default()
         };
         match admin.commit(CommandKind::ChangeUsage(change)).await? {
             Outcome::Done => {}

@@ -1,18 +1,21 @@
-//! Publishes the usage of the fullest buckets and the state of all histories, and counts the contents of the buckets that version 0.2 has created.
+//! Publishes the usage of the fullest buckets, tenants and folders, and the state of all histories. On the leader, it also
+//! counts the contents that are older than their usage record.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{Instant, now};
-use raft::state::command::{ChangeUsage, CommandKind};
-use raft::state::record::UsageRecord;
+use raft::state::generation::QUOTA_GENERATION;
+use raft::state::record::{HistoryRecord, Quota, QuotaPrefix, Usage};
 
 use super::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::{HistoryStats, JobProgress};
 
 /// The number of buckets that have metrics.
 const SHOWN_BUCKETS: usize = 100;
+/// The number of tenants and folders that have metrics.
+const SHOWN_PREFIXES: usize = 1000;
 /// The least time between two scans of the buckets.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The pause is at least this multiple of a scan's duration.
@@ -34,81 +37,111 @@ impl BucketUsage {
             due: now(),
         }
     }
+
+    /// Publishes the usage and the histories of the buckets. Returns the buckets that must be counted.
+    async fn publish_buckets(&self) -> raft::Result<Vec<String>> {
+        let metadata = &self.context.metadata;
+        let tracks_metadata = metadata.generation() >= QUOTA_GENERATION;
+        let mut shown = Vec::new();
+        let mut uncounted = Vec::new();
+        let mut histories = Vec::new();
+
+        let mut after = String::new();
+        loop {
+            let page = metadata.bucket_states(&after).await?;
+            let Some(last) = page.last() else { break };
+            after.clone_from(&last.record.name);
+
+            for bucket in page {
+                let name = bucket.record.name;
+                let usage = bucket.usage;
+                if let Some(record) = usage.history {
+                    histories.push(HistoryStats {
+                        bucket: name.clone(),
+                        window_s: bucket.record.history_window_s,
+                        record,
+                        has_incomplete_rewind: bucket.rewind.is_some_and(|it| it.is_incomplete()),
+                    });
+                }
+                if !usage.is_counted || (tracks_metadata && !usage.is_metadata_counted) {
+                    uncounted.push(name.clone());
+                }
+                if usage.is_counted {
+                    shown.push((name, usage));
+                }
+            }
+            shown.sort_by_key(|(_, it)| rank(it.usage, it.quota, it.history));
+            shown.truncate(SHOWN_BUCKETS);
+        }
+
+        self.context.registry.publish_buckets(shown);
+        self.context.registry.publish_histories(histories);
+        Ok(uncounted)
+    }
+
+    /// Publishes the usage of the tenants and folders. Returns those that must be counted.
+    async fn publish_prefixes(&self) -> raft::Result<Vec<QuotaPrefix>> {
+        let mut shown = Vec::new();
+        let mut uncounted = Vec::new();
+
+        let mut after = None;
+        loop {
+            let page = self.context.metadata.prefixes(after.as_ref()).await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.quota_prefix()?);
+
+            for record in page {
+                if record.is_counted {
+                    shown.push(record);
+                } else {
+                    uncounted.push(record.quota_prefix()?);
+                }
+            }
+            shown.sort_by_cached_key(|it| rank(it.usage, it.quota, None));
+            shown.truncate(SHOWN_PREFIXES);
+        }
+
+        self.context.registry.publish_prefixes(shown);
+        Ok(uncounted)
+    }
 }
 
-/// Returns a bucket's sort key. Buckets that use at least half of a quota come first, fullest
-/// first. The rest follow, largest first.
-fn rank(record: &UsageRecord) -> Reverse<(u128, u64)> {
-    let by_bytes = percent_if_half_full(record.usage.bytes(), record.quota.bytes);
-    let by_objects = percent_if_half_full(record.usage.objects, record.quota.objects);
-    let fullest = by_bytes.max(by_objects);
-    let history = record.history.unwrap_or_default();
-    let fullest = fullest.max(percent_if_half_full(history.bytes, history.limit_bytes));
-    Reverse((
-        fullest.unwrap_or(0),
-        record.usage.bytes().saturating_add(history.bytes),
-    ))
-}
+/// Returns a sort key. The records that use at least half of a limit come first, fullest first. The rest follow, largest first.
+fn rank(usage: Usage, quota: Quota, history: Option<HistoryRecord>) -> Reverse<(u64, u64)> {
+    let history = history.unwrap_or_default();
+    let mut ratio = quota.used_ratio(usage).unwrap_or(0.0);
+    if history.limit_bytes > 0 {
+        ratio = ratio.max(history.bytes as f64 / history.limit_bytes as f64);
+    }
 
-/// Returns the used percentage of a quota; `None` if it is below 50, or there is no quota.
-fn percent_if_half_full(used: u64, limit: u64) -> Option<u128> {
-    let percent = (u128::from(used) * 100).checked_div(limit.into())?;
-    (percent >= 50).then_some(percent)
+    let percent = if ratio >= 0.5 { ratio * 100.0 } else { 0.0 };
+    let bytes = usage.at_least_zero().charged_bytes();
+    Reverse((percent as u64, bytes.saturating_add(history.bytes)))
 }
 
 impl Job for BucketUsage {
     const NAME: &'static str = "usage";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let Context {
-            metadata, registry, ..
-        } = &self.context;
         let began = now();
         if began < self.due {
             return Ok(Next::Idle);
         }
-        let mut shown = Vec::new();
-        let mut uncounted = Vec::new();
-        let mut histories = Vec::new();
-        let mut after = String::new();
-        loop {
-            let page = metadata.bucket_states(&after).await?;
-            let Some(last) = page.last() else { break };
-            after.clone_from(&last.record.name);
-            for bucket in page {
-                if let Some(record) = bucket.usage.history {
-                    histories.push(HistoryStats {
-                        bucket: bucket.record.name.clone(),
-                        window_s: bucket.record.history_window_s,
-                        record,
-                        has_incomplete_rewind: bucket.rewind.is_some_and(|it| it.is_incomplete()),
-                    });
-                }
-                if bucket.usage.is_counted {
-                    shown.push((bucket.record.name, bucket.usage))
-                } else {
-                    uncounted.push(bucket.record.name)
-                }
-            }
-            shown.sort_by_key(|(_, record)| rank(record));
-            shown.truncate(SHOWN_BUCKETS);
-        }
-        registry.publish_buckets(shown);
-        registry.publish_histories(histories);
+
+        let uncounted_buckets = self.publish_buckets().await?;
+        let uncounted_prefixes = self.publish_prefixes().await?;
         self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
-        for bucket in uncounted {
-            if !self.group.is_leader() {
-                continue;
-            }
+
+        // Stop between two counts once the metrics are due again. An upgraded cluster may have thousands of buckets to count.
+        let metadata = &self.context.metadata;
+        let may_count = || self.group.is_leader() && now() < self.due;
+        for prefix in uncounted_prefixes.iter().take_while(|_| may_count()) {
             let _busy = progress.busy();
-            let initial = Some(metadata.initial_usage(&bucket).await?);
-            metadata
-                .commit(CommandKind::ChangeUsage(ChangeUsage {
-                    bucket,
-                    initial,
-                    ..ChangeUsage::default()
-                }))
-                .await?;
+            metadata.count_prefix(prefix).await?;
+        }
+        for bucket in uncounted_buckets.iter().take_while(|_| may_count()) {
+            let _busy = progress.busy();
+            metadata.count_bucket(bucket).await?;
         }
         Ok(Next::Idle)
     }

@@ -532,6 +532,7 @@ fn open_s3(
         balancer,
         credentials,
         throttle: shared.throttle.clone(),
+        upload_ledger: shared.upload_ledger.clone(),
         keys: plan.keys.clone(),
         tls: Box::new(tls),
         log: Box::new(log),

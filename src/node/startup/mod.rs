@@ -221,6 +221,8 @@ pub struct NodeContext {
     pub has_wrong_credential: Arc<AtomicBool>,
     /// The failed authentications of the S3 port.
     pub throttle: Arc<s3::accept::Throttle>,
+    /// The bytes that the uploads in progress on all cores have reserved under their quotas.
+    pub upload_ledger: Arc<s3::service::UploadLedger>,
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
     /// Carries the requests of `mc admin` to core 0.
@@ -304,6 +306,7 @@ impl NodeContext {
             start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
             throttle: Arc::default(),
+            upload_ledger: Arc::default(),
             tracer: Arc::default(),
             minio_admin: Default::default(),
             opened: AtomicUsize::new(0),

@@ -143,6 +143,8 @@ OPERATE = [
     ("revoke-key", {}),
     ("change-quota", {"bucket": BUCKET, "bytes": 0}),
     ("change-history", {"bucket": BUCKET, "limit_bytes": 0}),
+    ("change-prefix-quota", {"prefix": "team-*"}),
+    ("remove-prefix-quota", {"prefix": "team-*"}),
 ]
 LOCAL = [
     ("remove", {}),

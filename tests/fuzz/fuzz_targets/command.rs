@@ -139,6 +139,8 @@ fn squeeze(command: &mut Command) {
         }
         Some(CommandKind::ChangeEncryption(c)) => c.to.master %= 4,
         Some(CommandKind::ChangeUsage(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::ChangePrefix(c)) => squeeze_prefix(&mut c.prefix),
+        Some(CommandKind::CountPrefix(c)) => squeeze_prefix(&mut c.prefix),
         Some(CommandKind::SaveLifecycle(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::Expire(c)) => {
             squeeze_object(&mut c.bucket, &mut c.key);
@@ -238,6 +240,12 @@ fn squeeze_name(text: &mut String) {
     if is_valid && let Some(first) = text.bytes().next() {
         *text = char::from(b'a' + first % 4).into();
     }
+}
+
+fn squeeze_prefix(prefix: &mut String) {
+    let suffix = ["*", "/a/"][prefix.len() % 2];
+    squeeze_name(prefix);
+    prefix.push_str(suffix);
 }
 
 fn squeeze_object(bucket: &mut String, key: &mut String) {

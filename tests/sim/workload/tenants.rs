@@ -13,8 +13,9 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, spawn};
 use hamster_node::admin::api::{
-    ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions, QuotaRequest,
-    RevokeKey, RotateAccessKey, RotateRequest,
+    ChangePrefixQuota, ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions,
+    PrefixName, PrefixQuotaRequest, QuotaRequest, RemovePrefixQuota, RevokeKey, RotateAccessKey,
+    RotateRequest,
 };
 use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
@@ -98,6 +99,7 @@ impl Tenants {
             spawn(self.clone().watch_versions_expire()),
             spawn(self.clone().watch_kept_upload()),
             spawn(self.clone().watch_suspended_bucket()),
+            spawn(self.clone().track_prefixes()),
         ];
         self.fill_quota().await;
         for task in tasks {
@@ -337,6 +339,28 @@ impl Tenants {
                 return self.shared.violation(
                     "lifecycle: an expiry has made an older version current".to_owned(),
                 );
+            }
+        }
+    }
+
+    /// Starts and stops tracking a tenant of all buckets and a folder, while the other clients write to them.
+    async fn track_prefixes(self: Rc<Self>) {
+        let mut random = control::random();
+        let folder = "expiring/old/";
+        while self.pause(8000).await {
+            let prefix = if random.one_in(2) { "*" } else { folder }.to_owned();
+
+            // The calls may fail. `check/usage.rs` examines whatever has been counted at the end.
+            if random.one_in(4) {
+                let _ = self
+                    .admin::<RemovePrefixQuota>(&PrefixName { prefix })
+                    .await;
+            } else {
+                let request = PrefixQuotaRequest {
+                    prefix,
+                    ..PrefixQuotaRequest::default()
+                };
+                let _ = self.admin::<ChangePrefixQuota>(&request).await;
             }
         }
     }

@@ -15,6 +15,7 @@ mod members;
 mod multipart;
 mod objects;
 mod plain_settings;
+mod quotas;
 mod random;
 mod replicas;
 mod rewinds;

@@ -216,7 +216,7 @@ fn a_quota_holds_within_a_batch_and_allows_writes_that_add_nothing() {
         Usage {
             objects: 1,
             object_bytes: 10,
-            part_bytes: 0
+            ..Usage::default()
         }
     );
 }
@@ -238,11 +238,11 @@ fn the_contents_of_an_older_bucket_are_added_once() {
     );
     world.run(delete("a", Selector::Current(true), 3));
     assert!(!usage(&world).is_counted);
-    let initial = Some(Usage {
+    let initial = Some(Box::new(Usage {
         objects: 2,
         object_bytes: 20,
-        part_bytes: 0,
-    });
+        ..Usage::default()
+    }));
     world.run_all(vec![
         change_usage(ChangeUsage {
             initial,
@@ -255,7 +255,7 @@ fn the_contents_of_an_older_bucket_are_added_once() {
         Usage {
             objects: 1,
             object_bytes: 10,
-            part_bytes: 0
+            ..Usage::default()
         }
     );
 }
@@ -364,7 +364,7 @@ fn a_name_without_a_bucket_can_have_a_quota_once_every_member_allows_that() {
         },
     );
     let count = change_usage(ChangeUsage {
-        initial: Some(Usage::default()),
+        initial: Some(Box::default()),
         ..ChangeUsage::default()
     });
     assert_eq!(world.run(count), Outcome::NoSuchBucket);

@@ -14,7 +14,8 @@ use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketLock, BucketRecord, HistoryRecord, PartRecord, PlainSetting, Record, Versioning,
+    BucketLock, BucketRecord, HistoryRecord, PartRecord, PlainSetting, Record, StoredSetting,
+    Usage, Versioning,
 };
 use crate::{Error, Result};
 
@@ -70,6 +71,10 @@ impl<R: Reader> Transaction<'_, R> {
             ..Default::default()
         };
 
+        if !self.bucket_fits_quota(None, &record) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+
         let outcome = self.put_bucket(record, changes)?;
         if outcome == Outcome::Done {
             self.totals().buckets += 1;
@@ -97,6 +102,10 @@ impl<R: Reader> Transaction<'_, R> {
         let mut bucket = BucketRecord::clone(&old);
         let has_plain_settings = self.has_plain_settings();
         let kind = setting.kind();
+        if !self.setting_fits_quota(&old, &setting) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+
         match setting {
             Setting::Versioning(state) => match Versioning::try_from(state) {
                 Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
@@ -171,6 +180,28 @@ impl<R: Reader> Transaction<'_, R> {
         self.replace_bucket(&old, bucket, changes)
     }
 
+    /// Whether the quota of a bucket's tenant has room for a setting. Only the settings that can be large are checked. A
+    /// policy is not among them, so that a restriction is never refused.
+    fn setting_fits_quota(&self, old: &BucketRecord, setting: &Setting) -> bool {
+        let mut new = old.clone();
+        match setting.clone() {
+            Setting::Plain(StoredSetting {
+                setting: Some(plain),
+            }) => new.set_plain(plain),
+            Setting::Lifecycle(lifecycle) if !lifecycle.rules.is_empty() => {
+                new.lifecycle = Some(lifecycle)
+            }
+            Setting::Notifications(notifications) if !notifications.rules.is_empty() => {
+                new.notifications = Some(notifications)
+            }
+            Setting::Replication(replication) if !replication.rules.is_empty() => {
+                new.replication = Some(replication)
+            }
+            _ => return true,
+        }
+        self.bucket_fits_quota(Some(old), &new)
+    }
+
     /// Stores the changed record of a bucket, with a new access version if it needs one.
     pub(crate) fn replace_bucket(
         &mut self,
@@ -235,6 +266,11 @@ impl<R: Reader> Transaction<'_, R> {
         if self.has_plain_settings() {
             record.convert_legacy_settings();
         }
+
+        let old = self.bucket_record(&record.name)?;
+        let old_usage = old.as_deref().map(Usage::of_bucket).unwrap_or_default();
+        self.count_in_tenant(&record.name, Usage::of_bucket(&record) - old_usage);
+
         self.rows.put(row, record.to_row());
         let record = Arc::new(record);
         self.cache_bucket(&record.name, Some(record.clone()));
@@ -291,7 +327,7 @@ impl<R: Reader> Transaction<'_, R> {
                         }),
                         _ => {}
                     }
-                    rows.push(row.to_vec());
+                    rows.push((row.to_vec(), Usage::of_row(row, value)?));
                     if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
                         return Ok(ControlFlow::Break(()));
                     }
@@ -301,7 +337,11 @@ impl<R: Reader> Transaction<'_, R> {
         if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
             return Ok(Outcome::BucketNotEmpty);
         }
-        for row in rows {
+
+        for (row, usage) in rows {
+            if let Some(key) = key::decode(&row)?.name() {
+                self.count_in_prefixes(key, -usage);
+            }
             self.rows.delete(row);
         }
         for (owner, blob) in blobs {
@@ -312,6 +352,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.totals().buckets = self.totals().buckets.saturating_sub(1);
         self.cache_bucket(name, None);
         self.end_usage(name);
+        self.count_in_tenant(name, -Usage::of_bucket(&bucket));
         self.end_readers(&bucket)?;
         changes.push(Change::Bucket {
             name: name.to_owned(),

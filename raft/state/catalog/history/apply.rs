@@ -4,6 +4,7 @@ use super::changes::{Effect, RecordedChange, SnapshotFields};
 use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SealHistory};
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::usage::charge::snapshot_bytes;
 use crate::state::catalog::version::apply::owner_of_blob;
 use crate::state::command::{HistoryRefusal, Outcome};
 use crate::state::generation::{CALLER_GENERATION, REWIND_GENERATION};
@@ -11,7 +12,7 @@ use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::record::{
     BlobRecord, BucketRecord, Caller, CallerKind, EventKind, HistoryRecord, Record, RetainedBlob,
-    VersionKind, VersionRecord,
+    Usage, VersionKind, VersionRecord,
 };
 
 /// Returns the value of the snapshot of a key with this newest version.
@@ -30,11 +31,6 @@ pub(super) fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
         },
     };
     snapshot.to_row()
-}
-
-/// Returns what a snapshot counts towards [`HistoryRecord::bytes`].
-pub(super) fn snapshot_bytes(row: &[u8], value: &[u8]) -> u64 {
-    (row.len() + value.len()) as u64
 }
 
 pub(super) const fn refused(why: HistoryRefusal) -> Result<Outcome> {
@@ -89,7 +85,12 @@ impl<R: Reader> Transaction<'_, R> {
         let value = match &existing {
             None => Some(snapshot_of(newest)),
             Some(existing) if self.outranks_change_in(existing, kind)? => {
-                history.count(snapshot_bytes(&row, existing), u64::wrapping_sub);
+                self.count_history(
+                    name,
+                    &mut history,
+                    snapshot_bytes(&row, existing),
+                    u64::wrapping_sub,
+                );
                 Some(VersionRecord::from_row(existing)?.to_row())
             }
             Some(_) => None,
@@ -100,7 +101,12 @@ impl<R: Reader> Transaction<'_, R> {
                 let kind = kind.into();
                 RecordedChange { kind, caller }.append_to(&mut value);
             }
-            history.count(snapshot_bytes(&row, &value), u64::wrapping_add);
+            self.count_history(
+                name,
+                &mut history,
+                snapshot_bytes(&row, &value),
+                u64::wrapping_add,
+            );
             self.rows.put(row, value);
         }
 
@@ -154,10 +160,22 @@ impl<R: Reader> Transaction<'_, R> {
             };
             self.move_owner(|| owner_of_blob(name, version, position), row.clone(), blob)?;
             self.rows.put(row, retained.to_row());
-            history.count(blob.size, u64::wrapping_add);
+            self.count_history(name, &mut history, blob.size, u64::wrapping_add);
         }
         self.set_history(name.bucket(), Some(history));
         Ok(true)
+    }
+
+    /// Adds a row of a key's history to the counts of its bucket, tenant and folder, or subtracts it.
+    pub(super) fn count_history(
+        &mut self,
+        name: Name<'_>,
+        history: &mut HistoryRecord,
+        bytes: u64,
+        change: fn(u64, u64) -> u64,
+    ) {
+        history.count(bytes, change);
+        self.count_in_prefixes(name, Usage::of_history(change(0, bytes)));
     }
 
     /// Whether a key's snapshot of a second shows no object.
@@ -259,7 +277,12 @@ impl<R: Reader> Transaction<'_, R> {
                     if name.bucket() == bucket.name && second < history.oldest_s =>
                 {
                     if let Some(value) = self.rows.get(row)? {
-                        history.count(snapshot_bytes(row, &value), u64::wrapping_sub);
+                        self.count_history(
+                            name,
+                            &mut history,
+                            snapshot_bytes(row, &value),
+                            u64::wrapping_sub,
+                        );
                         self.rows.delete(row.clone());
                     }
                 }
@@ -268,7 +291,7 @@ impl<R: Reader> Transaction<'_, R> {
                         && retained.until_s < history.oldest_s
                     {
                         engine::reach!("history-expired");
-                        self.release_retained(row, &retained, &mut history, changes)?;
+                        self.release_retained(name, row, &retained, &mut history, changes)?;
                     }
                 }
                 _ => {}
@@ -295,8 +318,18 @@ impl<R: Reader> Transaction<'_, R> {
             match key::decode(row) {
                 Ok(RowKey::Snapshot(name, _)) if name.bucket() == bucket.name => {
                     if let Some(value) = self.rows.get(row)? {
-                        history.count(snapshot_bytes(row, &value), u64::wrapping_sub);
-                        history.count(snapshot_bytes(row, &blank), u64::wrapping_add);
+                        self.count_history(
+                            name,
+                            &mut history,
+                            snapshot_bytes(row, &value),
+                            u64::wrapping_sub,
+                        );
+                        self.count_history(
+                            name,
+                            &mut history,
+                            snapshot_bytes(row, &blank),
+                            u64::wrapping_add,
+                        );
                         self.rows.put(row.clone(), blank.clone());
                     }
                 }
@@ -306,7 +339,7 @@ impl<R: Reader> Transaction<'_, R> {
                     };
                     // The version may have ended after the key's snapshots were purged.
                     if self.is_purged(name, retained.until_s)? {
-                        self.release_retained(row, &retained, &mut history, changes)?;
+                        self.release_retained(name, row, &retained, &mut history, changes)?;
                     }
                 }
                 _ => {}
@@ -318,12 +351,13 @@ impl<R: Reader> Transaction<'_, R> {
 
     pub(super) fn release_retained(
         &mut self,
+        name: Name<'_>,
         row: &[u8],
         retained: &RetainedBlob,
         history: &mut HistoryRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        history.count(retained.blob.size, u64::wrapping_sub);
+        self.count_history(name, history, retained.blob.size, u64::wrapping_sub);
         self.rows.delete(row.to_vec());
         self.release(|| row.to_vec(), &retained.blob, changes)
     }

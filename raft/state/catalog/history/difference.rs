@@ -2,10 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use super::apply::{snapshot_bytes, snapshot_of};
+use super::apply::snapshot_of;
 use super::changes::{Effect, KeyChange, SnapshotFields};
 use crate::Result;
 use crate::error::corrupt;
+use crate::state::catalog::usage::charge::snapshot_bytes;
 use crate::state::catalog::version::apply::target_of;
 use crate::state::command::Precondition;
 use crate::state::key::{self, Name, RowKey};

@@ -257,7 +257,9 @@ impl<R: Reader> Transaction<'_, R> {
     ) -> Result<Outcome> {
         let mut version = earlier.restored_in(bucket, version_id);
         let (state, refused) = self.state_for_write(name, bucket, None)?;
-        if let Some(refusal) = refused.or_else(|| self.refuse_object(bucket, &version, &state)) {
+        if let Some(refusal) =
+            refused.or_else(|| self.refuse_object(name, bucket, &version, &state))
+        {
             return Ok(refusal);
         }
 

@@ -5,11 +5,12 @@
 //! - A snapshot stays while an earlier snapshot of the same version exists. A version's retained blobs are released with
 //!   its last snapshot, so that snapshot must not be deleted before the earlier ones.
 
-use super::apply::{refused, snapshot_bytes};
+use super::apply::refused;
 use super::command::DropHistory;
 use super::difference::first_snapshot;
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::usage::charge::snapshot_bytes;
 use crate::state::command::{HistoryRefusal, Outcome};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
@@ -64,7 +65,12 @@ impl<R: Reader> Transaction<'_, R> {
                     if let Some(value) = self.rows.get(row)?
                         && self.serves_only(span, name, second, &value)?
                     {
-                        history.count(snapshot_bytes(row, &value), u64::wrapping_sub);
+                        self.count_history(
+                            name,
+                            &mut history,
+                            snapshot_bytes(row, &value),
+                            u64::wrapping_sub,
+                        );
                         self.rows.delete(row.clone());
                     }
                 }
@@ -74,7 +80,7 @@ impl<R: Reader> Transaction<'_, R> {
                         && self.is_purged(name, retained.until_s)?
                     {
                         engine::reach!("history-dropped");
-                        self.release_retained(row, &retained, &mut history, changes)?;
+                        self.release_retained(name, row, &retained, &mut history, changes)?;
                     }
                 }
                 _ => {}

@@ -13,13 +13,13 @@ use crate::state::apply::{Change, Transaction};
 use crate::state::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart,
 };
-use crate::state::generation::is_legacy;
+use crate::state::generation::{QUOTA_GENERATION, is_legacy};
 use crate::state::key::{self, MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
     BlobRecord, Bytes16, Checksum, ChecksumSpec, EventKind, PartRecord, Record, UploadRecord,
-    VersionKind, VersionRecord,
+    Usage, VersionKind, VersionRecord,
 };
 
 /// The maximum size of an object, bytes: 10,000 parts of 5 GiB.
@@ -50,7 +50,16 @@ impl<R: Reader> Transaction<'_, R> {
         if upload.grants != 0 && !bucket.has_acls() {
             return Ok(Outcome::AclsDisabled);
         }
+        let charge = Usage::of_upload(name, upload);
+        if !self.fits_quota(name, charge) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+
         self.clear_delete_fence(&bucket, changes)?;
+        if self.has_generation(QUOTA_GENERATION) {
+            self.count_usage(name, charge);
+        }
+
         let mut stored = upload.clone();
         // If the proposer's clock is behind, a lifecycle rule would abort the upload early.
         if !is_legacy(self.applier.derived.generation) && upload.created_ms < self.now_ms {
@@ -118,15 +127,15 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Whether a bucket's quota allows a part of `size` bytes in place of the `replaced` one.
+    /// Whether the quotas allow a part of `size` bytes in place of the `replaced` one.
     pub(crate) fn part_fits_quota(
         &self,
         name: Name<'_>,
         size: u64,
         replaced: Option<&PartRecord>,
     ) -> bool {
-        let replaced_bytes = replaced.map_or(0, |replaced| replaced.size);
-        self.fits_quota(name.bucket(), 0, size.saturating_sub(replaced_bytes))
+        let freed = replaced.map(|replaced| Usage::of_part(name, replaced.size));
+        self.fits_quota(name, Usage::of_part(name, size) - freed.unwrap_or_default())
     }
 
     /// Writes and indexes the row of a part, and releases the part that it replaces.
@@ -140,11 +149,11 @@ impl<R: Reader> Transaction<'_, R> {
     ) -> Result<()> {
         if let Some(replaced) = replaced {
             engine::reach!("part-replaced");
-            self.count_part(name.bucket(), replaced.size, u64::wrapping_sub);
+            self.count_usage(name, -Usage::of_part(name, replaced.size));
             self.release(|| row.clone(), &replaced.blob, changes)?;
         }
 
-        self.count_part(name.bucket(), part.size, u64::wrapping_add);
+        self.count_usage(name, Usage::of_part(name, part.size));
         self.index_blob(row.clone(), &part.blob)?;
         self.rows.put(row, part.to_row());
         Ok(())
@@ -161,8 +170,12 @@ impl<R: Reader> Transaction<'_, R> {
         if self.bucket(&command.bucket)?.is_none() {
             return Ok(Outcome::NoSuchBucket);
         }
-        if self.rows.get(&name.upload(command.upload_id))?.is_none() {
+        let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {
             return Ok(Outcome::NoSuchUpload);
+        };
+
+        if self.has_generation(QUOTA_GENERATION) {
+            self.count_usage(name, -Usage::of_upload(name, &upload));
         }
         let parts = self.parts(name, command.upload_id)?;
         self.end_upload(name, command.upload_id, &parts, |_| true, changes)?;
@@ -196,14 +209,23 @@ impl<R: Reader> Transaction<'_, R> {
             Ok(chosen_parts) => chosen_parts,
             Err(refused) => return Ok(refused),
         };
+        let upload_usage = Usage::of_upload(name, &upload);
         let version = match assemble(command, upload, &chosen_parts) {
             Ok(version) => version,
             Err(refused) => return Ok(refused),
         };
-        // The parts' bytes already count towards the quota.
-        if !self.object_fits_quota(&command.bucket, 0, state.replaced()) {
+
+        // The upload and its parts count already. So the growth is 0, except before generation 10, when uploads did not count.
+        let mut freed = upload_usage + state.replaced_usage(name);
+        for part in &chosen_parts {
+            freed = freed + Usage::of_part(name, part.size);
+        }
+        let growth = Usage::of_version(name, &version) - freed;
+        if !self.fits_quota(name, growth) || !self.has_room_for_history(name, &bucket) {
             return Ok(Outcome::QuotaExceeded);
         }
+        self.count_usage(name, -upload_usage);
+
         let parts = self.parts(name, command.upload_id)?;
         // Both lists ascend by number.
         let mut kept = chosen_parts.iter().map(|part| part.number).peekable();
@@ -305,7 +327,7 @@ impl<R: Reader> Transaction<'_, R> {
             let number =
                 u16::try_from(part.number).expect("apply stores part numbers up to 10,000 only");
             self.rows.delete(name.part(upload_id, number));
-            self.count_part(name.bucket(), part.size, u64::wrapping_sub);
+            self.count_usage(name, -Usage::of_part(name, part.size));
 
             let owner = || name.part(upload_id, number);
             if unused(part) {

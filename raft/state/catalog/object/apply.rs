@@ -8,12 +8,12 @@ use crate::state::command::{
     ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
     VersionChange,
 };
-use crate::state::generation::FAILOVER_GENERATION;
+use crate::state::generation::{FAILOVER_GENERATION, QUOTA_GENERATION};
 use crate::state::key::{MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, EventKind, Record, VersionKind, VersionRecord, Versioning,
+    BucketRecord, Bytes16, EventKind, Record, Usage, VersionKind, VersionRecord, Versioning,
 };
 use crate::{Error, Result};
 
@@ -55,7 +55,7 @@ impl<R: Reader> Transaction<'_, R> {
             }
             version.alias = has_aliases.then_some(version.version_id);
         }
-        if let Some(outcome) = self.refuse_object(&record, &version, &state) {
+        if let Some(outcome) = self.refuse_object(name, &record, &version, &state) {
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
         if !self.are_encrypted(&version.blobs)? {
@@ -76,6 +76,7 @@ impl<R: Reader> Transaction<'_, R> {
     #[inline]
     pub(crate) fn refuse_object(
         &self,
+        name: Name<'_>,
         bucket: &BucketRecord,
         object: &VersionRecord,
         state: &KeyState,
@@ -84,7 +85,7 @@ impl<R: Reader> Transaction<'_, R> {
             Some(Outcome::NoObjectLock)
         } else if object.grants != 0 && !bucket.has_acls() {
             Some(Outcome::AclsDisabled)
-        } else if !self.object_fits_quota(&bucket.name, object.size, state.replaced()) {
+        } else if !self.version_fits_quota(name, bucket, object, state) {
             Some(Outcome::QuotaExceeded)
         } else {
             None
@@ -175,8 +176,13 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(outcome) = refused {
             return Ok(outcome);
         }
-        let existed = state.target().is_some();
+
         let marker = delete_marker(command.marker_version_id);
+        if !self.version_fits_quota(name, bucket, &marker, &state) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+
+        let existed = state.target().is_some();
         let marker = self.add_version(
             name,
             bucket,
@@ -239,6 +245,11 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(refusal);
         }
+        if !makes_private && !self.has_room_for_history(name, &bucket) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+
+        let old_usage = Usage::of_version(name, &version);
         let mut new_storage_class = None;
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
@@ -278,6 +289,15 @@ impl<R: Reader> Transaction<'_, R> {
         if version.check().is_err() {
             return Ok(Outcome::InvalidRecord);
         }
+
+        let growth = Usage::of_version(name, &version) - old_usage;
+        if !self.fits_quota(name, growth) {
+            return Ok(Outcome::QuotaExceeded);
+        }
+        if self.has_generation(QUOTA_GENERATION) {
+            self.count_usage(name, growth);
+        }
+
         if let Some(storage_class) = new_storage_class {
             self.set_storage_class(name, &mut version, storage_class, changes)?;
         }

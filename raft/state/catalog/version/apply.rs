@@ -49,6 +49,18 @@ impl KeyState {
         newest.or(self.older_null.as_deref())
     }
 
+    /// The charge for the version that a write would replace.
+    pub(crate) fn replaced_usage(&self, name: Name<'_>) -> Usage {
+        let replaced = self.replaced();
+        replaced.map_or_else(Usage::default, |version| Usage::of_version(name, version))
+    }
+
+    /// Whether a new delete marker would hide the current object. A replica may be inserted below it instead.
+    pub(crate) fn hides_object(&self) -> bool {
+        let becomes_newest = self.replica.as_ref().is_none_or(|it| it.newer.is_none());
+        self.target().is_some() && becomes_newest
+    }
+
     /// The current object.
     pub(crate) fn target(&self) -> Target<'_> {
         self.newest.as_deref().and_then(target_of)
@@ -288,7 +300,7 @@ impl<R: Reader> Transaction<'_, R> {
         own_row: Vec<u8>,
         version: &mut VersionRecord,
     ) -> Result<()> {
-        self.count_object(name, version, u64::wrapping_add);
+        self.count_version(name, Usage::of_version(name, version));
         if let Some(alias) = version.alias {
             let version_id = version.version_id;
             self.rows
@@ -314,26 +326,14 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Adds a version to the totals and to its bucket's usage, or subtracts it.
-    fn count_object(
-        &mut self,
-        name: Name<'_>,
-        version: &VersionRecord,
-        change: fn(u64, u64) -> u64,
-    ) {
-        let objects = u64::from(!version.is_delete_marker());
-        self.count_usage(
-            name.bucket(),
-            Usage {
-                objects,
-                object_bytes: version.size,
-                part_bytes: 0,
-            },
-            change,
-        );
+    /// Adds the charge for a version to the usage and to the cluster's totals. A negative charge subtracts.
+    #[inline]
+    fn count_version(&mut self, name: Name<'_>, change: Usage) {
+        self.count_usage(name, change);
+
         let totals = self.totals();
-        totals.objects = change(totals.objects, objects);
-        totals.object_bytes = change(totals.object_bytes, version.size);
+        totals.objects = totals.objects.wrapping_add(change.objects);
+        totals.object_bytes = totals.object_bytes.wrapping_add(change.object_bytes);
     }
 
     /// Removes the only version of a key whose bucket never kept versions.
@@ -488,7 +488,7 @@ impl<R: Reader> Transaction<'_, R> {
         snapshot_s: u64,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        self.count_object(name, version, u64::wrapping_sub);
+        self.count_version(name, -Usage::of_version(name, version));
         if let Some(alias) = version.alias {
             self.rows.delete(name.alias(alias));
         }

@@ -237,8 +237,12 @@ impl RewindPreview {
         };
 
         let name = &bucket.name;
-        if !record.allows(0, more_bytes) {
-            let needed_bytes = record.usage.bytes().saturating_add(more_bytes);
+        if !record.allows_rewind(0, more_bytes) {
+            let needed_bytes = record
+                .usage
+                .data_only()
+                .charged_bytes()
+                .saturating_add(more_bytes);
             self.obstacles.push(format!(
                 "the bucket would grow to {}, beyond its quota of {}. Raise the quota with \
                  `hamster quota {name} --bytes {needed_bytes}`",
@@ -246,7 +250,7 @@ impl RewindPreview {
                 bytes(record.quota.bytes)
             ));
         }
-        if !record.allows(more_objects, 0) {
+        if !record.allows_rewind(more_objects, 0) {
             let needed = record.usage.objects.saturating_add(more_objects);
             self.obstacles.push(format!(
                 "the bucket would have {needed} objects, beyond its quota of {}. Raise the quota with \

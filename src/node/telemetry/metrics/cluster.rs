@@ -6,7 +6,6 @@ use std::time::Duration;
 use engine::drives::FaultCounts;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::State;
-use raft::state::record::UsageRecord;
 
 use super::families::Families;
 use super::{JobStats, StatsRegistry};
@@ -95,7 +94,8 @@ pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     let class_stats = cluster.as_ref().map_or(&[][..], |cluster| &cluster.classes);
     blobs(out, registry, !class_stats.is_empty());
     classes(out, class_stats);
-    buckets(out, &registry.buckets.lock().clone());
+    super::usage::buckets(out, &registry.buckets.lock().clone());
+    super::usage::prefixes(out, &registry.prefixes.lock().clone());
     let histories = registry.histories();
     let history_bytes: u64 = histories.iter().map(|history| history.record.bytes).sum();
     let help = "Size of the histories of all buckets, without redundancy";
@@ -227,45 +227,6 @@ fn classes(out: &mut Families, classes: &[ClassStats]) {
             family.sample(&[&class.name, domain], (*count).into());
         }
     }
-}
-
-fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
-    let mut gauge = |name, help, value: fn(&UsageRecord) -> Option<u64>| {
-        let family = out.gauge(name, help, &["bucket"]);
-        for (bucket, record) in buckets {
-            family.sample_if_known(&[bucket], value(record).map(|value| value as f64));
-        }
-    };
-    gauge(
-        "hamster_bucket_objects",
-        "Object versions in each of the 100 fullest buckets",
-        |record| Some(record.usage.objects),
-    );
-    gauge(
-        "hamster_bucket_bytes",
-        "Size of those versions, and of the parts of open uploads",
-        |record| Some(record.usage.bytes()),
-    );
-    gauge(
-        "hamster_bucket_quota_objects",
-        "The bucket's limit in object versions",
-        |record| Some(record.quota.objects).filter(|limit| *limit > 0),
-    );
-    gauge(
-        "hamster_bucket_quota_bytes",
-        "The bucket's limit in bytes",
-        |record| Some(record.quota.bytes).filter(|limit| *limit > 0),
-    );
-    gauge(
-        "hamster_bucket_history_bytes",
-        "Size of the bucket's history, without redundancy",
-        |record| Some(record.history?.bytes),
-    );
-    gauge(
-        "hamster_bucket_history_limit_bytes",
-        "The limit of that size",
-        |record| Some(record.history?.limit_bytes).filter(|limit| *limit > 0),
-    );
 }
 
 fn drives(out: &mut Families, drives: &[DriveStats]) {

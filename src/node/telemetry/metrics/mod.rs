@@ -16,6 +16,7 @@ mod jobs;
 #[cfg(test)]
 mod monitoring_tests;
 mod prometheus;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use engine::placement::redundancy::Redundancy;
 pub use jobs::{JobProgress, JobStats};
 pub use prometheus::{Readiness, render};
 use raft::metadata::ConsumerState;
-use raft::state::record::{EncryptionRecord, HistoryRecord, UsageRecord};
+use raft::state::record::{EncryptionRecord, HistoryRecord, PrefixRecord, UsageRecord};
 
 /// The name of the job that repairs and moves shards.
 pub const REPAIR_JOB: &str = "planner";
@@ -87,6 +88,7 @@ pub struct StatsRegistry {
     redundancy: Mutex<Arc<Redundancy>>,
     cluster: Mutex<Option<ClusterStats>>,
     buckets: Mutex<Vec<(String, UsageRecord)>>,
+    prefixes: Mutex<Vec<PrefixRecord>>,
     histories: Mutex<Arc<Vec<HistoryStats>>>,
     consumers: Mutex<Arc<Vec<ConsumerState>>>,
     started: Instant,
@@ -105,6 +107,7 @@ impl StatsRegistry {
             redundancy: Mutex::default(),
             cluster: Mutex::default(),
             buckets: Mutex::default(),
+            prefixes: Mutex::default(),
             histories: Mutex::default(),
             consumers: Mutex::default(),
             started: engine::io::now(),
@@ -140,6 +143,11 @@ impl StatsRegistry {
     /// Publishes the usage of the buckets that have metrics.
     pub fn publish_buckets(&self, buckets: Vec<(String, UsageRecord)>) {
         *self.buckets.lock() = buckets;
+    }
+
+    /// Publishes the usage of the tenants and folders that have metrics.
+    pub fn publish_prefixes(&self, prefixes: Vec<PrefixRecord>) {
+        *self.prefixes.lock() = prefixes;
     }
 
     /// Publishes the histories of all buckets that have one.

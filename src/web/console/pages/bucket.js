@@ -11,11 +11,12 @@ import {
   setting,
   xml,
 } from "../lib/api.js";
-import { bucketHeader, quotaUse } from "./buckets.js";
+import { bucketHeader } from "./buckets.js";
 import { emptyDialog } from "../dialogs/delete.js";
 import { events } from "./events.js";
 import { bytes, counted, href, number } from "../lib/format.js";
 import { history } from "./history.js";
+import { quotaUse } from "./quotas.js";
 import { replication } from "./replication.js";
 import { rightsAt } from "../lib/rights.js";
 import { cors, count, lifecycle } from "./rules.js";
@@ -60,7 +61,11 @@ async function usage({ bucket }, reload) {
       }),
       "Empty for no limit.",
     ),
-    field("Limit of objects", count("objects", report.quota_objects), "Every version counts."),
+    field(
+      "Limit of objects",
+      count("objects", report.quota_objects),
+      "Every version, delete marker and open upload counts.",
+    ),
   ];
   const limits = (report) => [report.quota_bytes, report.quota_objects];
   const submit = async (values) => {
@@ -80,6 +85,8 @@ function usageFacts(report) {
     ["Objects", number(report.objects)],
     ["Size", bytes(report.bytes)],
     ["Open uploads", bytes(report.upload_bytes)],
+    ["Delete markers", report.delete_markers == null ? "–" : number(report.delete_markers)],
+    ["Metadata", report.metadata_bytes == null ? "–" : bytes(report.metadata_bytes)],
     ["Quota", quotaUse(report)],
   ]);
 }

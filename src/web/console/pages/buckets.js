@@ -2,6 +2,7 @@
 
 import { allPages, mayOperate, s3, session } from "../lib/api.js";
 import { bytes, href, number, time } from "../lib/format.js";
+import { prefixQuotas, quotaUse } from "./quotas.js";
 import { bucketRights, publicBadge, rightsAt, withRights } from "../lib/rights.js";
 import {
   button,
@@ -14,7 +15,6 @@ import {
   icon,
   input,
   lazy,
-  meter,
   name,
   notice,
   table,
@@ -40,22 +40,6 @@ export function bucketHeader(bucket, current, rights, actions) {
       mayOperate() && tab("history", "History"),
       tab("bucket", "Settings"),
     ),
-  ];
-}
-
-/** Shows the part of the tighter quota that is used. */
-export function quotaUse(usage) {
-  if (!usage?.quota_bytes && !usage?.quota_objects) return h("small", "No quota");
-  const bytesUsed = (usage.bytes + usage.upload_bytes) / (usage.quota_bytes ?? Infinity);
-  const objectsUsed = usage.objects / (usage.quota_objects ?? Infinity);
-  const used = Math.max(bytesUsed, objectsUsed);
-  const limits = [
-    usage.quota_bytes && bytes(usage.quota_bytes),
-    usage.quota_objects && `${number(usage.quota_objects)} objects`,
-  ].filter(Boolean);
-  return [
-    meter(used, "Used quota", used > 0.9 ? "error" : "accent"),
-    h("small", `${Math.round(used * 100)} % of ${limits.join(" or ")}`),
   ];
 }
 
@@ -165,5 +149,8 @@ function bucketTable(buckets, rights) {
 export function bucketsPage() {
   const rights = rightsAt({ bucket: "" }, ["CreateBucket"]);
   const actions = ({ may }) => may("CreateBucket") && button("Create bucket", create, "primary");
-  return [header("Buckets", withRights(".actions", rights, actions)), lazy(list)];
+  return [
+    header("Buckets", withRights(".actions", rights, actions)),
+    h(".stack", lazy(list), session.level && lazy(prefixQuotas)),
+  ];
 }
