@@ -80,6 +80,12 @@ pub enum Error {
     /// The disk of the metadata store has no room for more files.
     #[error("the disk of the data directory is full: free some space")]
     StoreFull,
+    /// The command would add metadata while too many nodes have no room for that. It had no effect.
+    #[error(
+        "the disks of the data directories are full, so only deletions and revocations are accepted: delete versions, \
+         uploads or history, or enlarge the disks"
+    )]
+    MetadataFull,
     /// The rows can be read, but contradict each other or those of the other members.
     #[error("the metadata is inconsistent ({0})")]
     Inconsistent(String),

@@ -188,6 +188,8 @@ pub struct NodeDrives {
     initial: usize,
     cores: usize,
     keeps_headroom: AtomicBool,
+    /// See [`NodeDrives::is_metadata_full`].
+    is_metadata_full: AtomicBool,
     /// The number of segment files that all drives together keep open.
     open_files_limit: AtomicUsize,
 }
@@ -217,6 +219,7 @@ impl NodeDrives {
             initial: drives.len(),
             cores,
             keeps_headroom: AtomicBool::new(false),
+            is_metadata_full: AtomicBool::new(false),
             open_files_limit: AtomicUsize::new(DEFAULT_OPEN_FILES),
         };
         for config in drives {
@@ -418,6 +421,17 @@ impl NodeDrives {
         self.system.checkpoint.store(bytes, Ordering::Relaxed);
     }
 
+    /// Whether the cluster admits no more metadata, as [`ClusterView::check_metadata_space`] has last found.
+    ///
+    /// [`ClusterView::check_metadata_space`]: crate::shard::ClusterView::check_metadata_space
+    pub fn is_metadata_full(&self) -> bool {
+        self.is_metadata_full.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_metadata_full(&self, is_full: bool) {
+        self.is_metadata_full.store(is_full, Ordering::Relaxed);
+    }
+
     /// Returns the most bytes of new objects that a drive can take without crowding out the metadata.
     pub(crate) fn room_beside_metadata(&self, drive: &NodeDrive) -> u64 {
         match self.system.bytes_above_metadata_reserve() {
@@ -454,6 +468,7 @@ impl NodeDrives {
             is_unstable: disk.is_unstable(),
             is_corrupting: disk.is_corrupting(),
             seeks: !disk.is_solid_state(),
+            lacks_metadata_space: self.system.lacks_metadata_space(),
         }
     }
 

@@ -3,7 +3,7 @@
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
 //! flags, the second its room for clients, and the third its room for repair. A room that is unknown is left out.
 //!
-//! A fourth entry says that the drive seeks, or is opening. Version 0.3 ignores it, so the first three describe an opening drive
+//! A fourth entry says that the drive seeks or is opening, and that its node lacks space for metadata. Version 0.3 ignores it, so the first three describe an opening drive
 //! as full and slow: such a peer neither writes to it nor marks it out, and reads it last.
 //!
 //! | bits of the flags | meaning |
@@ -22,6 +22,8 @@ use crate::io::ALIGNMENT;
 /// The flag in the fourth entry of a drive that is opening.
 const OPENING: u8 = 1 << 1;
 const SEEKS: u8 = 1;
+/// Version 0.4 neither sends nor reads this flag.
+const LACKS_METADATA_SPACE: u8 = 1 << 2;
 
 /// The status of a drive, as its node reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +50,8 @@ pub struct DriveStatus {
     pub is_corrupting: bool,
     /// Whether the drive may be a hard drive, and its node can tell where shards lie and read neighbours together.
     pub seeks: bool,
+    /// Whether the disk of its node's data directory is too full for more metadata.
+    pub lacks_metadata_space: bool,
 }
 
 impl DriveStatus {
@@ -93,6 +97,7 @@ impl DriveStatus {
                 repair_room_bytes: Some(0),
                 is_slow: true,
                 seeks: false,
+                lacks_metadata_space: false,
                 ..self
             };
             stand_in.append_to(report, number);
@@ -107,11 +112,13 @@ impl DriveStatus {
             | (u8::from(self.has_repair_room) << 5)
             | (u8::from(self.is_unstable) << 6)
             | (u8::from(self.is_corrupting) << 7);
+        let more_flags = (u8::from(self.seeks) * SEEKS)
+            | (u8::from(self.lacks_metadata_space) * LACKS_METADATA_SPACE);
         let values = [
             Some(flags),
             self.room_bytes.map(encode_room),
             self.repair_room_bytes.map(encode_room),
-            self.seeks.then_some(SEEKS),
+            (more_flags != 0).then_some(more_flags),
         ];
         for value in values.into_iter().map_while(|value| value) {
             report.extend_from_slice(&number.to_le_bytes());
@@ -151,6 +158,7 @@ impl DriveStatus {
             room_bytes,
             repair_room_bytes,
             seeks: more_flags & SEEKS != 0,
+            lacks_metadata_space: more_flags & LACKS_METADATA_SPACE != 0,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! One core's view of the cluster: its layout, which drives work, and how to reach the drives that hold a blob.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
@@ -107,6 +108,25 @@ impl ClusterView {
             Some(drive) => Some(drives.status(drive)),
             None => Some(DriveStatus::missing()),
         }
+    }
+
+    /// Finds out whether the metadata is full, and records that for all cores. It is full once a node lacks space for it,
+    /// unless the reachable nodes that have space are a majority. More metadata would then cost the cluster its quorum.
+    pub fn check_metadata_space(&self) {
+        let drives = self.0.local.node_drives();
+
+        // `None` stands for a node that is down.
+        let mut lacks_space = BTreeMap::new();
+        for drive in self.layout().drives() {
+            let status = self.drive_status(drive.id);
+            let of_node = lacks_space.entry(drive.id.node()).or_default();
+            *of_node = status.map(|it| it.lacks_metadata_space).max(*of_node);
+        }
+        lacks_space.insert(self.number(), Some(drives.system.lacks_metadata_space()));
+
+        let count = |state| lacks_space.values().filter(|it| **it == state).count();
+        let has_majority = 2 * count(Some(false)) > lacks_space.len();
+        drives.set_metadata_full(count(Some(true)) > 0 && !has_majority);
     }
 
     /// Returns the persistent fault of the links to a node, if they have one.

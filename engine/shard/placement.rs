@@ -230,6 +230,10 @@ impl ClusterView {
         if self.0.local.node_drives().system.is_hung() {
             return Err(Error::DiskStalled);
         }
+        if self.0.local.node_drives().is_metadata_full() {
+            return Err(Error::Full);
+        }
+
         let layout = self.0.layout.borrow();
         let only_drive = match layout.drives() {
             [] => self.0.local.drives().next(),

@@ -74,6 +74,12 @@ impl Metadata {
             engine::reach!("command-awaits-the-upgrade");
             return Err(Error::UpgradeIncomplete(kind.generation()));
         }
+        if self.0.shards.node_drives().is_metadata_full()
+            && !Box::pin(self.is_admitted_when_full(&kind)).await?
+        {
+            return Err(Error::MetadataFull);
+        }
+
         let affects_all_cores = kind.scope().affects_all_cores();
         let deadline = lifetime.deadline;
         let _permit = self

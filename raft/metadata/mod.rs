@@ -12,6 +12,7 @@
 //!
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
+mod admission;
 mod blobs;
 mod buckets;
 pub mod cache;

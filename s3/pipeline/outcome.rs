@@ -145,6 +145,10 @@ impl From<raft::Error> for S3Error {
             raft::Error::NoView => {
                 Code::InvalidArgument.with("The view has left its bucket's window.")
             }
+            raft::Error::MetadataFull => Code::InsufficientStorage.with(
+                "The store has no room for more metadata, not even for a delete marker. Delete objects by their version id, \
+                 or add capacity, then retry.",
+            ),
             raft::Error::Bytes(error) => error.into(),
             raft::Error::Unavailable(why) => Code::SlowDown.with(why),
             raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {

@@ -74,7 +74,7 @@ impl From<raft::Error> for RpcError {
             | raft::Error::OutcomeLost => ErrorCode::Unavailable.with(format!(
                 "{error}; `hamster status` shows whether the cluster has a quorum"
             )),
-            raft::Error::UpgradeIncomplete(_) => {
+            raft::Error::UpgradeIncomplete(_) | raft::Error::MetadataFull => {
                 ErrorCode::FailedPrecondition.with(error.to_string())
             }
             _ => ErrorCode::Internal.with(format!("{error}; see the node's log")),

@@ -130,6 +130,7 @@ impl NodeMonitor {
             .has_wrong_credential
             .store(self.has_wrong_credential(), Ordering::Relaxed);
         self.peer_pool.evict_guests();
+        self.peer_pool.cluster.check_metadata_space();
         let stats = self.node.stats();
         self.watch_log(&stats);
         let problems = Problems {

@@ -5,6 +5,7 @@ import os
 import pytest
 from botocore.exceptions import ClientError
 
+from support.clients.access import new_key, outcome, policy, statement
 from support.clients.generator import load
 from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, until
@@ -130,3 +131,62 @@ def test_a_full_member_catches_up_on_more_entries_than_its_log_can_hold(lab):
         first.s3(6).delete_objects(Bucket=BUCKET, Delete={"Objects": keys})
     full.start(120)
     assert_reads_and_deletes(full, objects)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_key_without_a_quota_that_fills_the_metadata_can_be_revoked_and_cleaned_up(lab, count):
+    """Regression: a full disk still accepted delete markers, until not even `key revoke` could be committed."""
+    points = [add_on_own_disk(lab)[1] for _ in range(count)]
+    node = lab.nodes[0]
+    node.set_up()
+    lab.settle()
+    root, thief = node.boto3(), new_key(node, statement("*", "*"))
+    s3 = thief.boto3(retries={"total_max_attempts": 1})
+    root.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+    version = root.put_object(Bucket=BUCKET, Key="kept", Body=bytes(300_000))["VersionId"]
+    upload = root.create_multipart_upload(Bucket=BUCKET, Key="k")["UploadId"]
+
+    # In a cluster, the node that takes the requests has room, but the majority has none.
+    for point in points[-2:]:
+        disk.fill(point, 150 * MIB)
+
+    def is_flood_refused():
+        keys = [{"Key": os.urandom(500).hex()} for _ in range(1000)]
+        reply = s3.delete_objects(Bucket=BUCKET, Delete={"Objects": keys, "Quiet": True})
+        return {error["Code"] for error in reply.get("Errors", [])} == {"InsufficientStorage"}
+
+    until(is_flood_refused, 240)
+    for point in points[-2:]:
+        with (point / "more ballast").open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, max(disk.free_bytes(point) - 70 * MIB, 1))
+    node.shows(lambda status: not status["data"]["accepts_writes"], 20)
+
+    deny = policy(statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*"))
+    kept = {"Bucket": BUCKET, "Key": "kept"}
+    for call, arguments in [
+        (s3.delete_object, kept),
+        (s3.put_object, kept),
+        (s3.create_multipart_upload, kept),
+        (s3.copy_object, {"Bucket": BUCKET, "Key": "copy", "CopySource": kept}),
+        (s3.put_object_tagging, {**kept, "Tagging": {"TagSet": [{"Key": "k", "Value": "v"}]}}),
+        (s3.put_bucket_policy, {"Bucket": BUCKET, "Policy": deny}),
+        (s3.create_bucket, {"Bucket": "another"}),
+    ]:
+        assert outcome(call, **arguments) == "InsufficientStorage", call
+    assert "only deletions and revocations" in node.refuses("key", "create", "another", "--read", BUCKET)
+
+    node.does("key", "disable", thief.key_name)
+    node.does("key", "revoke", thief.key_name)
+    node.does("quota", f"{BUCKET}/junk/", "--objects", "1")
+    root.put_bucket_policy(Bucket=BUCKET, Policy=deny)
+    root.abort_multipart_upload(Bucket=BUCKET, Key="k", UploadId=upload)
+    root.delete_object(**kept, VersionId=version)
+    for page in root.get_paginator("list_object_versions").paginate(Bucket=BUCKET):
+        markers = [{"Key": it["Key"], "VersionId": it["VersionId"]} for it in page.get("DeleteMarkers", [])]
+        if markers:
+            assert "Errors" not in root.delete_objects(Bucket=BUCKET, Delete={"Objects": markers, "Quiet": True})
+    root.delete_bucket(Bucket=BUCKET)
+
+    for point in points[-2:]:
+        (point / "ballast").unlink()
+    until(lambda: outcome(root.create_bucket, Bucket=BUCKET) == "ok")

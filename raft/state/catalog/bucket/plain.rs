@@ -76,7 +76,7 @@ impl PlainSetting {
         }
     }
 
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         match self {
             PlainSetting::Tags(tags) => tags.all.is_empty(),
             PlainSetting::Cors(cors) => cors.rules.is_empty(),

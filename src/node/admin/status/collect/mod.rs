@@ -509,7 +509,8 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     Data {
         is_current: false,
         // The layout is empty only before a new node has read its metadata.
-        accepts_writes: topology.layout.drives().is_empty() || tolerance::attempts_writes(topology),
+        accepts_writes: !admin.drives().is_metadata_full()
+            && (topology.layout.drives().is_empty() || tolerance::attempts_writes(topology)),
         skips_drives: topology.conditions.contains(&Condition::Skipped),
         profile: topology.layout.profile().to_string(),
         pinned_profile: settings
