@@ -109,6 +109,10 @@ pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
 
+/// The most buckets, and the most keys, whose traffic a core counts by name within a second. All keys of a cluster fit.
+pub const TALLY_NAMES_MAX: usize = 14_000;
+const _: () = assert!(raft::limits::KEYS_MAX < TALLY_NAMES_MAX);
+
 /// The limits of each queue of a throttle.
 #[derive(Clone, Copy)]
 pub struct ThrottleLimits {

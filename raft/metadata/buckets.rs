@@ -88,7 +88,8 @@ impl Metadata {
         self.scan_store(chunk).await
     }
 
-    fn cached_bucket(&self, name: &str) -> Option<Arc<BucketRecord>> {
+    /// Returns a bucket if this core has it in its cache. Reads nothing.
+    pub fn cached_bucket(&self, name: &str) -> Option<Arc<BucketRecord>> {
         self.0.buckets.borrow_mut().get(name.as_bytes()).flatten()
     }
 

@@ -15,6 +15,8 @@ use crate::http::time::iso8601_string;
 
 /// The name of the root credential, which no access key may have.
 pub const ROOT_NAME: &str = "root";
+/// The name of a caller without a valid signature, which no access key may have either.
+pub const ANONYMOUS_NAME: &str = "anonymous";
 
 /// The actions of `--read`.
 const READ_ACTIONS: [&str; 9] = [

@@ -328,6 +328,7 @@ async fn answer(
     record.duration = started.elapsed();
     record.bytes_in = wire.bytes_in - bytes_in;
     record.bytes_out = wire.bytes_out - bytes_out;
+    service.count_traffic(&record, peer.port, access.bucket.as_ref());
     service.record_request(&record);
     match (sent, unread_body) {
         (Sent::Lost | Sent::Aborted(_), _) => Next::Lost,

@@ -7,6 +7,7 @@ use hdrhistogram::Histogram;
 
 pub use crate::operation::{Class, Operation};
 use crate::service::RequestRecord;
+use crate::service::traffic::Tallies;
 
 /// The longest latency that the histograms distinguish, in µs.
 const LATENCY_MAX_US: u64 = 600_000_000;
@@ -31,6 +32,8 @@ pub struct Counters {
     pub requests: RefCell<BTreeMap<(&'static str, u16), u64>>,
     /// Latencies in µs, indexed by [`Class`].
     pub latency_us: RefCell<[Histogram<u64>; 5]>,
+    /// The traffic by bucket and by key that the node has not collected yet.
+    pub traffic: RefCell<Tallies>,
 }
 
 fn latency_histogram() -> Histogram<u64> {
@@ -50,6 +53,7 @@ impl Default for Counters {
             bytes_out: Cell::new(0),
             requests: RefCell::default(),
             latency_us: RefCell::new(Class::ALL.map(|_| latency_histogram())),
+            traffic: RefCell::default(),
         }
     }
 }

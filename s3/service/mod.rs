@@ -11,6 +11,7 @@ pub(crate) mod fair_semaphore;
 pub mod health;
 pub(crate) mod scheduler;
 pub mod stages;
+pub mod traffic;
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -360,6 +361,27 @@ impl Service {
         let count = self.requests.get();
         self.requests.set(count.wrapping_add(1));
         RequestId::new(self.request_prefix.wrapping_add(count & 0xffff_ffff))
+    }
+
+    /// Counts a finished request for its key and its bucket. `authorised_bucket` is the bucket that its authorisation has loaded.
+    pub(crate) fn count_traffic(
+        &self,
+        record: &RequestRecord<'_>,
+        port: Port,
+        authorised_bucket: Option<&LoadedBucket>,
+    ) {
+        let bucket = match authorised_bucket {
+            Some(bucket) => Some(bucket.record.name.as_str()),
+            // The request has created its bucket, or was refused early, as under overload. A bucket that is in use is cached, and
+            // a refusal must not cost a read of the store.
+            None => {
+                let name = record.bucket.as_deref();
+                name.filter(|name| self.metadata.cached_bucket(name).is_some())
+            }
+        };
+
+        let mut tallies = self.counters.traffic.borrow_mut();
+        tallies.count(record, port, bucket);
     }
 
     pub(crate) fn record_request(&self, record: &RequestRecord<'_>) {

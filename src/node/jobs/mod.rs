@@ -20,6 +20,7 @@ pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod survey;
 pub(crate) mod topology;
+pub(crate) mod traffic;
 pub(crate) mod usage;
 pub(crate) mod verify;
 

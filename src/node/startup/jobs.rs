@@ -28,6 +28,7 @@ use crate::jobs::repair::Repair;
 use crate::jobs::scrub::Scrub;
 use crate::jobs::survey::{RedundancyCalculator, RedundancyPublisher};
 use crate::jobs::topology::TopologyMaintenance;
+use crate::jobs::traffic::TrafficSeries;
 use crate::jobs::usage::BucketUsage;
 use crate::jobs::verify::Verify;
 use crate::jobs::{Context, reclaim, start};
@@ -75,6 +76,8 @@ pub(crate) fn start_on_last_core(context: &Context, outlets: Outlets) {
     start(registry, Verify::new(context.clone()));
     // Reads and verifies every shard.
     start(registry, Scrub::new(context.clone()));
+    // Ends the traffic series of deleted buckets and revoked keys.
+    start(registry, TrafficSeries::new(context.clone()));
     // Delivers notifications and replicates, for its share of the rules.
     start(registry, Consumers::new(context.clone(), outlets));
 }

@@ -32,7 +32,7 @@ pub struct Sources {
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
 /// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the
-/// process.
+/// process, and the last core the traffic of all cores.
 pub async fn publish_every(
     interval: Duration,
     core: usize,
@@ -51,6 +51,15 @@ pub async fn publish_every(
                 .registry
                 .publish_system(system(&shared.drives.system));
         }
+
+        let traffic = &shared.plan.telemetry.registry.traffic;
+        if let Some(service) = &sources.service {
+            traffic.collect(service).await;
+        }
+        if core + 1 == shared.cores {
+            traffic.tick(io::now());
+        }
+
         sleep(interval).await;
     }
 }

@@ -4,3 +4,4 @@ pub mod access_log;
 pub mod event_log;
 pub mod metrics;
 pub mod trace;
+pub mod traffic;

@@ -11,10 +11,10 @@ use s3::iam::access::{self, Bucket, Object, Reason, Request};
 use s3::iam::action::Action;
 use s3::iam::context::{Context, Key, Value};
 use s3::iam::policy::{Holder, Policy, S3_ARN, key_of_arn};
-use s3::iam::principal::{Identity, Principal, ROOT_NAME};
+use s3::iam::principal::{ANONYMOUS_NAME, Identity, Principal, ROOT_NAME};
 use s3::name::KEY_BYTES_MAX;
 
-use super::{ANONYMOUS, CheckReport, CheckRequest, KeyState, find_key, invalid, key_state};
+use super::{CheckReport, CheckRequest, KeyState, find_key, invalid, key_state};
 use crate::admin::Admin;
 use crate::cluster::RpcResult;
 use crate::text::quoted;
@@ -109,7 +109,7 @@ pub(in crate::admin) async fn check(
     let context = parse_context(&request.context)?;
     admin.metadata.read_barrier().await?;
     let principal = match request.name.as_str() {
-        ANONYMOUS => Principal::Anonymous,
+        ANONYMOUS_NAME => Principal::Anonymous,
         ROOT_NAME => Principal::Root("".into()),
         name => {
             let key = find_key(admin, name)?;

@@ -16,7 +16,7 @@ use s3::auth::sigv4::keys::Secret;
 use s3::auth::{secrets, web_identity};
 use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
-use s3::iam::principal::{ROOT_NAME, bucket_and_prefix, key_arn, shorthand_policy};
+use s3::iam::principal::{ANONYMOUS_NAME, ROOT_NAME, bucket_and_prefix, key_arn, shorthand_policy};
 use s3::name::BucketName;
 use sha2::{Digest, Sha256};
 pub use types::{
@@ -31,8 +31,6 @@ use crate::jobs::blocking;
 use crate::limits::ISSUER_FETCH_TIMEOUT;
 use crate::text::quoted;
 
-/// The name that `key check` accepts for a caller without a key.
-const ANONYMOUS: &str = "anonymous";
 /// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
 /// The maximum number of claim rules of a role. Each is compared with a token's claims.
@@ -403,7 +401,8 @@ pub fn is_valid_name(name: &str) -> bool {
     let has_valid_characters = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte));
-    let is_reserved = name.eq_ignore_ascii_case(ROOT_NAME) || name.eq_ignore_ascii_case(ANONYMOUS);
+    let is_reserved =
+        name.eq_ignore_ascii_case(ROOT_NAME) || name.eq_ignore_ascii_case(ANONYMOUS_NAME);
     (1..=64).contains(&name.len()) && has_valid_characters && !is_reserved
 }
 

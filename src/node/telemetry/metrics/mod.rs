@@ -17,6 +17,7 @@ mod jobs;
 mod monitoring_tests;
 mod prometheus;
 mod usage;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +36,8 @@ pub use jobs::{JobProgress, JobStats};
 pub use prometheus::{Readiness, render};
 use raft::metadata::ConsumerState;
 use raft::state::record::{EncryptionRecord, HistoryRecord, PrefixRecord, UsageRecord};
+
+use super::traffic::Traffic;
 
 /// The name of the job that repairs and moves shards.
 pub const REPAIR_JOB: &str = "planner";
@@ -81,6 +84,8 @@ pub struct HistoryStats {
 pub struct StatsRegistry {
     /// The recent snapshots of each core.
     pub cores: CoreSnapshots,
+    /// The traffic by bucket and by key.
+    pub traffic: Traffic,
     raft: Mutex<raft::consensus::node::Stats>,
     system: Mutex<SystemStats>,
     keys: Mutex<KeyStats>,
@@ -100,6 +105,7 @@ impl StatsRegistry {
     pub fn new(cores: u16) -> Arc<Self> {
         Arc::new(Self {
             cores: CoreSnapshots::new(cores),
+            traffic: Traffic::new(engine::io::now()),
             raft: Mutex::default(),
             system: Mutex::default(),
             keys: Mutex::default(),

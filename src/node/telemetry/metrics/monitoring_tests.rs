@@ -349,7 +349,9 @@ min(hamster_tolerated_failures{domain=\"node\"})
 Counters start at zero with the process. Times are in seconds, and sizes are in bytes.
 
 - A *blob* is the data of one object, or of one part of a multipart object.
-- Every node reports the blobs and the buckets of the whole cluster, so do not add those metrics up over the nodes.
+- Every node reports the blobs and the sizes of the buckets of the whole cluster, so do not add those metrics up over the nodes.
+- The counters `hamster_bucket_*_total` and `hamster_key_*_total` are the [traffic](health.md#traffic-by-bucket-and-by-key) that
+  one node has served, so do add those up. Each has at most 1,000 series, and one more for the rest, `(other)`.
 - The label `state` of a blob is `healthy`, or one of the states in [Health checks](health.md). The label `reason` is `repair`,
   `drain`, `spread`, `optimize` or `rebalance`.
 - The label `drive` is the drive's number on its node, and 0 is the data directory.

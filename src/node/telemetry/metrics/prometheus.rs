@@ -42,6 +42,7 @@ pub fn gather(registry: &StatsRegistry, readiness: Readiness) -> Families {
         .collect();
     let mut families = Families::default();
     requests(&mut families, &cores);
+    super::traffic::gather(&mut families, &registry.traffic);
     commits(&mut families, &cores);
     storage(&mut families, &cores);
     super::cluster::gather(&mut families, registry);
