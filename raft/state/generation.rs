@@ -47,6 +47,8 @@ pub const DRIVE_CLASS_GENERATION: u32 = 9;
 pub const HISTORY_GENERATION: u32 = 9;
 /// The generation from which a blob can have several owners, so that copies and rewinds write only metadata.
 pub const SHARING_GENERATION: u32 = 10;
+/// The generation from which a node reports its traffic by bucket and by key to its peers.
+pub const TRAFFIC_GENERATION: u32 = 10;
 /// The generation from which a history records the caller of each change, and a bucket the last change of each setting.
 pub const CALLER_GENERATION: u32 = 10;
 /// The generation that added the views that a rewind holds, its further options, and the dropping of a span of history.

@@ -25,12 +25,14 @@ and latencies cover the last 5 to 10 seconds.
   used       space that shards occupy on the node
   traffic    bytes that clients send and receive
   busy       share of time in which the cores ran tasks
+  4xx/s      client errors per second; 5xx/s are server errors
   queued     waiting operations; --json lists them by queue
   live       stored bytes that are still needed
   dead       bytes of deleted small objects that compaction has not reclaimed yet",
         examples: &[
             "hamster status --data-dir /var/lib/hamster",
             "hamster status --cores node-2",
+            "hamster status --busiest --watch",
             "hamster status --json",
             "hamster status --watch --endpoint https://node1.example.com:9001",
         ],

@@ -53,6 +53,7 @@ pub use super::recovery::{
 };
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
+pub use super::status::traffic::{TrafficRates, TrafficReport, TrafficRequest};
 pub use super::targets::DeclaredTarget;
 pub use super::targets::rules::{
     FailedCopiesRequest, FailedCopyPage, GapReport, GapRequest, RulePage, RulesRequest,
@@ -417,6 +418,8 @@ operations! {
     ListPrefixQuotas = 155: PrefixPageRequest => PrefixPage, TIMEOUT, prefix_quota::list, Observe;
     /// Removes the limits of a tenant or a folder, and stops tracking its usage.
     RemovePrefixQuota = 157: PrefixName => Empty, TIMEOUT, prefix_quota::remove, Operate;
+    /// Reports the current rates of the busiest buckets and keys.
+    GetTraffic = 135: TrafficRequest => TrafficReport, TIMEOUT, status::traffic::get, Observe;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -431,6 +434,7 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     match kind {
         GetStatus::KIND
         | GetLoadHistory::KIND
+        | GetTraffic::KIND
         | GetMetrics::KIND
         | ListRules::KIND
         | GetDrainProgress::KIND

@@ -23,7 +23,20 @@ pub(super) async fn ask_peers<O: Operation>(
 where
     O::Response: 'static,
 {
+    ask_peers_since::<O>(admin, request, 0).await
+}
+
+/// Like [`ask_peers`], for an operation that was added in `generation`. A member with an older binary is missing, and is not asked.
+pub(super) async fn ask_peers_since<O: Operation>(
+    admin: &Admin,
+    request: &O::Request,
+    generation: u32,
+) -> PeerResponses<O::Response>
+where
+    O::Response: 'static,
+{
     let peers = &admin.peers;
+    let mut missing = Vec::new();
     let mut calls = Vec::new();
     for Member { number, record } in peers.members() {
         if number == peers.number() {
@@ -32,6 +45,10 @@ where
         let name = record.name.clone();
         if !peers.cluster.is_reachable(number) {
             calls.push((name, None));
+            continue;
+        }
+        if record.generation < generation {
+            missing.push(format!("{name}: it has not been upgraded yet"));
             continue;
         }
         let dialler = peers.dialler();
@@ -45,7 +62,6 @@ where
         calls.push((name, Some(call)));
     }
     let mut responses = Vec::new();
-    let mut missing = Vec::new();
     for (name, call) in calls {
         let response = match call {
             Some(call) => call.await,

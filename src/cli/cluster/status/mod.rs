@@ -4,6 +4,7 @@ mod findings;
 pub mod page;
 pub mod rules;
 pub mod table;
+mod traffic;
 
 use std::io::IsTerminal;
 use std::thread::park_timeout;
@@ -16,6 +17,7 @@ use hamster_node::health::Severity;
 use hamster_node::health::report::{Member, Status};
 use hamster_node::text::quoted;
 use s3::http::time::iso8601_string;
+use serde::Serialize;
 
 use self::page::{Page, WIDTH};
 use self::table::ListedDrives;
@@ -40,6 +42,36 @@ pub struct Flags {
     /// Also show the load of each core, of the node with this name or else of all nodes
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = ALL_NODES)]
     cores: Option<String>,
+    /// Also show the current traffic of the N busiest buckets and keys, or else of 10
+    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "10")]
+    busiest: Option<u32>,
+}
+
+/// What the command shows.
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: Status,
+    /// The busiest buckets and keys, with `--busiest`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    traffic: Option<api::TrafficReport>,
+}
+
+impl Report {
+    fn fetch(remote: &Remote, busiest: Option<u32>) -> Result<Report> {
+        let status = remote.call::<api::GetStatus>(&api::StatusRequest::default())?;
+
+        let mut traffic = None;
+        if busiest.is_some() {
+            let request = api::TrafficRequest {
+                count: busiest,
+                local_only: false,
+            };
+            traffic = Some(remote.call::<api::GetTraffic>(&request)?);
+        }
+
+        Ok(Report { status, traffic })
+    }
 }
 
 /// Shows the status.
@@ -48,14 +80,14 @@ pub fn run(
         remote,
         watch,
         cores,
+        busiest,
     }: &Flags,
     out: Out<'_>,
 ) -> Result<()> {
-    let request = api::StatusRequest::default();
-    let status = remote.call::<api::GetStatus>(&request)?;
+    let report = Report::fetch(remote, *busiest)?;
     let cores = cores.as_deref();
     if let Some(name) = cores
-        && selected_nodes(&status, name).is_empty()
+        && selected_nodes(&report.status, name).is_empty()
     {
         return Err(Error::usage(format!(
             "--cores: no node is called {}; `hamster status` lists the nodes",
@@ -63,17 +95,17 @@ pub fn run(
         )));
     }
     if !watch {
-        let mut text = render(&status, Window::of_output(), ListedDrives::All, cores);
-        if status.health.status() != Severity::Ok
+        let mut text = render(&report, Window::of_output(), ListedDrives::All, cores);
+        if report.status.health.status() != Severity::Ok
             && text.contains("`hamster")
             && let Some(flag) = remote.connection.required_flag()
         {
             let table = text.trim_end();
             text = format!("{table}\n\nGive the suggested commands the same {flag}.");
         }
-        return remote.print(out, &status, &text);
+        return remote.print(out, &report, &text);
     }
-    let mut latest = Ok(status);
+    let mut latest = Ok(report);
     loop {
         // The window may have been resized.
         let window = Window::of_output();
@@ -83,8 +115,8 @@ pub fn run(
             ListedDrives::All
         };
         let text = match latest {
-            Ok(status) if remote.json => serde_json::json!(status).to_string(),
-            Ok(status) => frame(&render(&status, window, listed, cores), window),
+            Ok(report) if remote.json => serde_json::json!(report).to_string(),
+            Ok(report) => frame(&render(&report, window, listed, cores), window),
             // Show the failure: the previous status might look healthier than the cluster is.
             Err(Error::Refused(cause)) if remote.json => {
                 serde_json::json!({ "error": cause }).to_string()
@@ -100,7 +132,7 @@ pub fn run(
             return Ok(());
         }
         park_timeout(WATCH_INTERVAL);
-        latest = remote.call::<api::GetStatus>(&request);
+        latest = Report::fetch(remote, *busiest);
     }
 }
 
@@ -144,7 +176,7 @@ fn page_for(window: Option<Window>) -> Page {
 
 /// Formats the status. A terminal gets colours, unless the user has declined them (<https://no-color.org>).
 fn render(
-    status: &Status,
+    Report { status, traffic }: &Report,
     window: Option<Window>,
     listed: ListedDrives,
     cores: Option<&str>,
@@ -153,6 +185,9 @@ fn render(
     table::write_status(&mut page, status, listed);
     if let Some(name) = cores {
         table::write_cores(&mut page, status, &selected_nodes(status, name));
+    }
+    if let Some(traffic) = traffic {
+        traffic::write_traffic(&mut page, traffic);
     }
     let is_declined =
         environment("NO_COLOR").is_some() || environment("TERM").as_deref() == Some("dumb");

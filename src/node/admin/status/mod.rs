@@ -6,5 +6,6 @@ mod cores;
 pub(super) mod history;
 mod space;
 pub(super) mod tolerance;
+pub(super) mod traffic;
 
 pub(super) use collect::{get, local, with_peers};
