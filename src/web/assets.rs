@@ -46,6 +46,7 @@ const FILES: &[(&str, &str)] = &files![
     "pages/sign-in.js",
     "pages/targets.js",
     "pages/trace.js",
+    "pages/traffic.js",
     "pages/website.js",
     "style.css"
 ];

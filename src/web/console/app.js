@@ -14,6 +14,7 @@ import { recoveryPage } from "./pages/recovery.js";
 import { brand, returnFromProvider, signInPage } from "./pages/sign-in.js";
 import { cancelTasks, interruptTasks, taskPanel } from "./lib/tasks.js";
 import { tracePage } from "./pages/trace.js";
+import { trafficPage } from "./pages/traffic.js";
 import { button, empty, failure, h, header, icon, name, show } from "./lib/ui.js";
 
 const SECTIONS = [
@@ -31,6 +32,7 @@ const SECTIONS = [
     },
   },
   { name: "keys", title: "Keys", needsAdmin: true, pages: { keys: keysPage } },
+  { name: "traffic", title: "Traffic", needsAdmin: true, pages: { traffic: trafficPage } },
   { name: "trace", title: "Trace", needsAdmin: true, pages: { trace: tracePage } },
 ];
 

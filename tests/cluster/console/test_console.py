@@ -316,6 +316,27 @@ def test_the_trace_shows_the_requests_of_other_nodes(console, cluster, bucket):
     console.sees("404 NoSuchKey", console.dialog)
 
 
+def test_the_traffic_page_shows_the_busiest_buckets_and_keys_of_other_nodes(console, cluster, bucket):
+    key = new_key(cluster.leader(), "--write", bucket)
+    s3 = key.boto3()
+    console.go("overview")
+    console.follow("Traffic")
+
+    def is_first(title, name):
+        return console.card(title).locator("tbody td:first-child").all_inner_texts()[:1] == [name]
+
+    def are_both_first():
+        s3.put_object(Bucket=bucket, Key="large", Body=bytes(MIB))
+        console.page.wait_for_timeout(100)
+        return is_first("Busiest buckets", bucket) and is_first("Busiest keys", key.key_name)
+
+    until(are_both_first)
+    console.sees(re.compile("[KM]iB"), console.card("Busiest keys").locator("tbody tr").first)
+    if cluster.down:
+        console.sees(f"The traffic of some nodes is missing. {cluster.down.name}: it is down")
+    console.look("traffic")
+
+
 def test_bucket_settings(console, s3):
     console.go("buckets")
     console.submit("Create bucket", "Create", {"Name": "Not Valid"}, closes=False)

@@ -40,6 +40,7 @@ const ICONS = {
   cluster: "M4 4h16v6H4zm0 10h16v6H4zM8 7h.01M8 17h.01",
   buckets: "M4 7c0-4 16-4 16 0s-16 4-16 0l2 11c0 3.5 12 3.5 12 0l2-11",
   keys: "M15 4a5 5 0 1 0 0 10 5 5 0 0 0 0-10zm-3.5 8.500L4 20m2-2 2 2m1-5 2 2",
+  traffic: "M4 6h16M4 12h10M4 18h5",
   trace: "M3 12h4l3-7 4 14 3-7h4",
   folder: "M3 6h6l2 2h10v11H3z",
   file: "M6 3h8l4 4v14H6zm8 0v4h4",
