@@ -5,6 +5,7 @@ Each test leaves it healthy, with three nodes of two drives. Run this file in on
 
 import contextlib
 import json
+import re
 import shutil
 
 import pytest
@@ -236,6 +237,7 @@ def test_prometheus_scrapes_all_nodes_and_notices_one_that_is_down(site):
             page, run_section(site, page, "3. Check that it works"), '{instance="192.0.2.3:9002", job="hamster"} => 1'
         )
         site.wait_healthy()
+        assert re.search("^(busiest|bucket) ", run_section(site, page, "Find the busiest buckets and keys"), re.M)
         assert run_section(site, page, "Monitor without Prometheus").split() == ["ready", "OK"]
     site["node-1"].run("jq .panels /usr/share/doc/hamster/packaging/grafana-dashboard.json")
     site["node-3"].run("systemctl stop hamster")

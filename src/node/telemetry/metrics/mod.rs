@@ -16,8 +16,8 @@ mod jobs;
 #[cfg(test)]
 mod monitoring_tests;
 mod prometheus;
-mod usage;
 mod traffic;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
