@@ -1,6 +1,7 @@
 """Follows the guides to keys, sharing, versions, history, lifecycle, websites and the console, each with one node."""
 
 import json
+import re
 
 import pytest
 import urllib3
@@ -174,6 +175,37 @@ def test_versions_are_restored_and_locks_hold(desk):
             )
         terminal.run(remove)
         assert outcome(client().list_objects_v2, Bucket="records") == "NoSuchBucket"
+
+
+def test_teams_get_their_own_buckets_folders_and_quotas(desk):
+    with Page("how-to/teams.md") as page:
+        desk.serve(page)
+        terminal = desk.administrator(page)
+
+        def new_client(heading):
+            said = terminal.follow(heading)
+            return client(*(re.search(rf"{label} +(\S+)", said)[1] for label in ("access key id", "secret access key")))
+
+        terminal.save("alice.json", *page.blocks("Give a team its own buckets", "json"))
+        alice = new_client("Give a team its own buckets")
+        created = [outcome(alice.create_bucket, Bucket=f"alice-{number}") for number in range(21)]
+        assert created == ["ok"] * 20 + ["QuotaExceeded"]
+        assert outcome(alice.create_bucket, Bucket="carol-1") == "AccessDenied"
+        alice.put_object(Bucket="alice-1", Key="report", Body=b"report")
+
+        bob = new_client("Give a user a folder in a shared bucket")
+        assert [outcome(bob.put_object, Bucket="home", Key=key) for key in ("bob/a", "bobby/a")] == [
+            "ok",
+            "AccessDenied",
+        ]
+        terminal.save("teams.toml", *page.blocks("Or declare both in a file", "toml"))
+        terminal.follow("Or declare both in a file")
+        assert "6 B of 500.0 GiB" in terminal.follow("See what each team stores")
+
+        terminal.follow("Find the team that causes the load")
+        assert "alice-19" in terminal.follow("See what a team has changed")
+        terminal.follow("Remove a team")
+        assert outcome(alice.list_objects_v2, Bucket="alice-1") == "InvalidAccessKeyId"
 
 
 def test_lifecycle_rules_and_quotas_are_set_and_removed(desk):

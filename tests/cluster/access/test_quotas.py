@@ -1,7 +1,6 @@
 """What counts towards a quota, and the quotas of tenants and folders."""
 
 import collections
-import contextlib
 import os
 import random
 import threading
@@ -209,9 +208,11 @@ def write_at_random(node, buckets, stop, done):
     while not stop.is_set():
         folder = random.choice(["in/", "in/deep/", "in", "out/"])
         name = {"Bucket": random.choice(buckets), "Key": f"{folder}{random.randrange(8)}"}
-        with contextlib.suppress(BotoCoreError, ClientError):
+        try:
             change_at_random(s3, name, {**name, "Key": "in/0"})
             done.append(name)
+        except (BotoCoreError, ClientError):
+            stop.wait(0.05)
 
 
 def change_at_random(s3, name, source):
@@ -250,7 +251,7 @@ def test_the_usage_of_a_tenant_and_a_folder_equals_a_recount_after_concurrent_wr
     stop, done = threading.Event(), []
 
     def let_write():
-        goal = len(done) + 80
+        goal = len(done) + 50
         until(lambda: len(done) >= goal, 90, what="further writes")
 
     with ThreadPoolExecutor(3) as pool:

@@ -316,6 +316,23 @@ def test_the_trace_shows_the_requests_of_other_nodes(console, cluster, bucket):
     console.sees("404 NoSuchKey", console.dialog)
 
 
+def test_the_quota_of_a_folder_is_added_changed_and_removed(console, cluster, bucket):
+    node, folder = cluster.leader(), f"{bucket}/alice/"
+    node.boto3().put_object(Bucket=bucket, Key="alice/a", Body=bytes(MIB))
+    console.go("buckets")
+    console.submit("Add quota", "Add", {"Tenant or folder": folder, "Limit of objects": "4"})
+    row = console.card("Tenants and folders").get_by_role("row").filter(has_text=folder)
+    console.sees("25 % of 4 objects", row)
+    console.look("quotas")
+
+    console.submit("Set quota", "Save", {"Size limit": "2"}, within=row)
+    console.sees("25 % of 2.0 GiB or 4 objects", row)
+    assert node.report("quota", folder)["quota_bytes"] == 2 << 30
+
+    console.submit("Remove", "Remove", within=row)
+    console.sees("No tenant or folder is tracked")
+
+
 def test_the_traffic_page_shows_the_busiest_buckets_and_keys_of_other_nodes(console, cluster, bucket):
     key = new_key(cluster.leader(), "--write", bucket)
     s3 = key.boto3()
