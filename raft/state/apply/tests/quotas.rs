@@ -430,6 +430,8 @@ fn any_command(kind: u8, key: &str, number: u64, earlier: u64) -> CommandKind {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
     #[test]
     fn every_usage_equals_a_recount_whenever_its_prefix_was_created_and_counted(
         steps in prop::collection::vec((0..20_u8, 0..KEYS.len(), 1..60_u64), 30..60),

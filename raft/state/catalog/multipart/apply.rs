@@ -50,7 +50,11 @@ impl<R: Reader> Transaction<'_, R> {
         if upload.grants != 0 && !bucket.has_acls() {
             return Ok(Outcome::AclsDisabled);
         }
-        let charge = Usage::of_upload(name, upload);
+
+        // A node never reuses an id, but the usage must not depend on that.
+        let replaced = self.record::<UploadRecord>(&name.upload(upload.upload_id))?;
+        let freed = replaced.map(|replaced| Usage::of_upload(name, &replaced));
+        let charge = Usage::of_upload(name, upload) - freed.unwrap_or_default();
         if !self.fits_quota(name, charge) {
             return Ok(Outcome::QuotaExceeded);
         }
