@@ -119,6 +119,8 @@ fn admission_of(command: &CommandKind) -> Admission {
         | Kind::ChangeMember(_)
         | Kind::ChangeEncryption(_)
         | Kind::RewrapKeys(_)
+        | Kind::ConvertFingerprint(_)
+        | Kind::EraseOldSecrets(_)
         | Kind::ChangeTopology(_)
         | Kind::ChangeLabels(_)
         | Kind::ChangeSettings(_)

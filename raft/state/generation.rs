@@ -59,6 +59,8 @@ pub const SHORT_VIEW_NAME_GENERATION: u32 = 10;
 pub const DEFAULT_HISTORY_GENERATION: u32 = 10;
 /// The generation from which delete markers, uploads and metadata count towards quotas, and tenants and folders have quotas.
 pub const QUOTA_GENERATION: u32 = 10;
+/// The generation from which the secrets in the metadata and the root fingerprint derive from the root secret by Argon2.
+pub const STRETCHED_ROOT_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -18,7 +18,6 @@ use raft::metadata::KeyTable;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use super::secrets;
 use super::sigv4::keys::{CredentialTable, Credentials, Secret, Snapshot, sign};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::person::Person;
@@ -254,8 +253,7 @@ impl Identities {
             .iter()
             .find(|pair| pair.access_key_id == access_key)
             .ok_or_else(|| unknown_key(access_key))?;
-        let mut roots = self.snapshot.table.iter();
-        let Some(secret) = roots.find_map(|(_, root)| secrets::decrypt(root, pair)) else {
+        let Some(secret) = self.snapshot.table.root_keys().decrypt_pair(pair) else {
             return Err(Code::InvalidAccessKeyId.with(
                 "The server cannot decrypt this key's secret. An operator should run \
                  `hamster status`.",

@@ -111,6 +111,8 @@ impl Exchange<'_, '_> {
             | CommandKind::Reclaimed(_)
             | CommandKind::ReportDrives(_)
             | CommandKind::RewrapKeys(_)
+            | CommandKind::ConvertFingerprint(_)
+            | CommandKind::EraseOldSecrets(_)
             | CommandKind::SaveLifecycle(_)
             | CommandKind::SaveScrub(_)
             | CommandKind::CheckRows(_)

@@ -30,6 +30,7 @@ use raft::GroupConfig;
 use raft::state::generation::GENERATION;
 use raft::state::kv::MemoryKv;
 use raft::state::record::{DriveRecord, DriveState, Member, MemberRecord};
+use s3::auth::secrets::{RootKey, RootKeys};
 use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::service::Settings;
 
@@ -477,7 +478,6 @@ impl Machine {
             record,
             cluster_tls: self.keys(),
             public_key: Vec::new(),
-            credentials: Vec::new(),
         }
     }
 
@@ -530,7 +530,16 @@ impl Machine {
         if self.number == 1 {
             launch.buckets.push(BUCKET.to_owned());
         }
-        let credentials = Credentials::single(sign::ACCESS_KEY, Secret::new(sign::SECRET_KEY));
+        // Argon2 would take longer than most runs, so a constant stands for the stretched secret.
+        let secret = Secret::new(sign::SECRET_KEY);
+        let root = RootKey::new(
+            &identity.record.cluster,
+            sign::ACCESS_KEY,
+            &secret,
+            &[3; 32],
+        );
+        let credentials =
+            Credentials::single(sign::ACCESS_KEY, secret).with_root_keys(RootKeys(vec![root]));
         let plan = Plan {
             config: self.config(),
             identity,

@@ -51,6 +51,7 @@ use crate::consensus::reader_pool::{self, Readers};
 use crate::consensus::snapshot::Target;
 use crate::limits::{DURABILITY_INTERVAL, FEED_MAILBOX};
 use crate::state::command::{Command, CommandKind, StartIncarnation};
+use crate::state::generation::STRETCHED_ROOT_GENERATION;
 use crate::state::kv::{Kv, WriteBehind};
 use crate::state::record::{BackupRecord, MemberRecord, SigningRecord};
 use crate::state::{generation, key, read};
@@ -80,6 +81,8 @@ pub struct GroupConfig {
     pub generation: GenerationGuard,
     /// The member record that this node publishes at each start.
     pub member: MemberRecord,
+    /// Replaces `member.signing` in a cluster that does not use stretched fingerprints yet.
+    pub legacy_signing: Option<SigningRecord>,
     /// The group's name in log messages.
     pub cluster_name: String,
     /// The log.
@@ -116,6 +119,7 @@ impl GroupConfig {
             resyncs: false,
             generation: GenerationGuard::default(),
             member: MemberRecord::default(),
+            legacy_signing: None,
             cluster_name: "hamster".to_owned(),
             drives: NodeDrives::single(node_id as u16, cores, disk.clone()),
             wal: WalConfig::new(directory, disk),
@@ -644,8 +648,16 @@ impl Node {
         generation::require_recent(settings.raised_generation)?;
         let known_nonces = fence.record_start(nonce).await?;
         let check_known = fence.knows_starts();
+        // A new cluster has the generation 0 until this command gives it that of its founder.
+        let is_legacy = (1..STRETCHED_ROOT_GENERATION).contains(&settings.raised_generation);
+        let signing = if is_legacy {
+            &config.legacy_signing
+        } else {
+            &config.member.signing
+        };
         let member = Some(MemberRecord {
             generation: config.generation.supported,
+            signing: signing.clone(),
             ..config.member.clone()
         });
         let start = StartIncarnation {

@@ -16,5 +16,6 @@ pub mod outage;
 pub(crate) mod reclaim;
 pub mod recount;
 pub(crate) mod recovery;
+pub(crate) mod secrets;
 pub(crate) mod settings;
 pub mod topology;

@@ -133,6 +133,12 @@ pub struct SettingsRecord {
     /// The window of a new bucket's history unless its request names one, seconds; 0 for none. Since generation 10.
     #[prost(uint64, tag = "23")]
     pub default_history_window_s: u64,
+    /// Set by an upgrade until the secrets that version 0.3 or 0.4 stored are converted. Since generation 10.
+    #[prost(bool, tag = "26")]
+    pub is_converting_secrets: bool,
+    /// Rises whenever the mirrors on the drives must drop what the metadata held before. Since generation 10.
+    #[prost(uint64, tag = "27")]
+    pub erasures: u64,
 }
 
 impl SettingsRecord {

@@ -46,6 +46,7 @@ pub use super::cluster::drive_class::ChangeDriveClasses;
 pub use super::cluster::incarnation::{Noop, StartIncarnation};
 pub use super::cluster::member::command::{ChangeMember, Join, ReportDrives};
 pub use super::cluster::reclaim::Reclaimed;
+pub use super::cluster::secrets::{ConvertFingerprint, EraseOldSecrets};
 pub use super::cluster::settings::{ChangeSettings, SaveScrub};
 pub use super::cluster::topology::{ChangeLabels, ChangeTopology, StatedProfile, TopologyChange};
 pub use super::outcome::{

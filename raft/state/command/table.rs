@@ -23,7 +23,7 @@ use crate::Result;
 use crate::state::apply::{Change, Transaction};
 use crate::state::generation::{
     CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION, MINIO_GENERATION,
-    QUOTA_GENERATION, REWIND_GENERATION, SHARING_GENERATION,
+    QUOTA_GENERATION, REWIND_GENERATION, SHARING_GENERATION, STRETCHED_ROOT_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
@@ -331,6 +331,12 @@ commands! {
     /// Completes the usage of a tenant or a folder: [`Outcome::Done`].
     CountPrefix(Box<CountPrefix>) = 66, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => Ok(transaction.count_prefix(&command));
+    /// Replaces a legacy fingerprint of the root credential: [`Outcome::Done`].
+    ConvertFingerprint(ConvertFingerprint) = 67, since STRETCHED_ROOT_GENERATION, Cluster, Internal, known, no_blob, undescribed
+        => transaction.convert_fingerprint(command, changes);
+    /// Makes the mirrors drop the earlier ciphertexts of secrets: [`Outcome::Done`].
+    EraseOldSecrets(EraseOldSecrets) = 68, since STRETCHED_ROOT_GENERATION, Cluster, Internal, known, no_blob, undescribed
+        => transaction.erase_old_secrets(changes);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

@@ -656,7 +656,7 @@ fn the_tags_are_frozen_and_every_kind_can_be_authorised_once() {
         ChangeTarget WatchBucket TrimLog ClaimConsumer SaveConsumer SteerConsumer \
         CheckRows ChangeMinioPolicy Transition ChangeDriveClasses ChangeHistory SealHistory \
         ExpireHistory PurgeHistory SaveRewind CopyVersion CopyPart RewindKeys DropHistory \
-        ChangePrefix CountPrefix";
+        ChangePrefix CountPrefix ConvertFingerprint EraseOldSecrets";
     for (tag, name) in (16..).zip(KINDS_FROM_TAG_16.split(' ')) {
         let mut field = Vec::new();
         prost::encoding::message::encode(tag, &(), &mut field);

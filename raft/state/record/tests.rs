@@ -142,6 +142,7 @@ fn the_bytes_of_digest_signing_and_incarnation_are_frozen() {
         &SigningRecord {
             credential: 1,
             region: "r".into(),
+            is_stretched: false,
         },
         "01090100000000000000120172",
     );

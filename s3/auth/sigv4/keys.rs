@@ -17,6 +17,8 @@ use sha2::Sha256;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
+use crate::auth::secrets::RootKeys;
+
 type HmacSha256 = Hmac<Sha256>;
 
 /// The secret of an access key: wiped on drop, never printed. Clones share it.
@@ -48,19 +50,27 @@ impl std::fmt::Debug for Secret {
 
 /// An immutable map from access key to secret.
 #[derive(Debug, Default)]
-pub struct CredentialTable(BTreeMap<Arc<str>, Secret>);
+pub struct CredentialTable {
+    secrets: BTreeMap<Arc<str>, Secret>,
+    root_keys: RootKeys,
+}
 
 impl CredentialTable {
     /// Looks up an access key; returns a shared copy of the key, and its secret.
     pub fn get(&self, access_key: &str) -> Option<(Arc<str>, &Secret)> {
-        self.0
+        self.secrets
             .get_key_value(access_key)
             .map(|(key, secret)| (key.clone(), secret))
     }
 
     /// Returns all access keys with their secrets.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Secret)> {
-        self.0.iter().map(|(key, secret)| (&**key, secret))
+        self.secrets.iter().map(|(key, secret)| (&**key, secret))
+    }
+
+    /// Returns the keys that decrypt the secrets in the metadata.
+    pub fn root_keys(&self) -> &RootKeys {
+        &self.root_keys
     }
 }
 
@@ -96,14 +106,27 @@ impl Credentials {
         Credentials::new([(access_key.into(), secret)])
     }
 
-    /// Replaces the whole table atomically.
+    /// Adds the keys that decrypt the secrets in the metadata.
+    #[must_use]
+    pub fn with_root_keys(self, root_keys: RootKeys) -> Credentials {
+        let secrets = self.snapshot().table.secrets.clone();
+        self.set(CredentialTable { secrets, root_keys });
+        self
+    }
+
+    /// Replaces all pairs atomically.
     pub fn replace(&self, pairs: impl IntoIterator<Item = (String, Secret)>) {
-        let table = pairs
+        let secrets = pairs
             .into_iter()
             .map(|(key, secret)| (Arc::from(key), secret))
             .collect();
+        let root_keys = self.snapshot().table.root_keys.clone();
+        self.set(CredentialTable { secrets, root_keys });
+    }
+
+    fn set(&self, table: CredentialTable) {
         let mut current = self.0.table.lock();
-        *current = Arc::new(CredentialTable(table));
+        *current = Arc::new(table);
         self.0.version.fetch_add(1, Ordering::SeqCst);
     }
 

@@ -11,7 +11,7 @@ use raft::state::record::{
     BucketRecord, Bytes16, ReplicationRule, TargetRecord, TargetServer, VersionRecord,
     VersionSummary,
 };
-use s3::auth::secrets;
+use s3::auth::secrets::{RootKeys, SecretWriter};
 use s3::auth::sigv4::keys::{CredentialTable, Secret};
 use serde::{Deserialize, Serialize};
 
@@ -31,18 +31,19 @@ pub struct TargetSecrets {
 
 impl TargetSecrets {
     /// Encrypts the secrets for the target with this name.
-    pub(crate) fn encrypt(&self, root: &Secret, name: &str) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, writer: &SecretWriter, name: &str) -> Vec<u8> {
         let json = Secret::new(serde_json::json!(self).to_string());
-        secrets::encrypt(root, &owner_of_secrets(name), &json)
+        writer.encrypt(&owner_of_secrets(name), &json)
+    }
+
+    /// Whether a target's secrets need not be encrypted again.
+    pub(crate) fn is_up_to_date(writer: &SecretWriter, target: &TargetRecord) -> bool {
+        writer.is_up_to_date(&owner_of_secrets(&target.name), &target.encrypted_secrets)
     }
 
     /// Returns a target's secrets; `None` if another root credential has encrypted them.
-    pub(crate) fn decrypt(root: &Secret, target: &TargetRecord) -> Option<TargetSecrets> {
-        let json = secrets::decrypt_for(
-            root,
-            &owner_of_secrets(&target.name),
-            &target.encrypted_secrets,
-        )?;
+    pub(crate) fn decrypt(roots: &RootKeys, target: &TargetRecord) -> Option<TargetSecrets> {
+        let json = roots.decrypt(&owner_of_secrets(&target.name), &target.encrypted_secrets)?;
         serde_json::from_slice(json.expose()).ok()
     }
 }
@@ -78,9 +79,7 @@ impl Target {
 
     /// Decrypts a target's secrets with any of a node's root credentials; `None` if none fits.
     pub(crate) fn unlock(record: TargetRecord, roots: &CredentialTable) -> Option<Target> {
-        let secrets = roots
-            .iter()
-            .find_map(|(_, root)| TargetSecrets::decrypt(root, &record))?;
+        let secrets = TargetSecrets::decrypt(roots.root_keys(), &record)?;
         Some(Target { record, secrets })
     }
 }

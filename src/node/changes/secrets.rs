@@ -32,11 +32,11 @@ impl TargetSecretsUpdater {
     /// Returns the names of the targets whose secrets no credential of this node decrypts.
     async fn update(&self, targets: Vec<TargetRecord>) -> raft::Result<Vec<String>> {
         let mut unusable = Vec::new();
-        let Some(root) = self.roots.agreed().await? else {
+        let Some(writer) = self.roots.agreed().await? else {
             return Ok(unusable);
         };
         for record in targets {
-            if TargetSecrets::decrypt(&root, &record).is_some() {
+            if TargetSecrets::is_up_to_date(&writer, &record) {
                 continue;
             }
             let name = record.name.clone();
@@ -48,7 +48,7 @@ impl TargetSecretsUpdater {
                 unusable.push(name);
                 continue;
             };
-            record.encrypted_secrets = secrets.encrypt(&root, &name);
+            record.encrypted_secrets = secrets.encrypt(&writer, &name);
             let change = ChangeTarget {
                 name,
                 revision: Some(record.revision),
@@ -68,8 +68,9 @@ impl Job for TargetSecretsUpdater {
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let members = self.metadata.members();
-        // While the credential is changed, a target may be stored for the previous one at any time.
-        let is_changing = self.roots.table().iter().count() > 1;
+        // While the credential or its derivation is changed, a target may be stored in the previous way at any time.
+        let is_changing = self.roots.table().root_keys().0.len() > 1
+            || self.metadata.settings().is_converting_secrets;
         if !is_changing
             && self
                 .idle_at

@@ -128,8 +128,6 @@ pub struct LocalNode {
     pub cluster_tls: Arc<ClusterKeys>,
     /// The public key in the node's certificate.
     pub public_key: Vec<u8>,
-    /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
-    pub credentials: Vec<u64>,
 }
 
 /// Encodes a message.

@@ -6,9 +6,11 @@
 use std::fmt;
 use std::path::Path;
 
-use engine::hash::{Checksum, ChecksumAlgorithm};
+use s3::auth::secrets::RootKey;
+use s3::auth::sigv4::keys::Secret;
 use zeroize::Zeroizing;
 
+use super::stretch::{Cost, stretch};
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 
@@ -16,9 +18,15 @@ use crate::error::{Error, Result};
 pub const ACCESS_KEY_ID: &str = "HAMSTER_ACCESS_KEY_ID";
 /// The variable that holds the secret. With the suffix `_FILE`, it names a file that holds the secret.
 pub const SECRET_ACCESS_KEY: &str = "HAMSTER_SECRET_ACCESS_KEY";
-/// The variables of the previous credential, which a node also accepts during a credential rotation.
+/// The variables of the previous credential, which a node needs while the credential is changed.
 const OLD_VARIABLES: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
 const QUICKSTART_FILE: &str = "quickstart.env";
+/// The cost of a guess of the root secret. Every startup pays it, so the memory is less than the smallest node uses later. It
+/// exceeds OWASP's minimum of 19 MiB and 2 passes.
+const ROOT_COST: Cost = Cost {
+    memory_kib: 32 * 1024,
+    passes: 2,
+};
 
 /// An access key and its secret.
 #[derive(Clone)]
@@ -62,25 +70,26 @@ impl Credentials {
         })
     }
 
-    /// Returns the fingerprint by which members compare their credentials: the first 8 bytes of a SHA-256, salted with
-    /// the cluster's id.
-    pub fn fingerprint(&self, cluster: &[u8]) -> u64 {
-        fingerprint(
+    /// Derives the keys and the fingerprints of a root credential in the cluster with the id `cluster`. This runs Argon2, so
+    /// call it before the cores start.
+    ///
+    /// # Errors
+    /// Argon2 refuses its input.
+    pub fn root_key(&self, cluster: &[u8]) -> Result<RootKey> {
+        // The cluster's id is random. The prefix keeps this key apart from a master key with the same passphrase.
+        let salt = [b"hamster root ", cluster].concat();
+        let secret = Secret::new(self.secret_access_key.as_str());
+        let stretched = stretch(secret.expose(), &salt, ROOT_COST).map_err(|error| {
+            Error::refused(format!("cannot derive a key from the root secret: {error}"))
+        })?;
+
+        Ok(RootKey::new(
             cluster,
             &self.access_key_id,
-            self.secret_access_key.as_bytes(),
-        )
+            &secret,
+            &stretched,
+        ))
     }
-}
-
-/// See [`Credentials::fingerprint`].
-pub(crate) fn fingerprint(cluster: &[u8], access_key_id: &str, secret: &[u8]) -> u64 {
-    let text = Zeroizing::new([cluster, access_key_id.as_bytes(), b":", secret].concat());
-    let hash = Checksum::of(ChecksumAlgorithm::Sha256, &text);
-    hash.as_bytes()
-        .first_chunk()
-        .copied()
-        .map_or(0, u64::from_le_bytes)
 }
 
 /// Reads the root credential from the environment, if it is set. `variable` looks up a name.
@@ -88,21 +97,13 @@ pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Opt
     read_pair(&variable, [ACCESS_KEY_ID, SECRET_ACCESS_KEY])
 }
 
-/// Returns the credentials that a node accepts: `root`, then the previous credential if the environment has it.
+/// Returns a node's root credentials: `root`, then the previous credential if the environment has it. Both may have the
+/// same access key id.
 pub fn accepted(
     root: Credentials,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<Credentials>> {
     let old = read_pair(&variable, OLD_VARIABLES)?;
-    if old
-        .as_ref()
-        .is_some_and(|old| old.access_key_id == root.access_key_id)
-    {
-        return Err(Error::usage(format!(
-            "{ACCESS_KEY_ID} equals {}: give the new credential a new access key id",
-            OLD_VARIABLES[0]
-        )));
-    }
     Ok([root].into_iter().chain(old).collect())
 }
 

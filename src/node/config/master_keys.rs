@@ -5,17 +5,20 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use argon2::{Algorithm, Argon2, Block, Params, Version};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
 use zeroize::Zeroizing;
 
+use super::stretch::{Cost, stretch};
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 
-/// The Argon2id parameters: KiB of memory, passes, lanes (RFC 9106, section 4). Changing them changes the derived key.
-const ARGON2_COST: (u32, u32, u32) = (64 * 1024, 3, 1);
+/// The cost of a guess of a passphrase (RFC 9106, section 4).
+const PASSPHRASE_COST: Cost = Cost {
+    memory_kib: 64 * 1024,
+    passes: 3,
+};
 /// The minimum length of a passphrase, in characters.
 const PASSPHRASE_CHARS_MIN: usize = 16;
 
@@ -114,23 +117,9 @@ fn derive(passphrase: &str, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>
             "the master key passphrase is too short: use at least {PASSPHRASE_CHARS_MIN} characters"
         )));
     }
-    let (memory, passes, lanes) = ARGON2_COST;
-    let params = Params::new(memory, passes, lanes, Some(KEY_BYTES)).map_err(cannot_derive)?;
-    let mut memory = Zeroizing::new(vec![Block::default(); params.block_count()]);
-    let mut key = Zeroizing::new([0; KEY_BYTES]);
-    let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-    let derived = argon2.hash_password_into_with_memory(
-        passphrase.as_bytes(),
-        cluster,
-        &mut *key,
-        &mut *memory,
-    );
-    derived.map_err(cannot_derive)?;
-    Ok(key)
-}
 
-fn cannot_derive(error: argon2::Error) -> Error {
-    Error::refused(format!("cannot derive the master key: {error}"))
+    stretch(passphrase.as_bytes(), cluster, PASSPHRASE_COST)
+        .map_err(|error| Error::refused(format!("cannot derive the master key: {error}")))
 }
 
 #[cfg(test)]

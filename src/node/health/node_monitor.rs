@@ -17,6 +17,7 @@ use raft::Metadata;
 use raft::consensus::node::Stats;
 use raft::state::generation::OLDEST_GENERATION;
 use raft::state::record::{Member, MemberState, SigningRecord};
+use s3::auth::secrets::RootKeys;
 
 use super::node::Problems;
 use super::{Need, NodeHealth, Warning};
@@ -43,8 +44,8 @@ const SKEW_LIMIT_MS: u64 = 15 * 60_000;
 pub struct NodeSetup {
     /// Whether the S3 port is on.
     pub serves_s3: bool,
-    /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
-    pub credentials: Vec<u64>,
+    /// The keys of this node's root credentials, the current one first.
+    pub root_keys: RootKeys,
     /// The region of the S3 port.
     pub region: String,
     /// This node's master keys.
@@ -57,7 +58,7 @@ pub struct NodeSetup {
     pub health: Arc<NodeHealth>,
     /// Receives the state of the Raft group.
     pub registry: Arc<StatsRegistry>,
-    /// Set while the cluster's root credential is not among `credentials`.
+    /// Set while the cluster's root credential is not among `root_keys`.
     pub has_wrong_credential: Arc<AtomicBool>,
 }
 
@@ -191,7 +192,7 @@ impl NodeMonitor {
     fn has_wrong_credential(&self) -> bool {
         self.signing
             .as_ref()
-            .is_some_and(|signing| !self.setup.credentials.contains(&signing.credential))
+            .is_some_and(|signing| self.setup.root_keys.find(signing).is_none())
     }
 
     fn needs(&self, stats: &Stats) -> Vec<Need> {
@@ -244,7 +245,7 @@ impl NodeMonitor {
         if has_master_key && is_current && self.metadata.encryption().is_none() {
             warnings.push(Warning::EncryptionOff);
         }
-        if self.setup.credentials.len() > 1 {
+        if self.setup.root_keys.0.len() > 1 {
             warnings.push(Warning::OldCredentialAccepted);
         }
         let differing = self.peers_with_other_credential();
@@ -274,7 +275,7 @@ impl NodeMonitor {
 
     /// Returns the names of the active peers whose root credential differs from this node's.
     fn peers_with_other_credential(&self) -> Vec<String> {
-        let Some(own_credential) = self.setup.credentials.first() else {
+        let Some(own_root) = self.setup.root_keys.0.first() else {
             return Vec::new();
         };
         let mut names = Vec::new();
@@ -282,7 +283,7 @@ impl NodeMonitor {
             if *number != self.peer_pool.number()
                 && record.state() == MemberState::Active
                 && let Some(signing) = &record.signing
-                && signing.credential != *own_credential
+                && !own_root.matches(signing)
             {
                 names.push(record.name.clone());
             }

@@ -1,4 +1,4 @@
-//! Maintains the access keys: encrypts their secrets for a new root credential, records their use,
+//! Maintains the access keys: encrypts their secrets again for a new root credential or after an upgrade, records their use,
 //! and refreshes the keys of OpenID Connect issuers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use engine::io::{Instant, now, unix_ms, yield_if_needed};
 use raft::Metadata;
-use raft::state::command::{ChangeKey, CommandKind, RecordKeyUse};
-use raft::state::record::{KeyRecord, Member};
-use s3::auth::secrets;
-use s3::auth::sigv4::keys::{CredentialTable, Credentials, Secret};
+use raft::state::command::{
+    ChangeKey, CommandKind, ConvertFingerprint, EraseOldSecrets, RecordKeyUse,
+};
+use raft::state::generation::STRETCHED_ROOT_GENERATION;
+use raft::state::record::{KeyRecord, Member, MemberState};
+use s3::auth::secrets::SecretWriter;
+use s3::auth::sigv4::keys::{CredentialTable, Credentials};
 
 use super::{Job, JobError, Next, blocking};
-use crate::config::credentials::fingerprint;
+use crate::changes::destination::TargetSecrets;
 use crate::limits::ISSUER_FETCH_TIMEOUT;
 use crate::telemetry::metrics::JobProgress;
 
@@ -30,8 +33,8 @@ const USE_PRECISION_MS: u64 = 10 * 60 * 1000;
 pub struct Roots {
     /// `None` if the node does not serve S3.
     pub credentials: Option<Credentials>,
-    /// The cluster's id.
-    pub cluster: Vec<u8>,
+    /// The metadata of core 0.
+    pub metadata: Metadata,
     /// This node's part of the Raft group.
     pub group: raft::Node,
 }
@@ -45,16 +48,15 @@ impl Roots {
             .unwrap_or_default()
     }
 
-    /// Returns the secret of the root credential that all members have; `None` if this node lacks it.
-    pub async fn agreed(&self) -> raft::Result<Option<Secret>> {
+    /// Returns what encrypts secrets for the root credential that all members have; `None` if this node does not have it.
+    pub async fn agreed(&self) -> raft::Result<Option<SecretWriter>> {
         let signing = self.group.signing().await?;
         let table = self.table();
-        let agreed = table.iter().find(|(id, secret)| {
-            signing.as_ref().is_none_or(|signing| {
-                signing.credential == fingerprint(&self.cluster, id, secret.expose())
-            })
-        });
-        Ok(agreed.map(|(_, secret)| secret.clone()))
+        let root = match &signing {
+            Some(signing) => table.root_keys().find(signing),
+            None => table.root_keys().0.first(),
+        };
+        Ok(root.map(|root| root.writer(self.metadata.generation())))
     }
 }
 
@@ -73,22 +75,109 @@ async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::
     Ok(())
 }
 
-/// Keeps every secret encrypted for the agreed root credential. It runs on core 0.
+/// Keeps every secret encrypted for the agreed root credential, and converts what versions 0.3 and 0.4 have derived from
+/// the root secret. Afterwards it has the earlier ciphertexts erased from the drives. It runs on core 0.
 pub struct KeySecrets {
     metadata: Metadata,
     roots: Roots,
+    /// This node's number.
+    node: u16,
+    /// Whether this job has replaced a value that may still be on the drives.
+    owes_erasure: bool,
     /// The version of the keys and the members at which no work was left. The agreed credential changes only with the members.
     idle_at: Option<(u64, Arc<Vec<Member>>)>,
 }
 
+/// The result of one pass over the keys.
+#[derive(Default)]
+struct Pass {
+    has_replaced_keys: bool,
+    /// The names of the keys whose current secret this node cannot decrypt.
+    unusable: Vec<String>,
+}
+
 impl KeySecrets {
-    /// Creates the job.
-    pub fn new(metadata: Metadata, roots: Roots) -> KeySecrets {
+    /// Creates the job of the node with this number.
+    pub fn new(metadata: Metadata, roots: Roots, node: u16) -> KeySecrets {
         KeySecrets {
             metadata,
             roots,
+            node,
+            owes_erasure: false,
             idle_at: None,
         }
+    }
+
+    /// Replaces the legacy fingerprint in this node's record, if it has one and the cluster's generation allows that.
+    async fn convert_fingerprint(&self, members: &[Member]) -> raft::Result<()> {
+        let table = self.roots.table();
+        let own = members.iter().find(|member| member.number == self.node);
+
+        if self.metadata.generation() >= STRETCHED_ROOT_GENERATION
+            && own.is_some_and(has_legacy_fingerprint)
+            && let Some(root) = table.root_keys().0.first()
+        {
+            let command = ConvertFingerprint {
+                node: self.node.into(),
+                fingerprint: root.fingerprint(),
+            };
+            self.metadata
+                .commit(CommandKind::ConvertFingerprint(command))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Encrypts the secrets again that are not up to date.
+    async fn update_keys(&self, writer: &SecretWriter) -> raft::Result<Pass> {
+        let table = self.roots.table();
+        let mut pass = Pass::default();
+
+        for old in &self.metadata.keys().all() {
+            let mut new = None;
+            for (index, pair) in old.pairs.iter().enumerate() {
+                let id = &pair.access_key_id;
+                if writer.is_up_to_date(id, &pair.encrypted_secret) {
+                    continue;
+                }
+                match table.root_keys().decrypt_pair(pair) {
+                    Some(secret) => {
+                        let record = new.get_or_insert_with(|| KeyRecord::clone(old));
+                        record.pairs[index].encrypted_secret = writer.encrypt(id, &secret);
+                    }
+                    None if index == 0 => pass.unusable.push(old.name.clone()),
+                    None => {}
+                }
+            }
+
+            match new {
+                Some(new) => {
+                    pass.has_replaced_keys = true;
+                    replace(&self.metadata, old, new).await?;
+                }
+                None => yield_if_needed().await,
+            }
+        }
+        Ok(pass)
+    }
+
+    /// Whether a fingerprint or a target's secrets are yet to be converted, by another node or another job.
+    async fn awaits_others(&self, writer: &SecretWriter, members: &[Member]) -> raft::Result<bool> {
+        let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
+        if members
+            .iter()
+            .filter(is_present)
+            .any(has_legacy_fingerprint)
+        {
+            return Ok(true);
+        }
+
+        let table = self.roots.table();
+        let targets = self.metadata.targets().await?;
+        Ok(targets.iter().any(|target| {
+            !TargetSecrets::is_up_to_date(writer, target)
+                && TargetSecrets::decrypt(table.root_keys(), target).is_some()
+        }))
     }
 }
 
@@ -104,53 +193,55 @@ impl Job for KeySecrets {
         {
             return Ok(Next::Idle);
         }
-        let keys = self.metadata.keys().all();
-        let table = self.roots.table();
-        let mut unusable = Vec::new();
-        let agreed = if keys.is_empty() {
-            None
-        } else {
-            self.roots.agreed().await?
+
+        self.convert_fingerprint(&members).await?;
+        let must_erase = self.owes_erasure || self.metadata.settings().is_converting_secrets;
+        let mut writer = None;
+        if must_erase || !self.metadata.keys().all().is_empty() {
+            writer = self.roots.agreed().await?;
+        }
+        let Some(writer) = writer else {
+            self.idle_at = Some((version, members));
+            return Ok(Next::Idle);
         };
-        if let Some(root) = &agreed {
-            for old in &keys {
-                let mut new = None;
-                for (index, pair) in old.pairs.iter().enumerate() {
-                    if secrets::decrypt(root, pair).is_some() {
-                        continue;
-                    }
-                    let secret = table
-                        .iter()
-                        .find_map(|(_, other)| secrets::decrypt(other, pair));
-                    match secret {
-                        Some(secret) => {
-                            let encrypted = secrets::encrypt(root, &pair.access_key_id, &secret);
-                            let record = new.get_or_insert_with(|| KeyRecord::clone(old));
-                            record.pairs[index].encrypted_secret = encrypted;
-                        }
-                        None if index == 0 => unusable.push(&old.name),
-                        None => {}
-                    }
-                }
-                match new {
-                    Some(new) => replace(&self.metadata, old, new).await?,
-                    None => yield_if_needed().await,
-                }
+
+        // Only a pass that replaces nothing shows that all keys are up to date.
+        let pass = self.update_keys(&writer).await?;
+        if pass.has_replaced_keys {
+            self.owes_erasure |= writer.is_stretching();
+            return Ok(Next::Wait);
+        }
+
+        let mut is_done = true;
+        if must_erase {
+            is_done = writer.is_stretching() && !self.awaits_others(&writer, &members).await?;
+            if is_done {
+                self.metadata
+                    .commit(CommandKind::EraseOldSecrets(EraseOldSecrets {}))
+                    .await?;
+                self.owes_erasure = false;
+                tracing::info!("the secrets of all access keys and targets were encrypted again");
             }
         }
-        if let Some(name) = unusable.first() {
+
+        if let Some(name) = pass.unusable.first() {
             return Err(format!(
                 "cannot decrypt the secret of the access key {name} (keys affected: {}), because \
                  the root credential has changed: restart a node with the previous credential in \
                  HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key \
                  rotate`",
-                unusable.len()
+                pass.unusable.len()
             )
             .into());
         }
-        self.idle_at = Some((version, members));
+        self.idle_at = is_done.then_some((version, members));
         Ok(Next::Idle)
     }
+}
+
+fn has_legacy_fingerprint(member: &Member) -> bool {
+    let signing = member.record.signing.as_ref();
+    signing.is_some_and(|signing| !signing.is_stretched)
 }
 
 /// Records when the keys that this core has accepted were last used. It runs on every core.

@@ -366,7 +366,7 @@ fn new_admin(
     let plan = &shared.plan;
     let roots = Roots {
         credentials: plan.ports.credentials.clone(),
-        cluster: plan.identity.record.cluster.clone(),
+        metadata: context.metadata.clone(),
         group: group.clone(),
     };
     Admin {
@@ -412,6 +412,7 @@ fn new_admin(
 /// Gathers what the jobs of the Raft core need. They share most of it with the admin operations.
 fn raft_jobs(admin: &Admin) -> jobs::RaftCore {
     jobs::RaftCore {
+        number: admin.record.number(),
         group: admin.group.clone(),
         master_keys: admin.secrets.master_keys.clone(),
         cluster_keys: admin.secrets.cluster_keys.clone(),
@@ -453,7 +454,7 @@ fn monitor_setup(shared: &NodeContext) -> NodeSetup {
     let plan = &shared.plan;
     NodeSetup {
         serves_s3: plan.ports.credentials.is_some(),
-        credentials: plan.identity.credentials.clone(),
+        root_keys: plan.ports.root_keys(),
         region: plan.config.settings.region.clone(),
         master_keys: plan.keys.clone(),
         drives: shared.drives.clone(),

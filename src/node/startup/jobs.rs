@@ -35,6 +35,8 @@ use crate::jobs::{Context, reclaim, start};
 
 /// What the jobs of the Raft core share with the admin operations, or need besides their [`Context`].
 pub(crate) struct RaftCore {
+    /// This node's number.
+    pub number: u16,
     pub group: raft::Node,
     pub master_keys: Arc<KeyRing>,
     pub cluster_keys: Arc<ClusterKeys>,
@@ -121,10 +123,10 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
     );
     // Publishes the usage of buckets. The leader counts the buckets of version 0.2.
     start(registry, BucketUsage::new(context.clone(), group.clone()));
-    // Encrypts the secrets of access keys for a new root credential.
+    // Encrypts the secrets of access keys again, for a new root credential or after an upgrade.
     start(
         registry,
-        KeySecrets::new(metadata.clone(), core.roots.clone()),
+        KeySecrets::new(metadata.clone(), core.roots.clone(), core.number),
     );
     // Does the same for the secrets of targets.
     start(

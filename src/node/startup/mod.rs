@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use raft::state::kv::Kv;
 use raft::state::record::{MemberRecord, SigningRecord};
 use raft::{GroupConfig, MetadataInit, NodeInit, OnFatal};
+use s3::auth::secrets::RootKeys;
 use s3::auth::sigv4::keys::Credentials;
 use s3::service::Service;
 use s3::{Balancer, Inbox};
@@ -94,6 +95,16 @@ pub struct Ports {
     pub s3_tls: Option<Arc<FileTls>>,
     /// TLS of the website port, if it is on.
     pub website_tls: Option<Arc<FileTls>>,
+}
+
+impl Ports {
+    /// Returns the keys of the root credentials, the current one first. A node that does not serve S3 has none.
+    fn root_keys(&self) -> RootKeys {
+        match &self.credentials {
+            Some(credentials) => credentials.snapshot().table.root_keys().clone(),
+            None => RootKeys::default(),
+        }
+    }
 }
 
 /// The parts of a node that use other runtimes and libraries. The simulator replaces them.
@@ -428,14 +439,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
-    let signing = plan
-        .identity
-        .credentials
-        .first()
-        .map(|&credential| SigningRecord {
-            credential,
-            region: plan.config.settings.region.clone(),
-        });
+    let (signing, legacy_signing) = signing_records(&plan).unzip();
     let member = MemberRecord {
         public_key: plan.identity.public_key.clone(),
         signing,
@@ -457,6 +461,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
     let group = GroupConfig {
         row_cache_bytes: memory.row_cache,
         member,
+        legacy_signing,
         founds,
         resyncs: phase == Phase::Resyncing,
         drives,
@@ -489,6 +494,23 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         writer.finish();
     }
     check_rescued(&drives)
+}
+
+/// Returns the root credential and the region as this node reports them, with the stretched fingerprint and with the legacy
+/// one; `None` if the node does not serve S3.
+fn signing_records(plan: &Plan) -> Option<(SigningRecord, SigningRecord)> {
+    let root_keys = plan.ports.root_keys();
+    let root = root_keys.0.first()?;
+    let record = |credential, is_stretched| SigningRecord {
+        credential,
+        region: plan.config.settings.region.clone(),
+        is_stretched,
+    };
+
+    Some((
+        record(root.fingerprint(), true),
+        record(root.legacy_fingerprint(), false),
+    ))
 }
 
 /// Takes over the identity that a restoration has stored, if there was one.

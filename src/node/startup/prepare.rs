@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use engine::segment::Sizes;
+use s3::auth::secrets::RootKeys;
 use s3::auth::sigv4::keys::{Credentials as Signers, Secret};
 
 use super::signals;
@@ -109,17 +110,13 @@ pub fn prepare(
     if !serves_s3 {
         credentials.clear();
     }
-    let fingerprints = credentials
-        .iter()
-        .map(|credential| credential.fingerprint(&record.cluster))
-        .collect();
+    let signers = signers(&credentials, &record.cluster)?;
     let plan = Plan {
         config,
         identity: LocalNode {
             record,
             cluster_tls,
             public_key,
-            credentials: fingerprints,
         },
         keys,
         sizing: Sizing {
@@ -130,7 +127,7 @@ pub fn prepare(
         },
         ports: Ports {
             addresses,
-            credentials: serves_s3.then(|| signers(credentials)),
+            credentials: serves_s3.then_some(signers),
             s3_tls,
             website_tls,
         },
@@ -213,11 +210,16 @@ fn claim_port(flag: &str, address: SocketAddr, claims: &mut Vec<OwnedFd>) -> Res
     Ok(free.address)
 }
 
-fn signers(credentials: Vec<Credentials>) -> Signers {
-    Signers::new(credentials.into_iter().map(|pair| {
+fn signers(credentials: &[Credentials], cluster: &[u8]) -> Result<Signers> {
+    let root_keys = credentials.iter().map(|pair| pair.root_key(cluster));
+    let root_keys = RootKeys(root_keys.collect::<Result<_>>()?);
+
+    // The root credential comes last, so that it replaces a previous one with the same id. That one then only decrypts.
+    let pairs = credentials.iter().rev().map(|pair| {
         let secret = Secret::new(pair.secret_access_key.as_str());
-        (pair.access_key_id, secret)
-    }))
+        (pair.access_key_id.clone(), secret)
+    });
+    Ok(Signers::new(pairs).with_root_keys(root_keys))
 }
 
 #[cfg(test)]

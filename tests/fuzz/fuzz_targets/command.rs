@@ -182,11 +182,13 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::ClaimConsumer(c)) => c.id %= 8,
         Some(CommandKind::SaveConsumer(c)) => c.id %= 8,
         Some(CommandKind::SteerConsumer(c)) => c.id %= 8,
+        Some(CommandKind::ConvertFingerprint(c)) => c.node %= 4,
         Some(CommandKind::ChangeCa(c)) => c.node %= 4,
         Some(CommandKind::ReportDrives(c)) => c.node %= 4,
         Some(
             CommandKind::Noop(_)
             | CommandKind::CheckRows(_)
+            | CommandKind::EraseOldSecrets(_)
             | CommandKind::ChangeMinioPolicy(_)
             | CommandKind::ChangeSettings(_)
             | CommandKind::SaveScrub(_)

@@ -117,6 +117,7 @@ fn serve(world: &mut World, node: u32, credential: u64) {
     let signing = Some(SigningRecord {
         credential,
         region: "r".into(),
+        is_stretched: false,
     });
     let member = Some(MemberRecord {
         signing,
@@ -211,4 +212,53 @@ fn the_root_credential_changes_once_all_members_have_the_new_one() {
             crate::state::read::record(&world.kv.snapshot(), key::SIGNING).unwrap();
         assert_eq!(row.unwrap().credential, agreed);
     }
+}
+
+/// Starts a member of this generation with a legacy fingerprint.
+fn serve_at(world: &mut World, node: u32, generation: u32, credential: u64) {
+    let member = MemberRecord {
+        generation,
+        signing: Some(SigningRecord {
+            credential,
+            ..SigningRecord::default()
+        }),
+        ..MemberRecord::default()
+    };
+    world.run(CommandKind::StartIncarnation(Box::new(StartIncarnation {
+        node,
+        nonce: 1,
+        member: Some(member),
+        ..StartIncarnation::default()
+    })));
+}
+
+#[test]
+fn a_legacy_fingerprint_is_converted_in_every_record_that_has_it() {
+    use crate::state::command::ConvertFingerprint;
+    use crate::state::read;
+
+    let mut world = World::new();
+    for (node, credential) in [(1, 5), (2, 5), (3, 6)] {
+        serve_at(&mut world, node, crate::limits::GENERATION, credential);
+    }
+
+    // The second command finds nothing to convert.
+    for fingerprint in [50, 51] {
+        let node = 1;
+        let command = ConvertFingerprint { node, fingerprint };
+        world.run(CommandKind::ConvertFingerprint(command));
+    }
+
+    let rows = world.kv.snapshot();
+    let members = read::members(&rows).unwrap().into_iter();
+    let agreed: Option<SigningRecord> = read::record(&rows, key::SIGNING).unwrap();
+    let signings = members.map(|member| member.record.signing).chain([agreed]);
+    let fingerprints: Vec<(u64, bool)> = signings
+        .flatten()
+        .map(|signing| (signing.credential, signing.is_stretched))
+        .collect();
+    assert_eq!(
+        fingerprints,
+        [(50, true), (50, true), (6, false), (50, true)]
+    );
 }

@@ -14,7 +14,7 @@ use crate::state::cluster::topology::{Consent, settings_after};
 use crate::state::command::{
     ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
 };
-use crate::state::generation::{DRIVE_CLASS_GENERATION, is_legacy};
+use crate::state::generation::{DRIVE_CLASS_GENERATION, STRETCHED_ROOT_GENERATION, is_legacy};
 use crate::state::kv::Reader;
 use crate::state::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord, TokenRecord,
@@ -385,8 +385,12 @@ impl<R: Reader> Transaction<'_, R> {
         if raised_generation > settings.raised_generation {
             // An upgrade alone must not start to move data.
             let is_new_cluster = settings.raised_generation == 0;
+            let begins_stretching = settings.raised_generation < STRETCHED_ROOT_GENERATION
+                && raised_generation >= STRETCHED_ROOT_GENERATION;
             let settings = SettingsRecord {
                 raised_generation,
+                is_converting_secrets: settings.is_converting_secrets
+                    || (begins_stretching && !is_new_cluster),
                 uses_drive_classes: settings.uses_drive_classes
                     || (is_new_cluster && raised_generation >= DRIVE_CLASS_GENERATION),
                 ..settings
@@ -399,7 +403,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Adopts a root credential and region for the cluster once every member that serves S3, and is not out, has
     /// started with them.
-    fn agree_on_signing(&mut self, members: &[Member]) {
+    pub(crate) fn agree_on_signing(&mut self, members: &[Member]) {
         let records = members.iter().map(|member| &member.record);
         let serving =
             records.filter(|record| record.is_counted() && record.state() != MemberState::Out);

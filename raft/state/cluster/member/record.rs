@@ -173,6 +173,9 @@ pub struct SigningRecord {
     /// The region.
     #[prost(string, tag = "2")]
     pub region: String,
+    /// Whether the fingerprint derives from the root secret by Argon2, and not by one hash. Since generation 10.
+    #[prost(bool, tag = "3")]
+    pub is_stretched: bool,
 }
 
 impl Record for SigningRecord {

@@ -13,7 +13,7 @@ use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
 use raft::state::generation::KEY_PREFIX_GENERATION;
 use raft::state::record::{KeyPair, KeyRecord, WebIdentity};
 use s3::auth::sigv4::keys::Secret;
-use s3::auth::{secrets, web_identity};
+use s3::auth::web_identity;
 use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::{ANONYMOUS_NAME, ROOT_NAME, bucket_and_prefix, key_arn, shorthand_policy};
@@ -112,10 +112,7 @@ fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
         return KeyState::Active;
     }
     let roots = admin.secrets.roots.table();
-    let can_decrypt = roots
-        .iter()
-        .any(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_some());
-    if can_decrypt {
+    if roots.root_keys().decrypt_pair(&key.pairs[0]).is_some() {
         KeyState::Active
     } else {
         KeyState::Unusable
@@ -233,7 +230,7 @@ async fn change_key(
 }
 
 pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
-    let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
+    let writer = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
             "this node lacks the cluster's root credential, which encrypts the secret: run \
              the command at a node that serves S3",
@@ -245,8 +242,7 @@ pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult
             "this access key id belongs to the root credential: change the root credential first",
         ));
     }
-    let encrypted_secret = secrets::encrypt(
-        &root,
+    let encrypted_secret = writer.encrypt(
         &pair.access_key_id,
         &Secret::new(pair.secret_access_key.as_str()),
     );

@@ -2,7 +2,6 @@
 
 use engine::io::unix_ms;
 use raft::state::record::KeyRecord;
-use s3::auth::secrets;
 use s3::http::time::iso8601_string;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -74,9 +73,7 @@ fn has_credentials(admin: &Admin, key: &KeyRecord, credentials: &Credentials) ->
         return false;
     };
     let roots = admin.secrets.roots.table();
-    let secret = roots
-        .iter()
-        .find_map(|(_, root)| secrets::decrypt(root, pair));
+    let secret = roots.root_keys().decrypt_pair(pair);
     pair.access_key_id == credentials.access_key_id
         && secret.is_some_and(|secret| secret.expose() == credentials.secret_access_key.as_bytes())
 }

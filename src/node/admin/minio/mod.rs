@@ -16,7 +16,6 @@ use engine::io::unix_ms;
 use raft::limits::MINIO_POLICIES_BYTES_MAX;
 use raft::state::command::{ChangeMinioPolicy, CommandKind, KeyRefusal, Outcome};
 use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies};
-use s3::auth::secrets;
 use s3::iam::policy::{Holder, POLICY_BYTES_MAX, Policy};
 pub use types::{
     MinioAttachReport, MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest,
@@ -285,10 +284,9 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
     }
     new.is_disabled |= request.is_disabled;
     let roots = admin.secrets.roots.table();
-    let old_secret = old.as_ref().and_then(|old| {
-        let mut roots = roots.iter();
-        roots.find_map(|(_, root)| secrets::decrypt(root, &old.pairs[0]))
-    });
+    let old_secret = old
+        .as_ref()
+        .and_then(|old| roots.root_keys().decrypt_pair(&old.pairs[0]));
     // New credentials would end the user's sessions.
     if old_secret.is_none_or(|secret| secret.expose() != pair.secret_access_key.as_bytes()) {
         if let Some(old) = old.as_deref().filter(|old| old.minio.is_none()) {

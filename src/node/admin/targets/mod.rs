@@ -9,7 +9,7 @@ use engine::io::{timeout, unix_ms};
 use raft::limits::TARGETS_MAX;
 use raft::state::command::{ChangeTarget, CommandKind, Outcome, TargetRefusal};
 use raft::state::record::{TargetRecord, is_valid_target_name};
-use s3::auth::sigv4::keys::Secret;
+use s3::auth::secrets::SecretWriter;
 use s3::http::time::iso8601_string;
 use s3::name::BucketName;
 use schemars::JsonSchema;
@@ -65,7 +65,7 @@ async fn find(admin: &Admin, name: &str) -> RpcResult<TargetRecord> {
         .ok_or_else(|| not_found(name))
 }
 
-async fn root_secret(admin: &Admin) -> RpcResult<Secret> {
+async fn secret_writer(admin: &Admin) -> RpcResult<SecretWriter> {
     admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
             "this node lacks the cluster's root credential, which encrypts the secrets of targets: run the command at a node \
@@ -196,7 +196,7 @@ async fn save(
     request: TargetRequest,
     revision: Option<u64>,
 ) -> RpcResult<TargetReport> {
-    let root = root_secret(admin).await?;
+    let writer = secret_writer(admin).await?;
     let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
     // The update is not refused, because it is the only way to give the target new secrets.
     if unlocked.is_none() && revision.is_some() {
@@ -211,7 +211,7 @@ async fn save(
         mut record,
         secrets,
     } = definition::change(record, old_secrets, request).map_err(invalid)?;
-    record.encrypted_secrets = secrets.encrypt(&root, &record.name);
+    record.encrypted_secrets = secrets.encrypt(&writer, &record.name);
     let change = ChangeTarget {
         name: record.name.clone(),
         revision,
