@@ -62,6 +62,9 @@ pub enum Need {
     WorkingDisk(DiskFault),
     /// The node lacks the cluster's root credential.
     RootCredential,
+    /// The root credential was changed without the previous one, which has encrypted the secret of the access key with this
+    /// name, and perhaps of others.
+    PreviousRootCredential(String),
     /// The node was not started with this region, which is the cluster's.
     Region(String),
     /// The node lacks the master key with this fingerprint.
@@ -82,6 +85,7 @@ impl Need {
             | Need::Raft(Unavailable::Rebuilding | Unavailable::Inconsistent)
             | Need::WorkingDisk(_)
             | Need::RootCredential
+            | Need::PreviousRootCredential(_)
             | Need::Region(_)
             | Need::MasterKey(_)
             | Need::CorrectClock => Wait::Fault,
@@ -104,6 +108,7 @@ impl Need {
             Need::Raft(Unavailable::Behind) => "the Raft log",
             Need::WorkingDisk(_) => "a working disk",
             Need::RootCredential => "the cluster's root credential",
+            Need::PreviousRootCredential(_) => "the previous root credential",
             Need::Region(_) => "the cluster's region",
             Need::MasterKey(key) => {
                 return format!("the cluster's master key {}", format_fingerprint(*key));
@@ -128,7 +133,14 @@ impl fmt::Display for Need {
                 "{subject} (restart this node with the credentials that all members last shared, \
                  either as its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
                  HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use those of the recovered \
-                 metadata)"
+                 metadata; if they are lost, restart every member with the same new ones)"
+            ),
+            Need::PreviousRootCredential(key) => write!(
+                out,
+                "{subject} (it decrypts the secrets of access keys such as {key}: restart this node \
+                 with it in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY; if it is lost, \
+                 run `hamster key rotate` or `hamster key revoke` for each key that `hamster key list` \
+                 shows as unusable)"
             ),
             Need::Region(region) => {
                 write!(out, "{subject} (restart this node with --region {region})")

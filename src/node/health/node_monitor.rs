@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use engine::crypto::KeyRing;
 use engine::drives::NodeDrives;
-use engine::io::{Fallback, Instant, now, sleep, spawn, timeout, unix_ms};
+use engine::io::{Fallback, Instant, now, sleep, spawn, timeout, unix_ms, yield_if_needed};
 use engine::limits::LEAST_ROOM_BYTES;
 use engine::transport::peer_health::LinkFault;
 use raft::Metadata;
@@ -71,9 +71,19 @@ pub struct NodeMonitor {
     members: Arc<Vec<Member>>,
     /// The cluster's credential and region, which change only with the members.
     signing: Option<SigningRecord>,
+    locked_keys: LockedKeys,
     logged: Logged,
     started: Instant,
     full_log: Option<FullLog>,
+}
+
+/// The access keys that should work, but whose secrets this node cannot decrypt.
+#[derive(Default)]
+struct LockedKeys {
+    /// The version of the keys that were examined.
+    version: u64,
+    /// The name of one such key.
+    example: Option<String>,
 }
 
 /// A period in which the Raft log takes no entries.
@@ -110,6 +120,7 @@ impl NodeMonitor {
             peer_pool,
             members: Arc::default(),
             signing: None,
+            locked_keys: LockedKeys::default(),
             logged: Logged::default(),
             started: now(),
             full_log: None,
@@ -127,6 +138,7 @@ impl NodeMonitor {
     /// Checks once.
     pub async fn check(&mut self) {
         self.refresh_members().await;
+        self.refresh_locked_keys().await;
         self.setup
             .has_wrong_credential
             .store(self.has_wrong_credential(), Ordering::Relaxed);
@@ -185,6 +197,25 @@ impl NodeMonitor {
         }
     }
 
+    /// Tries to decrypt the secrets of all access keys, if one of them has changed.
+    async fn refresh_locked_keys(&mut self) {
+        let version = self.metadata.keys().version();
+        if !self.setup.serves_s3 || version == self.locked_keys.version {
+            return;
+        }
+
+        let mut example = None;
+        for key in self.metadata.keys().all() {
+            let is_in_use = !key.is_disabled && key.expires_ms.is_none_or(|ms| ms > unix_ms());
+            if is_in_use && self.setup.root_keys.decrypt_pair(&key.pairs[0]).is_none() {
+                example = Some(key.name.clone());
+                break;
+            }
+            yield_if_needed().await;
+        }
+        self.locked_keys = LockedKeys { version, example };
+    }
+
     fn has_just_started(&self) -> bool {
         self.started.elapsed() < START_GRACE
     }
@@ -209,6 +240,8 @@ impl NodeMonitor {
         }
         if self.has_wrong_credential() {
             needs.push(Need::RootCredential);
+        } else if let Some(name) = &self.locked_keys.example {
+            needs.push(Need::PreviousRootCredential(name.clone()));
         }
         if let Some(signing) = &self.signing
             && signing.region != self.setup.region
