@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::record::LogRecord;
 use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
-use super::{MAX_BATCH_BYTES, MAX_SPARES, Queued, RecordLocation, Waiter, Wal};
+use super::{MAX_BATCH_BYTES, Queued, RecordLocation, Waiter, Wal};
 use crate::consensus::types::LogId;
 
 /// Pause between attempts to create a segment on a full disk.
@@ -91,7 +91,7 @@ impl Wal {
     }
 
     /// Returns an error if a file was ever found missing, even if it is back.
-    fn check_nothing_lost(&self) -> io::Result<()> {
+    pub(super) fn check_nothing_lost(&self) -> io::Result<()> {
         match self.0.lost_file.get() {
             Some(file) => Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -262,7 +262,10 @@ impl Wal {
             let state = self.0.state.borrow();
             let end = state.position + align_up(bytes as u64);
             let active = state.segments.back();
-            active.is_some_and(|active| end <= active.bytes)
+            // An erasure leaves an old segment early, but makes no write wait for the next one.
+            let is_left =
+                |active: &Segment| state.erasure.is_old(active.id) && state.next.is_some();
+            active.is_some_and(|active| end <= active.bytes && !is_left(active))
         };
         if fits {
             return Ok(false);
@@ -311,7 +314,7 @@ impl Wal {
     pub(super) fn prepare_next(&self) {
         let nothing_to_do = {
             let state = self.0.state.borrow();
-            state.next.is_some() && state.spares.len() <= MAX_SPARES
+            state.next.is_some() && !state.has_surplus_spare()
         };
         if nothing_to_do || self.0.preparing.replace(true) {
             return;
@@ -354,7 +357,7 @@ impl Wal {
         loop {
             let surplus = {
                 let mut state = self.0.state.borrow_mut();
-                if state.spares.len() > MAX_SPARES {
+                if state.has_surplus_spare() {
                     state.spares.pop_front()
                 } else {
                     None
@@ -406,7 +409,13 @@ impl Wal {
         let spare = self.0.state.borrow_mut().spares.pop_front();
         let spare = spare.ok_or(io::ErrorKind::StorageFull)?;
         engine::reach!("wal-segment-recycled");
-        segment::recycle(&config.directory, spare, id).await
+        let is_old = self.0.state.borrow().erasure.is_old(spare.id);
+        let blank = segment::recycle(&config.directory, spare, id).await?;
+        if is_old {
+            segment::zero(&blank.file, 0, blank.bytes).await?;
+            blank.file.sync_data().await?;
+        }
+        Ok(blank)
     }
 
     /// Retires segments that hold only purged entries, oldest first.

@@ -13,6 +13,7 @@
 //! recycled, oldest first, so that a crash leaves consecutive ids. Each segment starts with a copy of the vote and the
 //! purge and commit markers, so that recycling never loses them.
 
+mod erasure;
 mod flush;
 mod index;
 mod marker;
@@ -35,6 +36,7 @@ use engine::io::{
     ALIGNMENT, Event, File, JoinHandle, OneshotSender, WaitQueue, align_up, oneshot, sleep,
     spawn_urgent,
 };
+use erasure::Erasure;
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
 use record::LogRecord;
@@ -167,6 +169,7 @@ struct LogState {
     next: Option<BlankSegment>,
     next_id: u64,
     spares: VecDeque<Segment>,
+    erasure: Erasure,
     /// The error message, once the log has failed.
     failed: Option<String>,
     stats: WalStats,
@@ -243,6 +246,7 @@ impl Wal {
             next,
             next_id,
             spares: VecDeque::new(),
+            erasure: Erasure::default(),
             failed: None,
             stats: WalStats::default(),
         };

@@ -1,0 +1,178 @@
+//! Removes the bytes of earlier records from the log's files. A purge alone does not do that: purged entries stay in the
+//! active segment, in spare segments, and in the unused end of a recycled one.
+//!
+//! An erasure divides the segments into *old* ones, which existed when it began, and those that follow. Writes move on to
+//! a new segment, and the old ones are removed, or zeroed before they are recycled, once their entries are purged. The log
+//! stays complete at every step. A restart forgets the erasure, so the caller must begin it again.
+
+use std::io;
+use std::time::Duration;
+
+use engine::io::sleep;
+
+use super::{LogState, MAX_SPARES, Wal};
+
+/// How often to look whether a segment has been prepared or removed.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The state of the latest erasure.
+#[derive(Default)]
+pub(super) struct Erasure {
+    /// The segments with lower ids are old.
+    first_new_id: u64,
+    /// Whether old segments are no longer kept as spares.
+    removes_spares: bool,
+}
+
+impl Erasure {
+    pub(super) fn is_old(&self, segment_id: u64) -> bool {
+        segment_id < self.first_new_id
+    }
+}
+
+impl LogState {
+    /// Whether the oldest spare segment is to be removed.
+    pub(super) fn has_surplus_spare(&self) -> bool {
+        self.spares.len() > MAX_SPARES || (self.erasure.removes_spares && self.has_old_spare())
+    }
+
+    fn has_old_spare(&self) -> bool {
+        let oldest = self.spares.front();
+        oldest.is_some_and(|spare| self.erasure.is_old(spare.id))
+    }
+
+    fn writes_to_new_segment(&self) -> bool {
+        let active = self.segments.back();
+        active.is_some_and(|active| !self.erasure.is_old(active.id))
+    }
+}
+
+impl Wal {
+    /// Begins to erase all records that were appended so far. Returns once later records go to a new segment.
+    ///
+    /// # Errors
+    /// The log has failed, or was abandoned. Abandoning it also ends a wait for disk space.
+    pub async fn begin_erasure(&self) -> io::Result<()> {
+        self.flush().await?;
+        {
+            // A segment that is being prepared may be a recycled one.
+            let mut state = self.usable()?;
+            state.erasure = Erasure {
+                first_new_id: state.next_id + u64::from(self.0.preparing.get()),
+                removes_spares: false,
+            };
+        }
+
+        // Each batch leaves an old segment if the next one is ready. The commit marker makes a batch in an idle log.
+        while !self.usable()?.writes_to_new_segment() {
+            if self.usable()?.next.is_some() {
+                self.usable()?.committed_dirty = true;
+                self.flush().await?;
+            } else {
+                self.wait_for_files().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the index up to which the log must be purged before [`Wal::finish_erasure`].
+    pub fn last_index_to_erase(&self) -> u64 {
+        let state = self.0.state.borrow();
+        let segments = state.segments.iter();
+        let old = segments.filter(|segment| state.erasure.is_old(segment.id));
+        old.map(|segment| segment.max_index).max().unwrap_or(0)
+    }
+
+    /// Removes the old segments, and returns when that is durable.
+    ///
+    /// # Errors
+    /// As for [`Wal::begin_erasure`], or an old segment has entries that are not purged.
+    pub async fn finish_erasure(&self) -> io::Result<()> {
+        self.usable()?.erasure.removes_spares = true;
+        self.release_purged();
+        while self.usable()?.has_old_spare() || self.0.preparing.get() {
+            self.wait_for_files().await?;
+        }
+
+        let state = self.usable()?;
+        let oldest = state.segments.front();
+        if oldest.is_some_and(|segment| state.erasure.is_old(segment.id)) {
+            return Err(io::Error::other("cannot erase entries that are not purged"));
+        }
+        Ok(())
+    }
+
+    /// Gives the preparation and the removal of segments some time.
+    async fn wait_for_files(&self) -> io::Result<()> {
+        self.check_nothing_lost()?;
+        self.prepare_next();
+        sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use engine::drives::Disk;
+    use engine::io::block_on;
+    use openraft::storage::IOFlushed;
+
+    use crate::consensus::proposal::Proposal;
+    use crate::consensus::types::{Entry, Payload, log_id};
+    use crate::consensus::wal::{Wal, WalConfig};
+
+    const OLD: u8 = b'o';
+    const NEW: u8 = b'n';
+
+    async fn append(wal: &Wal, indexes: std::ops::Range<u64>, filler: u8) {
+        for index in indexes {
+            let entry = Entry {
+                log_id: log_id(1, 1, index),
+                payload: Payload::Normal(Proposal::from_bytes(vec![filler; 6000])),
+            };
+            wal.append([entry], IOFlushed::noop()).unwrap();
+            wal.flush().await.unwrap();
+        }
+    }
+
+    fn holds_old_bytes(directory: &Path) -> bool {
+        let mut files = std::fs::read_dir(directory).unwrap();
+        files.any(|file| {
+            let bytes = std::fs::read(file.unwrap().path()).unwrap_or_default();
+            bytes.chunks(64).any(|chunk| chunk == [OLD; 64])
+        })
+    }
+
+    #[test]
+    fn an_erasure_leaves_no_byte_of_earlier_entries_in_active_spare_or_recycled_segments() {
+        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let directory = directory.path().join("raft");
+        let config = WalConfig {
+            segment_bytes: 64 << 10,
+            ..WalConfig::new(directory.clone(), Disk::new(&directory))
+        };
+
+        let test = async {
+            let wal = Wal::open(config.clone(), |_| ()).await.unwrap();
+            append(&wal, 0..40, OLD).await;
+            wal.purge(log_id(1, 1, 35)).await.unwrap();
+            append(&wal, 40..45, OLD).await;
+
+            wal.begin_erasure().await.unwrap();
+            append(&wal, 45..47, NEW).await;
+            assert_eq!(wal.last_index_to_erase(), 44);
+            assert!(wal.finish_erasure().await.is_err());
+
+            wal.purge(log_id(1, 1, 44)).await.unwrap();
+            wal.finish_erasure().await.unwrap();
+            assert!(!holds_old_bytes(&directory));
+
+            wal.close().await.unwrap();
+            let wal = Wal::open(config, |_| ()).await.unwrap();
+            assert_eq!(wal.read(45, 47).await.unwrap().len(), 2);
+        };
+        block_on(test).unwrap();
+    }
+}
