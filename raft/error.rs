@@ -92,6 +92,13 @@ pub enum Error {
     /// The log and the checkpoints of this data directory do not suffice to rebuild the store.
     #[error("{0}: {RESTORE_ADVICE}")]
     Lost(String),
+    /// The mirrors on the drives are needed, and are encrypted with the master key that has this fingerprint.
+    #[error(
+        "the copies of the metadata on the drives are encrypted with the master key {0:016x}, which \
+         was not given: repeat the command with that key in --master-key-file, --master-key-command \
+         or --master-passphrase-file, and during a rotation give the other key in --new-master-key-file"
+    )]
+    MissingMasterKey(u64),
     /// The data directory lacks state that this node once had, or contradicts the cluster.
     #[error("{STALE_DIRECTORY}: {0}. Put this node's current directory back, or {STALE_ADVICE}")]
     Stale(String),

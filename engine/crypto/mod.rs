@@ -93,6 +93,11 @@ impl Encryptor {
         &self.key
     }
 
+    /// Returns the number of the block that is encrypted next.
+    pub fn next_block(&self) -> u64 {
+        self.next
+    }
+
     /// Encrypts the next block.
     pub fn encrypt(&mut self, payload: &mut [u8]) -> Tag {
         let aad = associated_data(self.key.blob, self.next, payload.len());

@@ -61,6 +61,8 @@ pub const DEFAULT_HISTORY_GENERATION: u32 = 10;
 pub const QUOTA_GENERATION: u32 = 10;
 /// The generation from which the secrets in the metadata and the root fingerprint derive from the root secret by Argon2.
 pub const STRETCHED_ROOT_GENERATION: u32 = 10;
+/// The generation from which a cluster that encrypts at rest also encrypts the mirrors of the metadata on its drives.
+pub const ENCRYPTED_MIRRORS_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

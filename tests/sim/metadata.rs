@@ -227,6 +227,7 @@ pub async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<St
             .filter(|mirror| mirror.tip.history.timeline == manifest.timeline);
         let sources = Sources {
             directories: mirrors.map(|mirror| mirror.path.clone()).collect(),
+            master_keys: crate::operator::both_keys(),
             ..Sources::default()
         };
         let findings = offline::salvage(sources, &target).await?;

@@ -148,6 +148,7 @@ pub const REACHED: &[&str] = &[
     "checkpoint-written",
     "store-rebuilt",
     "metadata-copy-given-up",
+    "metadata-copy-renewed",
     "snapshot",
     "read-waits-for-a-late-core",
     "cache-entry-evicted",

@@ -418,6 +418,10 @@ impl<K: Kv> ApplyThread<K> {
         drop(rows);
         self.progress.durability.lock().members = members.clone();
         self.progress.durability.lock().settings = settings.clone();
+        if encryption.is_some() {
+            // Encryption is never turned off, so rows that are being rebuilt must not make the mirrors plain.
+            self.progress.durability.lock().encryption = encryption;
+        }
         for feed in &self.feeds {
             let _ = feed.send(Feed::Settings(settings.clone())).await;
             let _ = feed.send(Feed::Members(members.clone())).await;
@@ -577,6 +581,8 @@ impl<K: Kv> ApplyThread<K> {
                         self.progress.durability.lock().settings = settings.clone();
                     } else if let Change::Members(members) = change {
                         self.progress.durability.lock().members = members.clone();
+                    } else if let Change::Encryption(encryption) = change {
+                        self.progress.durability.lock().encryption = Some(*encryption);
                     }
                 }
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.

@@ -14,6 +14,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use engine::crypto::KeyRing;
 use engine::drives::{Disk, NodeDrives};
 use engine::io::{
     Pacer, Receiver, Semaphore, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn,
@@ -89,6 +90,8 @@ pub struct GroupConfig {
     pub wal: WalConfig,
     /// Identifies this node's checkpoints and mirrors.
     pub provenance: Provenance,
+    /// This node's master keys, for the mirrors of a cluster that encrypts at rest.
+    pub master_keys: Arc<KeyRing>,
     /// A checkpoint is due after this many entries or one full-sized segment of the log, once they have outgrown the last one.
     pub snapshot_every: u64,
     /// Number of cores.
@@ -127,6 +130,7 @@ impl GroupConfig {
             cores,
             row_cache_bytes: 64 << 20,
             provenance: Provenance::default(),
+            master_keys: Arc::default(),
             on_lost: on_fatal.clone(),
             on_fatal,
         }
@@ -405,6 +409,7 @@ impl NodeInit {
             self.config.drives.clone(),
             self.progress.clone(),
             self.config.provenance.clone(),
+            self.config.master_keys.clone(),
         );
         mirrors.load(self.config.resyncs).await?;
         Ok(mirrors)

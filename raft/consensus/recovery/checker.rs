@@ -1,7 +1,7 @@
 //! Checks the rows, and writes the checkpoints. One pass over the rows does both.
 //!
-//! A check is due when the log has outgrown the last checkpoint, when that checkpoint is too old, and for a scrub.
-//! The node then asks all members to check their rows at one entry. Without a quorum it checks only its own.
+//! A check is due when the log has outgrown the last checkpoint, when that checkpoint is too old, for a scrub, and
+//! when a mirror is renewed. The node then asks all members to check their rows at one entry. Without a quorum it checks only its own.
 //!
 //! | result | first time | after a rebuild |
 //! |---|---|---|
@@ -226,8 +226,12 @@ impl Checker {
         };
 
         let is_doubted = shared.wants_check && now() >= self.state.rested_at.get();
+        let newest_index = self.newest().map_or(0, |newest| newest.last.index);
+        let is_wanted = newest_index < shared.wanted_checkpoint
+            && shared.wanted_checkpoint <= self.rebuilder.progress.applied();
         is_old
             || is_doubted
+            || is_wanted
             || shared.trust != Trust::Sound
             || stats.checkpoint_error.is_some()
             || !self.can_rebuild()

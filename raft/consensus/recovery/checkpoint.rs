@@ -5,8 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use engine::crypto::{KeyRing, WrappingKey};
 use engine::io::{Spool, list_inodes, remove_file, rename, sync_dir};
 
+use super::encryption::{CheckpointHeader, encrypt_checkpoint};
 use super::on_thread;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::snapshot::{self, Source};
@@ -32,6 +34,10 @@ pub struct Checkpoint {
     pub scrub_request: u64,
     /// The epoch in its rows, which each recovery raises.
     pub epoch: u32,
+    /// The number of [erasures](crate::state::record::SettingsRecord::erasures) in its rows.
+    pub erasures: u64,
+    /// The fingerprint of the master key that encrypts it. Only the checkpoint of a mirror can have one.
+    pub master_key: Option<u64>,
 }
 
 /// The verified checkpoints of the data directory, oldest first.
@@ -85,14 +91,36 @@ pub async fn remove_if_present(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Reads the header of a checkpoint; `None` if the checkpoint is not encrypted.
+pub async fn read_header(path: &Path) -> io::Result<Option<CheckpointHeader>> {
+    CheckpointHeader::read(&Spool::open(path).await?).await
+}
+
+/// Returns the backup stream in a checkpoint's file, and the fingerprint of the master key if the file is encrypted.
+pub async fn decrypt(file: Spool, keys: &KeyRing) -> io::Result<(Source, Option<u64>)> {
+    let Some(header) = CheckpointHeader::read(&file).await? else {
+        return Ok((Box::new(file), None));
+    };
+
+    let master_key = header.master_key;
+    let source = header.decrypt(file, keys).map_err(io::Error::other)?;
+    Ok((source, Some(master_key)))
+}
+
 impl Checkpoint {
-    /// Reads and verifies a whole file.
+    /// Reads and verifies a whole file of the data directory, which is never encrypted.
     pub async fn verify(path: &Path) -> io::Result<Checkpoint> {
+        Checkpoint::verify_with(path, &KeyRing::default()).await
+    }
+
+    /// Reads and verifies a whole file, which may be encrypted with one of the `keys`.
+    pub async fn verify_with(path: &Path, keys: &KeyRing) -> io::Result<Checkpoint> {
         let file = Spool::open(path).await?;
         let bytes = file.len().await?;
+        let (mut source, master_key) = decrypt(file, keys).await?;
+
         let path = path.to_owned();
         let verified = on_thread("checkpoint", async move || {
-            let mut source: Source = Box::new(file);
             let rows = snapshot::summary(&mut source)?.snapshot();
             let last = AppliedState::read(&rows)?.last;
             let settings = read::settings(&rows)?;
@@ -103,6 +131,8 @@ impl Checkpoint {
                 description: read::backup(&rows)?.unwrap_or_default(),
                 scrub_request: settings.scrub_request,
                 epoch: settings.epoch,
+                erasures: settings.erasures,
+                master_key,
             })
         });
         verified.await.map_err(io::Error::other)
@@ -110,12 +140,21 @@ impl Checkpoint {
 
     /// Durably saves a new file of `directory` as the checkpoint at `index`, and verifies it.
     pub async fn save(file: &Spool, directory: &Path, index: u64) -> io::Result<Checkpoint> {
+        Checkpoint::save_with(file, directory, index, &KeyRing::default()).await
+    }
+
+    async fn save_with(
+        file: &Spool,
+        directory: &Path,
+        index: u64,
+        keys: &KeyRing,
+    ) -> io::Result<Checkpoint> {
         let draft = directory.join(DRAFT_NAME);
         remove_if_present(&draft).await?;
         file.save(&draft).await?;
 
         // Read the draft back before it gets its name, so that every named checkpoint was once intact.
-        let verified = Checkpoint::verify(&draft).await;
+        let verified = Checkpoint::verify_with(&draft, keys).await;
         if verified.is_err() {
             remove_if_present(&draft).await?;
         }
@@ -129,14 +168,25 @@ impl Checkpoint {
         Ok(saved)
     }
 
-    /// Copies this checkpoint into another directory.
-    pub async fn copy_to(&self, directory: &Path) -> io::Result<Checkpoint> {
+    /// Copies this plain checkpoint into another directory. With a `master_key`, the copy is encrypted.
+    pub async fn copy_to(
+        &self,
+        directory: &Path,
+        master_key: Option<&WrappingKey>,
+    ) -> io::Result<Checkpoint> {
         let source = Spool::open(&self.path).await?;
         let target = Spool::create(directory).await?;
-        for offset in (0..self.bytes).step_by(COPY_BYTES) {
-            let bytes = source.read_at(offset, COPY_BYTES).await?;
-            target.write_at(offset, bytes).await?;
+
+        if let Some(master_key) = master_key {
+            encrypt_checkpoint(self, &source, &target, master_key).await?;
+        } else {
+            for offset in (0..self.bytes).step_by(COPY_BYTES) {
+                let bytes = source.read_at(offset, COPY_BYTES).await?;
+                target.write_at(offset, bytes).await?;
+            }
         }
-        Checkpoint::save(&target, directory, self.last.index).await
+
+        let keys = KeyRing::new(Vec::from_iter(master_key.cloned()));
+        Checkpoint::save_with(&target, directory, self.last.index, &keys).await
     }
 }

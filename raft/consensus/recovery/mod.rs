@@ -3,7 +3,7 @@
 //! The source of truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of
 //! those, and any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata
 //! ([checker]). The drives hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are
-//! current.
+//! current. With encryption at rest, the mirrors are [encrypted](encryption) too.
 //!
 //! At startup, [reconcile] compares the log with the store, [timeline] compares the log with the drives, and
 //! [freshness] compares it with the other members. The [fence] keeps a node out of Raft while its log may be stale.
@@ -24,6 +24,7 @@
 
 pub(crate) mod checker;
 pub(crate) mod checkpoint;
+pub(crate) mod encryption;
 pub(crate) mod fence;
 pub(crate) mod freshness;
 pub(crate) mod manifest;
@@ -46,7 +47,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::watermark::Watermark;
 use crate::state::kv::Snapshot;
-use crate::state::record::{Member, SettingsRecord};
+use crate::state::record::{EncryptionRecord, Member, SettingsRecord};
 use crate::{Error, Result};
 
 /// What a node writes into its checkpoints and manifests, so that a recovery can tell whose they are.
@@ -85,6 +86,10 @@ pub struct DurabilityStats {
     pub rebuilds: u64,
     /// How often a mirror was found damaged since the node started.
     pub damaged_mirrors: u64,
+    /// The fingerprint of the master key with which the mirrors are written, if they are encrypted.
+    pub master_key: Option<u64>,
+    /// The number of mirrors that still have files from before that key, or earlier ciphertexts of secrets.
+    pub outdated_mirrors: usize,
 }
 
 /// What the rebuilder and the mirrors need to know about the Raft instance, which is itself built on them.
@@ -134,6 +139,9 @@ pub(crate) struct Shared {
     pub is_rebuilding: bool,
     pub members: Arc<Vec<Member>>,
     pub settings: SettingsRecord,
+    pub encryption: Option<EncryptionRecord>,
+    /// A mirror waits for a checkpoint at this log index or later.
+    pub wanted_checkpoint: u64,
 }
 
 impl Signals {

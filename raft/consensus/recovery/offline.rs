@@ -12,7 +12,7 @@ use super::freshness::incarnations::IncarnationLog;
 pub use super::manifest::MirrorManifest;
 use super::rebuild::{rebuild, replay};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
-pub use super::salvage::{Findings, Sources, salvage};
+pub use super::salvage::{Findings, Sources, cluster_of_encrypted, salvage};
 pub use super::survey::{DriveMetadata, DriveSurvey, LogDirectory, PossibleLoss};
 pub use super::timeline::{FILE_NAME as HISTORY_FILE, LogTip, TimelineHistory};
 use super::{checkpoint, log_error};

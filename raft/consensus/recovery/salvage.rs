@@ -3,14 +3,19 @@
 //! Any intact store, checkpoint or backup can be the base. The intact parts of all logs continue it, so one log can bridge
 //! a bad sector in another. One of the logs must [contain](super::timeline::LogTip::contains) all others, because only then
 //! do equal entry ids mean equal entries.
+//!
+//! An encrypted mirror counts whether or not its master key is given. If the result would be worse without that mirror,
+//! the salvage fails and names the key. It never settles for older metadata.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use engine::crypto::KeyRing;
 use engine::io::Spool;
 
 use super::checkpoint::{self, Checkpoint};
+use super::encryption::{CheckpointHeader, decrypt_entries};
 use super::log_error;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::applier::Replayer;
@@ -39,6 +44,8 @@ pub struct Sources {
     pub applied: AppliedState,
     /// A backup that must be the base.
     pub backup: Option<Source>,
+    /// The master keys, for encrypted mirrors.
+    pub master_keys: Arc<KeyRing>,
 }
 
 /// What a salvage has found.
@@ -94,6 +101,8 @@ enum BaseRows {
     Empty,
     Store(Snapshot),
     Stream(Source),
+    /// A checkpoint that needs the master key with this fingerprint, which was not given.
+    Locked(u64),
 }
 
 /// Consecutive entries of one log.
@@ -103,9 +112,11 @@ type Link<'a> = (&'a SalvagedLog, &'a [(LogId, RecordLocation)]);
 /// changes no source.
 ///
 /// # Errors
-/// The store fails, a backup that must be used is damaged, or an entry cannot be applied.
+/// The store fails, a backup that must be used is damaged, an entry cannot be applied, or a master key is missing
+/// ([`Error::MissingMasterKey`]).
 pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Findings> {
     let mut findings = Findings::default();
+    let keys = &*sources.master_keys;
 
     // Read the intact parts of every log.
     let mut logs = Vec::new();
@@ -124,11 +135,14 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         }
     }
 
+    // Among logs that reach equally far, `chain` takes the first, which should need no missing key.
+    logs.sort_by_key(|log| log.last_locked_entry(keys));
+
     // Collect the bases, which are the rows that the logs might continue.
     let bases = match sources.backup {
         Some(mut backup) => {
             let rows = snapshot::summary(&mut backup)?.snapshot();
-            let epochs = epochs(&sources.stores, &logs, &files).await;
+            let epochs = epochs(&sources.stores, &logs, &files, keys).await;
             if !epochs.is_empty() && !epochs.contains(&read::settings(&rows)?.epoch) {
                 // A recovery lies between the backup and the logs, so equal entry ids do not mean equal entries.
                 logs.clear();
@@ -139,15 +153,16 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
                 rows: BaseRows::Stream(backup),
             }]
         }
-        None => find_bases(sources.stores, &files, &mut findings).await?,
+        None => find_bases(sources.stores, &files, keys, &mut findings).await?,
     };
 
     // Start from the base that the logs take furthest. Among equals, a checkpoint is better than a store, because it
     // has passed a check against the other members.
     let rank = |base: &Base| {
-        let (_, end) = chain(&logs, base.last);
+        let (links, end) = chain(&logs, base.last);
+        let has_keys = missing_key(base, &links, keys).is_none();
         let is_store = matches!(base.rows, BaseRows::Store(_));
-        (end, base.is_consistent, !is_store, base.last)
+        (end, base.is_consistent, has_keys, !is_store, base.last)
     };
     let Some(base) = bases.into_iter().max_by_key(rank) else {
         return Ok(findings);
@@ -156,6 +171,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         BaseRows::Empty => {}
         BaseRows::Store(rows) => copy_rows(&rows, &**target)?,
         BaseRows::Stream(mut source) => snapshot::restore(&**target, &mut source)?,
+        BaseRows::Locked(key) => return Err(Error::MissingMasterKey(key)),
     }
 
     // Apply every entry that continues the base, whether or not it is known to be committed.
@@ -163,7 +179,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     findings.last_index = end.map_or(0, |end| end.index);
     let committed = logs.iter().filter_map(|log| log.committed).max();
     let committed = committed.max(sources.applied.last);
-    findings.revived = replay(links, committed, target).await?;
+    findings.revived = replay(links, committed, keys, target).await?;
 
     // Note which logs were used to their end, and what is known to be lost.
     for log in &logs {
@@ -194,7 +210,12 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
 
 /// Returns the epochs of the intact stores that have rows, and of the intact checkpoints among `files`. A store that has
 /// fallen behind the start of the logs counts as lost, because it says nothing about their epoch.
-async fn epochs(stores: &[Snapshot], logs: &[SalvagedLog], files: &[PathBuf]) -> Vec<u32> {
+async fn epochs(
+    stores: &[Snapshot],
+    logs: &[SalvagedLog],
+    files: &[PathBuf],
+    keys: &KeyRing,
+) -> Vec<u32> {
     let runs = logs.iter().flat_map(|log| &log.runs);
     let log_end = runs.filter_map(Run::last).max();
     let is_current = |last| last >= log_end || chain(logs, last).1 > last;
@@ -209,8 +230,14 @@ async fn epochs(stores: &[Snapshot], logs: &[SalvagedLog], files: &[PathBuf]) ->
     }
 
     for path in files {
-        if checkpoint::index_of(path).is_some() {
-            epochs.extend(Checkpoint::verify(path).await.map(|found| found.epoch));
+        if checkpoint::index_of(path).is_none() {
+            continue;
+        }
+        if let Some(header) = locked_header(path, keys).await {
+            epochs.push(header.epoch);
+        } else {
+            let verified = Checkpoint::verify_with(path, keys).await;
+            epochs.extend(verified.map(|found| found.epoch));
         }
     }
     epochs
@@ -220,6 +247,7 @@ async fn epochs(stores: &[Snapshot], logs: &[SalvagedLog], files: &[PathBuf]) ->
 async fn find_bases(
     stores: Vec<Snapshot>,
     files: &[PathBuf],
+    keys: &KeyRing,
     findings: &mut Findings,
 ) -> Result<Vec<Base>> {
     let mut bases = vec![Base {
@@ -243,13 +271,24 @@ async fn find_bases(
         .iter()
         .filter(|path| checkpoint::index_of(path).is_some())
     {
-        match Checkpoint::verify(path).await {
+        if let Some(header) = locked_header(path, keys).await {
+            bases.push(Base {
+                last: Some(header.last()),
+                is_consistent: true,
+                rows: BaseRows::Locked(header.master_key),
+            });
+            continue;
+        }
+
+        match Checkpoint::verify_with(path, keys).await {
             Ok(found) => {
+                let file = Spool::open(path).await.map_err(log_error)?;
+                let (source, _) = checkpoint::decrypt(file, keys).await.map_err(log_error)?;
                 findings.description = Some(found.description);
                 bases.push(Base {
                     last: Some(found.last),
                     is_consistent: true,
-                    rows: BaseRows::Stream(Box::new(Spool::open(path).await.map_err(log_error)?)),
+                    rows: BaseRows::Stream(source),
                 });
             }
             Err(error) => findings
@@ -258,6 +297,36 @@ async fn find_bases(
         }
     }
     Ok(bases)
+}
+
+/// Returns the header of a checkpoint that none of the `keys` decrypts. The verification reports a damaged header.
+async fn locked_header(path: &Path, keys: &KeyRing) -> Option<CheckpointHeader> {
+    let header = checkpoint::read_header(path).await.ok()??;
+    keys.get(header.master_key).is_none().then_some(header)
+}
+
+/// Returns the fingerprint of a master key that the base or the entries after it need, and that is not among the `keys`.
+fn missing_key(base: &Base, links: &[Link<'_>], keys: &KeyRing) -> Option<u64> {
+    if let BaseRows::Locked(key) = base.rows {
+        return Some(key);
+    }
+
+    links.iter().find_map(|(log, slots)| {
+        let (locked_index, key) = log.last_locked_entry(keys)?;
+        let (first, _) = slots.first()?;
+        (locked_index >= first.index).then_some(key)
+    })
+}
+
+/// Returns the cluster's id from an encrypted checkpoint in a mirror's `directory`, if there is one.
+pub async fn cluster_of_encrypted(directory: &Path) -> Option<Vec<u8>> {
+    for index in checkpoint::list(directory).await.ok()? {
+        let path = checkpoint::path(directory, index);
+        if let Some(header) = locked_header(&path, &KeyRing::default()).await {
+            return Some(header.cluster);
+        }
+    }
+    None
 }
 
 /// Chains the longest runs of entries that continue rows which end at `last`. Returns the runs, and where they end.
@@ -299,13 +368,15 @@ fn copy_rows(rows: &impl Reader, target: &impl Kv) -> Result<()> {
 async fn replay<K: Kv>(
     links: Vec<Link<'_>>,
     committed: Option<LogId>,
+    keys: &KeyRing,
     target: &Arc<K>,
 ) -> Result<Vec<CommandKind>> {
     let mut revived = Vec::new();
     let mut replayer = Replayer::new(target.clone())?;
     for (log, mut slots) in links {
         while !slots.is_empty() {
-            let entries = log.entries(slots).await.map_err(log_error)?;
+            let mut entries = log.entries(slots).await.map_err(log_error)?;
+            decrypt_entries(&mut entries, keys)?;
             slots = &slots[entries.len()..];
             for entry in entries
                 .iter()

@@ -3,10 +3,12 @@
 //! The result is a list of *runs* of consecutive entries. A run ends at each damage, because the lost batch may have
 //! replaced the entries before it. A run can therefore continue only rows whose last entry it has itself.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use engine::crypto::KeyRing;
 use engine::io::{ALIGNMENT, File};
 
 use super::marker::Marker;
@@ -14,6 +16,7 @@ use super::record::{LogRecord, frame};
 use super::recovery::{Window, decode_batch};
 use super::segment::{self, HEADER_PAGE};
 use super::{RecordLocation, read_records};
+use crate::consensus::recovery::encryption::master_key_of;
 use crate::consensus::types::{Entry, LogId};
 
 /// The intact parts of one log.
@@ -28,6 +31,8 @@ pub struct SalvagedLog {
     pub has_its_end: bool,
     /// Whether a batch is known to be lost.
     pub is_damaged: bool,
+    /// The highest index of an entry that each master key encrypts, by the key's fingerprint.
+    master_keys: BTreeMap<u64, u64>,
     salt: u64,
     /// The sequence number of the next batch; 0 before the first.
     sequence: u64,
@@ -126,6 +131,13 @@ impl SalvagedLog {
         self.runs.iter().filter_map(Run::last).max()
     }
 
+    /// Returns the highest index of an entry that none of the `keys` decrypts, and the fingerprint of the key that does.
+    pub fn last_locked_entry(&self, keys: &KeyRing) -> Option<(u64, u64)> {
+        let used = self.master_keys.iter();
+        let missing = used.filter(|(key, _)| keys.get(**key).is_none());
+        missing.map(|(key, index)| (*index, *key)).max()
+    }
+
     async fn read_segment(&mut self, id: u64, file: Rc<File>) -> io::Result<()> {
         let path = segment::path(&self.directory, id);
         let salt = segment::salt(self.salt, id);
@@ -163,7 +175,13 @@ impl SalvagedLog {
             return;
         };
         match record {
-            LogRecord::Entry(Entry { log_id, .. }) => {
+            LogRecord::Entry(entry) => {
+                let log_id = entry.log_id;
+                if let Some(key) = master_key_of(&entry) {
+                    let last_index = self.master_keys.entry(key).or_default();
+                    *last_index = log_id.index.max(*last_index);
+                }
+
                 let slot = (log_id, location);
                 if run.last().is_none_or(|last| last.index + 1 == log_id.index) {
                     run.entries.push(slot);

@@ -46,6 +46,8 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             state = polled;
         }
     }
+
+    wait_for_copies(connection, &state.master_key, out)?;
     print_line(
         out,
         format_args!(
@@ -53,4 +55,23 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             state.master_key
         ),
     )
+}
+
+/// Waits until a recovery from the drives of the running nodes needs only this master key.
+fn wait_for_copies(connection: &Connection, master_key: &str, out: Out<'_>) -> Result<()> {
+    let must_wait = || -> Result<bool> {
+        let status = connection.call::<api::GetStatus>(&api::StatusRequest::default())?;
+        Ok(status.has_copies_without_key(master_key))
+    };
+
+    if must_wait()? {
+        print_line(
+            out,
+            format_args!("encrypting the copies of the metadata on the drives with the new key"),
+        )?;
+        while must_wait()? {
+            park_timeout(POLL_INTERVAL);
+        }
+    }
+    Ok(())
 }

@@ -14,6 +14,7 @@ use hamster_node::recovery;
 use hamster_node::{config, data_dir, identity};
 
 use super::init::Labels;
+use super::master_keys::KeyFlags;
 use crate::cli::{Out, how_to_start, print_line};
 
 /// The sources of a join token.
@@ -125,6 +126,8 @@ pub struct Flags {
     drive: Vec<PathBuf>,
     #[command(flatten)]
     labels: Labels,
+    #[command(flatten)]
+    keys: KeyFlags,
 }
 
 /// Joins and prints what to do next.
@@ -178,7 +181,7 @@ fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> 
 
     let mut position = None;
     if !flags.join.force {
-        match recovery::local_metadata(&data, &flags.drive)? {
+        match recovery::local_metadata(&data, &flags.drive, &flags.keys.sources())? {
             Some(local) if local.has_two_timelines => {
                 return Err(Error::refused(
                     "cannot readmit this node, because its disks hold two timelines: compare them with \

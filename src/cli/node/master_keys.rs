@@ -30,15 +30,19 @@ pub struct KeyFlags {
 
 impl KeyFlags {
     /// Returns the source of the current key, then the source of the next key.
-    pub fn sources(self) -> Vec<KeySource> {
+    pub fn sources(&self) -> Vec<KeySource> {
         // The groups of the flags allow at most one source for each key.
         let sources = [
-            self.master_key_file.map(KeySource::File),
-            self.master_key_command.map(KeySource::Command),
-            self.master_passphrase_file.map(KeySource::Passphrase),
-            self.new_master_key_file.map(KeySource::File),
-            self.new_master_key_command.map(KeySource::Command),
-            self.new_master_passphrase_file.map(KeySource::Passphrase),
+            self.master_key_file.clone().map(KeySource::File),
+            self.master_key_command.clone().map(KeySource::Command),
+            self.master_passphrase_file
+                .clone()
+                .map(KeySource::Passphrase),
+            self.new_master_key_file.clone().map(KeySource::File),
+            self.new_master_key_command.clone().map(KeySource::Command),
+            self.new_master_passphrase_file
+                .clone()
+                .map(KeySource::Passphrase),
         ];
         sources.into_iter().flatten().collect()
     }

@@ -17,6 +17,7 @@ use hamster_node::recovery::{
 use hamster_node::text::counted;
 use raft::state::command::CommandKind;
 
+use super::master_keys::KeyFlags;
 use crate::cli::remote::{Connection, ask};
 use crate::cli::{Out, how_to_start, print_line};
 
@@ -49,6 +50,8 @@ pub struct Flags {
     /// Confirm without asking, even if shards are deleted or members are left out
     #[arg(long, requires = "confirm")]
     yes: bool,
+    #[command(flatten)]
+    keys: KeyFlags,
 }
 
 /// Explains the recovery, and carries it out with `--force`.
@@ -71,12 +74,14 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
     user::become_owner(&flags.connection.data_dir, &flags.drive)?;
     let data = DataDir::lock(&flags.connection.data_dir)?;
+    let master_keys = flags.keys.sources();
     let options = RecoveryOptions {
         from: backup.as_ref(),
         discards_log: flags.discard_log,
         timeline: flags.timeline,
         drives: &flags.drive,
         node: flags.node.as_deref(),
+        master_keys: &master_keys,
     };
     let recovery = Recovery::plan(&data, &options)?;
 

@@ -12,6 +12,7 @@ use super::phase::Phase;
 use super::{Confirmation, Recovery, RecoveryOptions, sources};
 use crate::checks;
 use crate::config::Config;
+use crate::config::master_keys::KeySource;
 use crate::data_dir::{DataDir, drives, refuse_drive, user};
 use crate::error::{Error, Result};
 use crate::identity;
@@ -51,14 +52,24 @@ pub fn restore_if_lost(config: &Config) -> Result<()> {
     };
 
     user::refuse_root(&config.data_dir, &config.drives)?;
-    restore(&DataDir::lock(&config.data_dir)?, &config.drives, &reason)
+    restore(
+        &DataDir::lock(&config.data_dir)?,
+        &config.drives,
+        &config.keys,
+        &reason,
+    )
 }
 
 /// Restores the node for this `reason`. `paths` are the values of `--drive`.
 ///
 /// # Errors
 /// As for [`restore_if_lost`].
-pub(super) fn restore(data: &DataDir, paths: &[PathBuf], reason: &Reason) -> Result<()> {
+pub(super) fn restore(
+    data: &DataDir,
+    paths: &[PathBuf],
+    master_keys: &[KeySource],
+    reason: &Reason,
+) -> Result<()> {
     tracing::error!(
         "{reason}: restoring the metadata in {}",
         data.path().display()
@@ -66,6 +77,7 @@ pub(super) fn restore(data: &DataDir, paths: &[PathBuf], reason: &Reason) -> Res
     let plan = |drives| {
         let options = RecoveryOptions {
             drives,
+            master_keys,
             ..RecoveryOptions::default()
         };
         Recovery::plan(data, &options).map_err(|error| Error::refused(format!("{reason}; {error}")))

@@ -10,7 +10,9 @@ use std::fs::File;
 use std::io::Seek;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use engine::crypto::KeyRing;
 use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
@@ -26,6 +28,7 @@ use raft::state::record::{
 use super::sources::{self, OtherTimeline, Scratch};
 use super::store::{log_at, offline_work};
 use crate::checks;
+use crate::config::master_keys::{self, KeySource};
 use crate::config::{IoMode, LISTEN_ADDRESS};
 use crate::data_dir::lock::FileLock;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
@@ -50,6 +53,8 @@ pub struct RecoveryOptions<'a> {
     pub drives: &'a [PathBuf],
     /// The member's name. It is needed only if neither an identity nor a drive identifies the node.
     pub node: Option<&'a str>,
+    /// The master keys. They are needed only if the metadata comes from encrypted copies on the drives.
+    pub master_keys: &'a [KeySource],
 }
 
 /// The origin of the metadata.
@@ -217,10 +222,15 @@ pub struct LocalMetadata {
 /// Returns what a stopped node's disks hold; `None` if they have no metadata that can be read.
 ///
 /// # Errors
-/// This user may not read the metadata, which can still be intact.
-pub fn local_metadata(data: &DataDir, drives: &[PathBuf]) -> Result<Option<LocalMetadata>> {
+/// This user may not read the metadata, which can still be intact, or it needs a master key that is not given.
+pub fn local_metadata(
+    data: &DataDir,
+    drives: &[PathBuf],
+    master_keys: &[KeySource],
+) -> Result<Option<LocalMetadata>> {
     let options = RecoveryOptions {
         drives,
+        master_keys,
         ..RecoveryOptions::default()
     };
     let recovery = Recovery::gather(data, &options)?;
@@ -249,7 +259,7 @@ impl<'a> Recovery<'a> {
     pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         // With a backup, also read the node's own metadata, so that the operator can be warned if it is newer.
         let own_position = match options.from {
-            Some(_) => local_metadata(data, options.drives)
+            Some(_) => local_metadata(data, options.drives, options.master_keys)
                 .inspect_err(|error| note(format_args!("{error}")))
                 .unwrap_or(None)
                 .map(|local| local.position),
@@ -309,8 +319,14 @@ impl<'a> Recovery<'a> {
             source = Source::Backup(file, backup, summary.position());
         }
 
+        let keys = Arc::new(load_master_keys(
+            options.master_keys,
+            &node,
+            &source,
+            &survey,
+        )?);
         let scratch = Scratch::create(data)?;
-        let choice = sources::choose(data, node.timeline, &survey, options, &scratch)?;
+        let choice = sources::choose(data, node.timeline, &survey, options, keys, &scratch)?;
         let best = choice.best;
         Ok(Recovery {
             data,
@@ -522,6 +538,32 @@ impl<'a> Recovery<'a> {
         data.end_recovery()?;
         Summary::of(&kv.snapshot())
     }
+}
+
+/// Loads the master keys. The salt of a passphrase is the cluster's id, which may survive only in a backup or a checkpoint.
+fn load_master_keys(
+    keys: &[KeySource],
+    node: &NodeRecord,
+    source: &Source<'_>,
+    survey: &DriveSurvey,
+) -> Result<KeyRing> {
+    let mut cluster = match source {
+        Source::Backup(_, backup, _) => backup.cluster.clone(),
+        Source::Local => node.cluster.clone(),
+    };
+    for mirror in survey.mirrors() {
+        if cluster.is_empty() && !keys.is_empty() {
+            let found =
+                offline_work(async { Ok(offline::cluster_of_encrypted(&mirror.path).await) })?;
+            cluster = found.unwrap_or_default();
+        }
+    }
+
+    // Without the cluster's id no recovery is possible, which the plan reports.
+    if cluster.is_empty() {
+        return Ok(KeyRing::default());
+    }
+    master_keys::load(keys, &cluster)
 }
 
 /// Rebuilds the node record of a member whose identity is lost.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use engine::crypto::KeyRing;
 use engine::io::block_on;
 use prost::Message;
 use raft::offline::{
@@ -134,6 +135,7 @@ struct Remains {
 struct Builder<'a> {
     scratch: &'a Scratch,
     backup: Option<&'a BackupFile>,
+    master_keys: Arc<KeyRing>,
     /// What was wrong with the groups from which nothing could be salvaged.
     damage: Vec<String>,
 }
@@ -145,6 +147,7 @@ pub fn choose(
     own_timeline: u64,
     survey: &DriveSurvey,
     options: &RecoveryOptions<'_>,
+    master_keys: Arc<KeyRing>,
     scratch: &Scratch,
 ) -> Result<Choice> {
     let remains = find_remains(data, own_timeline, survey)?;
@@ -159,6 +162,7 @@ pub fn choose(
     let mut builder = Builder {
         scratch,
         backup: options.from,
+        master_keys,
         damage: Vec::new(),
     };
     let mut choice = if options.discards_log {
@@ -287,6 +291,7 @@ impl Builder<'_> {
         let mut sources = Sources {
             directories: members.iter().map(|member| member.log.clone()).collect(),
             backup: self.backup.map(BackupFile::rewound).transpose()?,
+            master_keys: self.master_keys.clone(),
             ..Sources::default()
         };
         for store in members.iter().flat_map(|member| &member.store) {

@@ -17,6 +17,7 @@ use super::decision::{Contents, Cure, Decision, Facts, accepts, decide};
 use super::phase::{IncarnationLogFate, Phase};
 use super::replaced::{REPLACED_DIR, request_resync};
 use super::{automatic, sources};
+use crate::config::Config;
 use crate::data_dir::drives::DriveCheck;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, files, record_generation};
 use crate::error::{Error, Result};
@@ -60,22 +61,22 @@ impl Examination {
     }
 }
 
-/// Opens the store, after a resynchronisation or a restore if it needs one. `flags` are the values of `--drive`. A restore
-/// changes the stored identity.
+/// Opens the store, after a resynchronisation or a restore if it needs one. A restore changes
+/// the stored identity.
 ///
 /// # Errors
 /// The node must not start. The error names the next step.
 pub fn open(
     data: &DataDir,
     record: &NodeRecord,
-    flags: &[PathBuf],
+    config: &Config,
     memory: StoreMemory,
 ) -> Result<OpenStore> {
     // After a resynchronisation or a restore, examine the directory again. Only one such repair is tried.
     let mut record = record.clone();
     let mut has_repaired = false;
     loop {
-        let found = examine(data, &record, flags, memory)?;
+        let found = examine(data, &record, &config.drives, memory)?;
         let facts = Facts {
             contents: found.contents.clone(),
             has_peers: record.has_peers(),
@@ -100,7 +101,7 @@ pub fn open(
             Decision::Restore(reason) => {
                 // Close the store before the restore moves its files.
                 drop(found.opened);
-                automatic::restore(data, &found.flags, &reason)?;
+                automatic::restore(data, &found.flags, &config.keys, &reason)?;
                 record = identity::load(data.path())?.record;
             }
         }

@@ -280,6 +280,7 @@ impl NodeContext {
         drive_source: Arc<dyn DriveSource>,
     ) -> Result<Arc<NodeContext>> {
         group.provenance = provenance(&plan.identity.record);
+        group.master_keys = plan.keys.clone();
         let cores = group.cores;
         let drives = group.drives.clone();
         drives.set_open_files_limit(plan.sizing.open_segments);
@@ -423,12 +424,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         kv,
         phase,
         drive_check,
-    } = store::open(
-        &data,
-        &plan.identity.record,
-        &plan.config.drives,
-        memory.store,
-    )?;
+    } = store::open(&data, &plan.identity.record, &plan.config, memory.store)?;
     reload_identity(&data, &mut plan.identity)?;
     let drives::OpenDrives {
         shared: drives,

@@ -110,6 +110,7 @@ pub fn restore(
     let failed = |why: &str| format!("{} cannot be restored: {why}", directory.display());
     let mut sources = Sources {
         directories: vec![directory.clone()],
+        master_keys: crate::operator::both_keys(),
         ..Sources::default()
     };
     if let Some(store) = store {

@@ -118,12 +118,14 @@ async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String>
     let sources = match mirror {
         Some(mirror) => Sources {
             directories: vec![mirror.directory.clone()],
+            master_keys: crate::operator::both_keys(),
             ..Sources::default()
         },
         // After an interruption the log may be gone, and the store has all of it.
         None => Sources {
             stores: vec![Box::new(node.kv().snapshot())],
             directories: vec![Machine::wal_dir()],
+            master_keys: crate::operator::both_keys(),
             ..Sources::default()
         },
     };

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine::crypto::KeyRing;
 use engine::drives::Disk;
 use engine::io::sleep;
 use engine::limits::FILE_CHECK_INTERVAL;
@@ -18,11 +19,13 @@ use openraft::storage::IOFlushed;
 
 use super::Mirrors;
 use super::cleanup::remove_mirror;
+use super::renewal::{Protection, Renewal};
 use crate::consensus::recovery::checkpoint::{self, Checkpoint};
+use crate::consensus::recovery::encryption::{EntryEncryptor, find_key};
 use crate::consensus::recovery::rebuild::next_index;
 use crate::consensus::recovery::timeline::TimelineHistory;
 use crate::consensus::recovery::{is_unreadable, log_error, manifest};
-use crate::consensus::types::LogId;
+use crate::consensus::types::{Entry, LogId};
 use crate::consensus::wal::salvage::SalvagedLog;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::DURABILITY_INTERVAL;
@@ -53,14 +56,24 @@ pub struct Mirror {
     /// The last round of catching up that it has begun.
     pub round: Cell<u64>,
     log: RefCell<Option<Wal>>,
+    /// `None` until the mirror is open.
+    renewal: Cell<Option<Renewal>>,
+    /// Set once the mirror has got an encrypted entry.
+    encryptor: RefCell<Option<EntryEncryptor>>,
 }
 
-/// Appends about a megabyte of the entries that are missing from `target`, and makes them durable.
-pub async fn copy_entries(source: &Wal, target: &Wal) -> io::Result<()> {
+/// Appends about a megabyte of the entries that are missing from `target`, and makes them durable. `convert`
+/// encrypts or decrypts them, with no wait before they are appended.
+pub async fn copy_entries(
+    source: &Wal,
+    target: &Wal,
+    convert: impl FnOnce(&mut [Entry]) -> crate::Result<()>,
+) -> io::Result<()> {
     let last = target.last();
-    let entries = source.read_some(next_index(last), u64::MAX).await?;
+    let mut entries = source.read_some(next_index(last), u64::MAX).await?;
     // The source may have been truncated during the read.
     if source.continues(last) {
+        convert(&mut entries).map_err(io::Error::other)?;
         target.append(entries, IOFlushed::noop())?;
         let committed = source.committed().min(source.last_durable());
         target.save_committed(committed.min(target.last()));
@@ -83,6 +96,8 @@ impl Mirror {
             has_ended: Cell::default(),
             round: Cell::default(),
             log: RefCell::default(),
+            renewal: Cell::default(),
+            encryptor: RefCell::default(),
         }
     }
 
@@ -95,6 +110,12 @@ impl Mirror {
     pub fn matched_index(&self, primary: &Wal) -> u64 {
         let durable = self.durable.get().filter(|id| primary.continues(Some(*id)));
         durable.map_or(0, |id| id.index)
+    }
+
+    /// Whether all of its files are known to have this protection.
+    pub fn has_protection(&self, protection: Protection) -> bool {
+        let renewal = self.renewal.get();
+        renewal.is_some_and(|renewal| renewal.has_reached(protection))
     }
 
     /// Whether its log cannot grow.
@@ -132,6 +153,11 @@ impl Mirror {
         match self.open_or_reset(&mirrors).await {
             Ok(log) => {
                 self.log.replace(Some(log.clone()));
+                match Renewal::load(&mirrors.source, &log).await {
+                    Ok(renewal) => self.renewal.set(Some(renewal)),
+                    Err(error) => fail(error),
+                }
+
                 let entries = async { self.follow_log(&mirrors, &log).await.unwrap_or_else(fail) };
                 let checkpoints = async {
                     self.follow_checkpoints(&mirrors, &log)
@@ -196,7 +222,7 @@ impl Mirror {
                 log.purge(newest.last).await?;
             } else if primary.continues(log.last()) {
                 if log.last() != goal {
-                    copy_entries(primary, log)
+                    copy_entries(primary, log, |entries| self.encrypt(mirrors, entries))
                         .await
                         .inspect_err(|error| mirrors.source.request_check(error))?;
                 }
@@ -227,8 +253,28 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies each new checkpoint, answers scrubs, and checks that the files still exist, until the mirror is
-    /// stopped.
+    /// Encrypts the entries, if the cluster encrypts its mirrors.
+    fn encrypt(&self, mirrors: &Mirrors, entries: &mut [Entry]) -> crate::Result<()> {
+        let Some(fingerprint) = mirrors.source.protection().master_key else {
+            return Ok(());
+        };
+
+        let mut slot = self.encryptor.borrow_mut();
+        let encryptor = match &mut *slot {
+            Some(encryptor) if encryptor.master_key == fingerprint => encryptor,
+            other => other.insert(EntryEncryptor::new(find_key(
+                &mirrors.master_keys,
+                fingerprint,
+            )?)),
+        };
+        for entry in entries {
+            encryptor.encrypt(entry);
+        }
+        Ok(())
+    }
+
+    /// Copies each new checkpoint, answers scrubs, renews the mirror, and checks that the files still exist, until the
+    /// mirror is stopped.
     async fn follow_checkpoints(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
         let directory = &log.config().directory;
         let indexes = checkpoint::list(directory).await?;
@@ -247,7 +293,7 @@ impl Mirror {
                 mirrors.catch_up().await;
                 read_back(log).await.inspect_err(|_| count_damage())?;
                 if let Some(checkpoint) = &held
-                    && !is_intact(checkpoint).await?
+                    && !is_intact(checkpoint, &mirrors.master_keys).await?
                 {
                     count_damage();
                     self.has_base.set(false);
@@ -267,6 +313,13 @@ impl Mirror {
                 mirrors.wakeups.manager.notify();
             }
 
+            if let Some(renewal) = self.renewal.get() {
+                let source = &mirrors.source;
+                let matched_index = self.matched_index(&source.log);
+                let advanced = renewal.advance(source, log, matched_index, held.as_ref());
+                self.renewal.set(Some(advanced.await?));
+            }
+
             if files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
                 files_checked_at = engine::io::now();
                 check_files(log, held.as_ref()).await?;
@@ -284,12 +337,14 @@ impl Mirror {
         held: Option<&Checkpoint>,
     ) -> Option<Checkpoint> {
         let newest = mirrors.source.newest_checkpoint()?;
-        let is_new = held.is_none_or(|held| held.last != newest.last);
+        let master_key = mirrors.source.protection().master_key;
+        let is_new =
+            held.is_none_or(|held| held.last != newest.last || held.master_key != master_key);
         let is_reached = self.matched_index(&mirrors.source.log) >= newest.last.index;
         (is_new && is_reached && log.continues(Some(newest.last))).then_some(newest)
     }
 
-    /// Makes sure that the mirror's `directory` has an intact copy of a checkpoint.
+    /// Makes sure that the mirror's `directory` has an intact copy of a checkpoint, which is encrypted as the cluster requires.
     async fn obtain(
         &self,
         original: &Checkpoint,
@@ -297,12 +352,22 @@ impl Mirror {
         directory: &Path,
     ) -> io::Result<Checkpoint> {
         let path = checkpoint::path(directory, original.last.index);
-        match Checkpoint::verify(&path).await {
-            Ok(found) if found.last == original.last => return Ok(found),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            _ => {
-                tracing::warn!("replacing {}, which is damaged", path.display());
-                self.has_base.set(false);
+        let keys = &mirrors.master_keys;
+        let wanted_key = mirrors.source.protection().master_key;
+        let master_key = wanted_key.map(|key| find_key(keys, key)).transpose();
+        let master_key = master_key.map_err(io::Error::other)?;
+
+        // A file with another encryption is not damaged. It stays until its verified replacement takes its name.
+        let header = checkpoint::read_header(&path).await;
+        let found_key = header.map(|header| header.map(|header| header.master_key));
+        if !found_key.is_ok_and(|key| key != wanted_key) {
+            match Checkpoint::verify_with(&path, keys).await {
+                Ok(found) if found.last == original.last => return Ok(found),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                _ => {
+                    tracing::warn!("replacing {}, which is damaged", path.display());
+                    self.has_base.set(false);
+                }
             }
         }
 
@@ -311,7 +376,7 @@ impl Mirror {
             .claim(original.bytes, self.disk.metadata_reserve_bytes())
             .await;
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
-        let copied = original.copy_to(directory).await;
+        let copied = original.copy_to(directory, master_key).await;
         claim.settle().await;
         copied.inspect_err(|error| mirrors.source.request_check(error))
     }
@@ -319,8 +384,8 @@ impl Mirror {
 
 /// Reads a mirror's checkpoint back from its drive, and returns whether it is intact. Fails on errors that are not
 /// damage, such as a lack of file descriptors.
-async fn is_intact(checkpoint: &Checkpoint) -> io::Result<bool> {
-    match Checkpoint::verify(&checkpoint.path).await {
+async fn is_intact(checkpoint: &Checkpoint, keys: &KeyRing) -> io::Result<bool> {
+    match Checkpoint::verify_with(&checkpoint.path, keys).await {
         Ok(found) => Ok(found.last == checkpoint.last),
         Err(error) if error.raw_os_error().is_some() && !is_unreadable(&error) => Err(error),
         Err(error) => {

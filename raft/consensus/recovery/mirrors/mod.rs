@@ -14,10 +14,12 @@
 //! - A mirror that stalls is left out of the manifest until it has caught up. If a drive fails, hangs or fills up,
 //!   its mirror moves to another drive.
 //! - A mirror of another timeline stays until this log contains it, or an operator has confirmed its loss.
+//! - A node without the master key that the mirrors need leaves them as they are, and lists none in its manifest.
 
 mod cleanup;
 mod mirror;
 mod publisher;
+mod renewal;
 mod selection;
 
 use std::cell::{Cell, RefCell};
@@ -28,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cleanup::Cleanup;
+use engine::crypto::KeyRing;
 use engine::drives::{Disk, NodeDrive, NodeDrives};
 use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn_urgent, timeout};
 use engine::limits::DISK_TIMEOUT;
@@ -35,9 +38,11 @@ use engine::placement::layout::{DriveClass, Layout, Role};
 use futures_lite::future;
 use mirror::{Mirror, copy_entries};
 use publisher::Publisher;
+use renewal::Protection;
 use selection::{Candidate, Demand, Selection, select};
 
 use super::checkpoint::{Checkpoint, Checkpoints};
+use super::encryption::decrypt_entries;
 use super::manifest::{self, MirrorManifest};
 use super::timeline::{LogTip, TimelineHistory};
 use super::{DurabilityStats, Provenance, RaftStatus, log_error};
@@ -46,6 +51,7 @@ use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::{DURABILITY_INTERVAL, MIRROR_STALL_TIMEOUT};
 use crate::state::cluster::topology::layout;
+use crate::state::generation::ENCRYPTED_MIRRORS_GENERATION;
 use crate::state::record::{Member, SettingsRecord};
 use crate::{Error, Result};
 
@@ -61,6 +67,7 @@ pub struct Mirrors {
     source: Source,
     drives: Arc<NodeDrives>,
     provenance: Provenance,
+    master_keys: Arc<KeyRing>,
     mirrors: RefCell<Vec<Rc<Mirror>>>,
     selection: RefCell<Selection>,
     failed_at: RefCell<BTreeMap<u16, Instant>>,
@@ -112,6 +119,7 @@ impl Mirrors {
         drives: Arc<NodeDrives>,
         progress: Arc<Progress>,
         provenance: Provenance,
+        master_keys: Arc<KeyRing>,
     ) -> Rc<Mirrors> {
         let source = Source {
             log,
@@ -125,6 +133,7 @@ impl Mirrors {
             publisher: Publisher::new(drives.clone()),
             drives,
             provenance,
+            master_keys,
             mirrors: RefCell::default(),
             selection: RefCell::default(),
             failed_at: RefCell::default(),
@@ -140,7 +149,8 @@ impl Mirrors {
     /// acknowledged. The two cases look the same.
     ///
     /// # Errors
-    /// [`Error::Lost`] if a manifest shows that the data directory is older than the drives.
+    /// [`Error::Lost`] if a manifest shows that the data directory is older than the drives, and
+    /// [`Error::MissingMasterKey`] if the entries to take over need a key that this node does not have.
     pub async fn load(&self, resyncs: bool) -> Result<()> {
         let source = &self.source;
         let directory = &source.log.config().directory;
@@ -250,8 +260,14 @@ impl Mirrors {
     pub fn describe(&self, stats: &mut DurabilityStats) {
         let manifest = self.publisher.manifest.borrow();
         let mut disks = vec![self.drives.system.clone()];
+        let protection = self.source.protection();
+        stats.master_key = protection.master_key;
 
         for mirror in self.mirrors.borrow().iter() {
+            if !mirror.is_stopped.get() && !mirror.has_protection(protection) {
+                stats.outdated_mirrors += 1;
+            }
+
             let is_listed = manifest.lists(mirror.drive) && mirror.is_required.get();
             if !is_listed || !mirror.is_fit() || mirror.disk.fault().is_some() {
                 continue;
@@ -268,6 +284,12 @@ impl Mirrors {
         stats.disks = disks.len();
         stats.damaged_mirrors = self.damaged.get();
         stats.wanted_copies = self.selection.borrow().wanted;
+    }
+
+    /// Whether this node has the master key with which the mirrors must be written, or they need none.
+    fn has_master_key(&self) -> bool {
+        let needed = self.source.protection().master_key;
+        needed.is_none_or(|key| self.master_keys.get(key).is_some())
     }
 
     fn outdated(&self) -> Error {
@@ -295,9 +317,12 @@ impl Mirrors {
                 if let Some(vote) = mirror.vote().filter(|vote| Some(*vote) > own.vote()) {
                     own.save_vote(vote).await.map_err(log_error)?;
                 }
-                let copied = timeout(DISK_TIMEOUT, copy_entries(&mirror, own)).await;
+                let copied = copy_entries(&mirror, own, |entries| {
+                    decrypt_entries(entries, &self.master_keys)
+                });
+                let copied = timeout(DISK_TIMEOUT, copied).await;
                 let copied = copied.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-                copied.map_err(log_error)?;
+                copied.map_err(|error| error.downcast().unwrap_or_else(log_error))?;
             }
             unless_faulty(&drive.disk, mirror.release()).await;
         }
@@ -326,7 +351,7 @@ impl Mirrors {
             let listed = manifest.copies.len() + manifest.trailing.len();
             let is_settled =
                 listed >= self.selection.borrow().wanted && listed == self.mirrors.borrow().len();
-            if is_settled && !topology.settings.is_recovering {
+            if is_settled && !topology.settings.is_recovering && self.has_master_key() {
                 self.cleanup.start(&self.drives, &manifest);
             }
         }
@@ -411,6 +436,10 @@ impl Mirrors {
     }
 
     fn candidates(&self, topology: &Topology) -> Vec<Candidate> {
+        if !self.has_master_key() {
+            return Vec::new();
+        }
+
         let checkpoint_bytes = self
             .source
             .newest_checkpoint()
@@ -620,6 +649,26 @@ impl Mirrors {
 impl Source {
     fn settings(&self) -> SettingsRecord {
         self.progress.durability.lock().settings.clone()
+    }
+
+    /// Returns the protection with which the mirrors must be written.
+    fn protection(&self) -> Protection {
+        let shared = self.progress.durability.lock();
+        let mut protection = Protection {
+            master_key: None,
+            erasures: shared.settings.erasures,
+        };
+
+        // Until then, the node may be rolled back to a version that reads only plain mirrors.
+        if shared.settings.generation() >= ENCRYPTED_MIRRORS_GENERATION {
+            protection.master_key = shared.encryption.map(|encryption| encryption.master);
+        }
+        protection
+    }
+
+    /// Asks for a checkpoint at this log index or later.
+    fn request_checkpoint(&self, index: u64) {
+        self.progress.durability.lock().wanted_checkpoint = index;
     }
 
     fn last_index(&self) -> u64 {

@@ -4,6 +4,8 @@ use raft::DurabilityStats;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::config::master_keys::format_fingerprint;
+
 /// The copies and the checks of one node's metadata. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct MetadataStatus {
@@ -35,6 +37,12 @@ pub struct MetadataStatus {
     /// How often the running node has found a copy on a drive damaged, and has written it again.
     #[prost(uint64, tag = "9")]
     pub damaged_copies: u64,
+    /// The fingerprint of the master key with which the copies are written; absent if they are not encrypted.
+    #[prost(string, optional, tag = "10")]
+    pub master_key: Option<String>,
+    /// How many copies still have files from before that key, or earlier ciphertexts of secrets. The node renews them.
+    #[prost(uint32, tag = "11")]
+    pub outdated_copies: u32,
 }
 
 impl MetadataStatus {
@@ -50,6 +58,8 @@ impl MetadataStatus {
             checkpoint_error: stats.checkpoint_error.clone(),
             rebuilds: stats.rebuilds,
             damaged_copies: stats.damaged_mirrors,
+            master_key: stats.master_key.map(format_fingerprint),
+            outdated_copies: stats.outdated_mirrors as u32,
             scrub_request: stats.scrub_request,
         }
     }

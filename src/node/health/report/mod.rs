@@ -472,6 +472,19 @@ impl Status {
             .unwrap_or(0)
     }
 
+    /// Whether the drives of a node that has answered hold copies of the metadata that need another master key than the
+    /// one with this fingerprint.
+    pub fn has_copies_without_key(&self, master_key: &str) -> bool {
+        let mut reports = self.all().filter_map(|status| status.metadata.as_ref());
+        reports.any(|report| {
+            let is_behind = report
+                .master_key
+                .as_ref()
+                .is_some_and(|key| key != master_key);
+            is_behind || report.outdated_copies > 0
+        })
+    }
+
     /// Sets what the reporting node waits for.
     pub fn set_needs(&mut self, needs: &[Need]) {
         self.waits_for = needs.iter().map(Need::to_string).collect();

@@ -5,8 +5,13 @@ use crate::health::CheckKind;
 use crate::health::report::MetadataStatus;
 use crate::text::counted;
 
-/// Reports the problems with the metadata of the node called `name`.
-pub(super) fn check(found: &mut Observations, name: &str, metadata: &MetadataStatus) {
+/// Reports the problems with the metadata of the node called `name`, which has the master keys with these fingerprints.
+pub(super) fn check(
+    found: &mut Observations,
+    name: &str,
+    metadata: &MetadataStatus,
+    master_keys: &[String],
+) {
     if let Some(why) = &metadata.inconsistency {
         found.add(
             CheckKind::MetadataInconsistent,
@@ -24,6 +29,12 @@ pub(super) fn check(found: &mut Observations, name: &str, metadata: &MetadataSta
         );
     }
     if metadata.copies.len() < metadata.wanted_copies as usize {
+        let next_step = match &metadata.master_key {
+            Some(key) if !master_keys.contains(key) => {
+                "restart that node with the cluster's master key, which encrypts the copies"
+            }
+            _ => "wait; if this lasts, make sure that enough of its drives work and have room",
+        };
         found.add(
             CheckKind::MetadataCopies,
             format!(
@@ -31,7 +42,7 @@ pub(super) fn check(found: &mut Observations, name: &str, metadata: &MetadataSta
                 counted(metadata.copies.len() as u64, "drive"),
                 metadata.wanted_copies
             ),
-            "wait; if this lasts, make sure that enough of its drives work and have room",
+            next_step,
         );
     }
     if metadata.rebuilds > 0 {

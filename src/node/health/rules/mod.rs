@@ -51,7 +51,7 @@ pub fn verdict(status: &Status) -> Health {
         if let Some(report) = status.of(member) {
             nodes::check_own_report(&mut found, member, report);
             if let Some(metadata) = &report.metadata {
-                metadata::check(&mut found, &member.name, metadata);
+                metadata::check(&mut found, &member.name, metadata, &report.master_keys);
             }
         }
         if member.reachable && member.is_counted() {
