@@ -243,6 +243,7 @@ enum Audience<'a> {
     },
     /// The core that reclaims the blobs of this row of the reclaim queue.
     ReclaimerOf(Bytes16),
+    FirstCore,
     Nobody,
 }
 
@@ -257,6 +258,8 @@ fn audience(change: &Change) -> Audience<'_> {
             Audience::HomeOf { bucket, key }
         }
         Change::Reclaim(ReclaimEntry { row, .. }) => Audience::ReclaimerOf(*row),
+        // One core of each node writes the record to the event log.
+        Change::Audited(_) => Audience::FirstCore,
         // Uploads are read from the store; no core caches them.
         Change::Upload { .. } => Audience::Nobody,
     }
@@ -288,6 +291,7 @@ pub fn distribute(updates: &mut [Applied], changes: &mut Vec<Change>) {
                 updates[home].changes.push(change);
             }
             Audience::ReclaimerOf(row) => updates[reclaiming_core(row, cores)].changes.push(change),
+            Audience::FirstCore => updates[0].changes.push(change),
             Audience::Nobody => {}
         }
     }

@@ -15,7 +15,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use smallvec::SmallVec;
 
 use crate::error::corrupt;
-use crate::state::command::{Command, CommandKind, MAX_COMMAND_BYTES, Stamp};
+use crate::state::command::{Command, MAX_COMMAND_BYTES, Stamp};
 use crate::state::generation::{self, GENERATION, OLDEST_GENERATION};
 use crate::{Error, Result};
 
@@ -105,9 +105,8 @@ impl EncodedCommand {
 
 /// Returns the latest generation that one of the commands needs.
 pub(crate) fn generation_of<'a>(commands: impl Iterator<Item = &'a Command>) -> u32 {
-    let kinds = commands.filter_map(|command| command.kind.as_ref());
-    kinds
-        .map(CommandKind::generation)
+    commands
+        .filter_map(Command::generation)
         .max()
         .unwrap_or(OLDEST_GENERATION)
 }

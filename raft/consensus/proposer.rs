@@ -182,6 +182,7 @@ impl Entry {
                 engine::reach!("command-cancelled");
                 commands.push(Command {
                     kind: Some(CommandKind::Noop(Noop {})),
+                    audit: None,
                     ..command
                 });
                 waiter.lifetime = None;

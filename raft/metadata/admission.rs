@@ -112,6 +112,7 @@ fn admission_of(command: &CommandKind) -> Admission {
         | Kind::ChangeUsage(_)
         | Kind::ChangePrefix(_)
         | Kind::CountPrefix(_)
+        | Kind::RecordOperation(_)
         | Kind::StartIncarnation(_)
         | Kind::Noop(_)
         | Kind::Join(_)

@@ -7,6 +7,7 @@
 
 use super::{ListQuery, Metadata};
 use crate::Result;
+use crate::state::audit::Actor;
 use crate::state::catalog::list::Listed;
 use crate::state::command::{
     AbortUpload, Authority, ChangeBucket, CommandKind, DeleteBucket, HistoryRefusal, Outcome,
@@ -19,13 +20,19 @@ const ATTEMPTS: usize = 4;
 const MAX_UPLOADS: usize = 256;
 
 impl Metadata {
-    /// Deletes a bucket that has no versions, with its open uploads. Each of the commands is made under `authority`.
+    /// Deletes a bucket that has no versions, with its open uploads. Each of the commands is made under `authority`, and
+    /// the audit log attributes the deletion to `actor`.
     ///
     /// # Errors
     /// As for [`Metadata::commit`], or the store can't be read.
-    pub async fn delete_bucket(&self, name: &str, authority: &Authority) -> Result<Outcome> {
+    pub async fn delete_bucket(
+        &self,
+        name: &str,
+        authority: &Authority,
+        actor: &Actor,
+    ) -> Result<Outcome> {
         for _ in 0..ATTEMPTS {
-            match self.try_delete_bucket(name, authority).await? {
+            match self.try_delete_bucket(name, authority, actor).await? {
                 Outcome::FenceCleared => {}
                 outcome => return Ok(outcome),
             }
@@ -33,7 +40,12 @@ impl Metadata {
         Ok(Outcome::FenceCleared)
     }
 
-    async fn try_delete_bucket(&self, name: &str, authority: &Authority) -> Result<Outcome> {
+    async fn try_delete_bucket(
+        &self,
+        name: &str,
+        authority: &Authority,
+        actor: &Actor,
+    ) -> Result<Outcome> {
         let setting = Some(Setting::DeleteFence(self.new_data_id().0.into()));
         let set_fence = CommandKind::ChangeBucket(ChangeBucket {
             name: name.to_owned(),
@@ -91,7 +103,10 @@ impl Metadata {
                     uploads: uploads.clone(),
                 };
                 match self
-                    .commit(CommandKind::DeleteBucket(delete).under(authority.clone()))
+                    .commit_as(
+                        actor,
+                        CommandKind::DeleteBucket(delete).under(authority.clone()),
+                    )
                     .await?
                 {
                     // The uploads have more parts than one command may delete. Apply has read

@@ -7,11 +7,13 @@ use std::time::Duration;
 use engine::ids::Origin;
 use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 
+use super::audit::log_change;
 use super::cache::PendingRead;
 use super::{CacheKey, CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
 use crate::consensus::feed::{Applied, Feed, may_receive};
 use crate::consensus::proposal::EncodedCommand;
 use crate::state::apply::Change;
+use crate::state::audit::Actor;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
 use crate::state::key::Name;
 use crate::state::read;
@@ -48,19 +50,31 @@ impl Metadata {
         kind: CommandKind,
         lifetime: Lifetime,
     ) -> Result<Outcome> {
-        self.submit(kind, lifetime, None).await
+        self.submit(kind, None, lifetime, None).await
     }
 
     /// Proposes a command and waits for its outcome. The caller must already have entered `writers`.
     pub(super) async fn propose(&self, kind: CommandKind, lifetime: Lifetime) -> Result<Outcome> {
         let give_up_at = lifetime.give_up_at();
-        self.submit(kind, lifetime, Some(give_up_at)).await
+        self.submit(kind, None, lifetime, Some(give_up_at)).await
+    }
+
+    /// Like [`Metadata::propose`], for a command that the audit log attributes to `actor`.
+    pub(super) async fn propose_as(
+        &self,
+        actor: Option<Box<Actor>>,
+        kind: CommandKind,
+        lifetime: Lifetime,
+    ) -> Result<Outcome> {
+        let give_up_at = lifetime.give_up_at();
+        self.submit(kind, actor, lifetime, Some(give_up_at)).await
     }
 
     /// Hands a command to the proposer and waits for its outcome, indefinitely if `give_up_at` is `None`.
     async fn submit(
         &self,
         kind: CommandKind,
+        actor: Option<Box<Actor>>,
         lifetime: Lifetime,
         give_up_at: Option<Instant>,
     ) -> Result<Outcome> {
@@ -89,7 +103,9 @@ impl Metadata {
             .await
             .ok_or(QUEUE_FULL)?;
         let number = self.0.next_command.get();
-        let command = Command::new(self.origin().id(number), kind);
+        let mut audit = self.begin_audit(&kind, actor);
+        let mut command = Command::new(self.origin().id(number), kind);
+        command.audit = audit.as_ref().and_then(|audit| audit.carried_record());
         let command_id = command.command_id;
         let command = EncodedCommand::new(command)?;
         self.0.next_command.set(number + 1);
@@ -114,7 +130,11 @@ impl Metadata {
                 });
             }
         }
-        let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown))?;
+        let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown));
+        if let Some(audit) = &mut audit {
+            audit.finish(&outcome);
+        }
+        let outcome = outcome?;
         if outcome == Outcome::Cancelled {
             return Err(NOT_COMMITTED);
         }
@@ -260,6 +280,7 @@ impl Metadata {
                 Change::Members(members) => self.set_members(members),
                 Change::Settings(settings) => self.set_settings(settings),
                 Change::Encryption(encryption) => self.0.encryption.set(Some(encryption)),
+                Change::Audited(record) => log_change(&record, record.result()),
                 Change::Upload { .. } => {}
             }
         }

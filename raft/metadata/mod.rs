@@ -13,6 +13,7 @@
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
 mod admission;
+pub mod audit;
 mod blobs;
 mod buckets;
 pub mod cache;
@@ -62,6 +63,7 @@ use crate::consensus::node::{self, CoreInit, GroupConfig, LocalIncarnation, Node
 use crate::consensus::proposer::Submission;
 use crate::consensus::reader_pool::{self, Readers};
 use crate::state::apply::Applier;
+use crate::state::audit::Actor;
 use crate::state::command::{Command, CommandKind, Join, Outcome, Selector};
 use crate::state::key::Name;
 use crate::state::kv::Kv;
@@ -82,7 +84,7 @@ const BUCKET_CACHE_BYTES: usize = 16 << 20;
 
 /// A request from one core to another.
 pub(crate) enum CoreRequest {
-    Commit(Box<(CommandKind, Lifetime)>),
+    Commit(Box<(Option<Box<Actor>>, CommandKind, Lifetime)>),
     ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
     Resolve { name: CacheKey, selector: Selector },
     StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind, CancellationToken)>),
@@ -260,8 +262,8 @@ impl Metadata {
         match request {
             CoreRequest::Commit(command) => {
                 spawn(async move {
-                    let (kind, lifetime) = *command;
-                    let outcome = metadata.propose(kind, lifetime).await;
+                    let (actor, kind, lifetime) = *command;
+                    let outcome = metadata.propose_as(actor, kind, lifetime).await;
                     responder.send(CoreReply::Outcome(outcome));
                 });
             }
@@ -370,8 +372,31 @@ impl Metadata {
     ///
     /// # Errors
     /// As for [`Metadata::commit`].
-    pub async fn commit_cancellable(
+    pub fn commit_cancellable(
         &self,
+        kind: CommandKind,
+        cancellation: CancellationToken,
+    ) -> impl Future<Output = Result<Outcome>> {
+        self.commit_cancellable_as(None, kind, cancellation)
+    }
+
+    /// Like [`Metadata::commit`], for a command that the audit log attributes to `actor`, and not to the cluster itself.
+    ///
+    /// # Errors
+    /// As for [`Metadata::commit`].
+    pub async fn commit_as(&self, actor: &Actor, kind: CommandKind) -> Result<Outcome> {
+        let actor = Some(Box::new(actor.clone()));
+        self.commit_cancellable_as(actor, kind, CancellationToken::NEVER)
+            .await
+    }
+
+    /// Combines [`Metadata::commit_cancellable`] and [`Metadata::commit_as`].
+    ///
+    /// # Errors
+    /// As for [`Metadata::commit`].
+    pub async fn commit_cancellable_as(
+        &self,
+        actor: Option<Box<Actor>>,
         kind: CommandKind,
         cancellation: CancellationToken,
     ) -> Result<Outcome> {
@@ -379,10 +404,10 @@ impl Metadata {
         let lifetime = Lifetime::begin(cancellation);
         let _writer = self.0.writers.enter();
         if home == self.0.core {
-            return self.propose(kind, lifetime).await;
+            return self.propose_as(actor, kind, lifetime).await;
         }
         match self
-            .call(home, CoreRequest::Commit(Box::new((kind, lifetime))))
+            .call(home, CoreRequest::Commit(Box::new((actor, kind, lifetime))))
             .await?
         {
             Some(CoreReply::Outcome(outcome)) => outcome,

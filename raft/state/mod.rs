@@ -3,6 +3,7 @@
 //! Everything here is deterministic and does I/O only through [`kv`].
 
 pub mod apply;
+pub mod audit;
 pub mod catalog;
 pub mod changes;
 pub mod cluster;

@@ -115,6 +115,8 @@ pub enum Outcome {
     QuotaExceeded,
     /// Refused: a tenant or a folder cannot get a quota.
     PrefixRefused(PrefixRefusal),
+    /// Refused: the key has used up its rate of records in the [audit log](super::audit).
+    TooManyChanges,
     /// Refused: an ACL would grant access in a bucket whose ACLs are disabled.
     AclsDisabled,
     /// Refused: a change of an access key.
@@ -133,6 +135,13 @@ pub enum Outcome {
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
     InvalidRecord,
+}
+
+impl Outcome {
+    /// Whether an audited command with this outcome has taken effect.
+    pub(crate) fn is_change(&self) -> bool {
+        matches!(self, Outcome::Done | Outcome::Joined { .. })
+    }
 }
 
 /// Describes the outcome briefly, for the error message of a caller that did not expect it.
@@ -175,6 +184,9 @@ impl fmt::Display for Outcome {
             Outcome::LayoutChanged => "the drives changed during the write",
             Outcome::QuotaExceeded => "the quota would be exceeded",
             Outcome::PrefixRefused(_) => "the prefix cannot have a quota",
+            Outcome::TooManyChanges => {
+                "the key has made more changes than its share of the audit log allows"
+            }
             Outcome::AclsDisabled => "the bucket's ACLs are disabled",
             Outcome::KeyRefused(_) => "the change of the access key was refused",
             Outcome::TargetRefused(_) => "the target cannot be used or changed",

@@ -1,8 +1,10 @@
 //! The sender of a request, and its permissions.
 
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use raft::state::audit::{Actor, Route};
 use raft::state::command::{AccessVersion, Authority};
 use raft::state::record::{Caller, CallerKind, KeyRecord};
 use serde_json::json;
@@ -328,6 +330,23 @@ impl Principal {
         Caller {
             person: person.chars().take(PERSON_CHARS_MAX).collect(),
             ..Caller::new(CallerKind::Key, name)
+        }
+    }
+
+    /// Describes the sender for the audit log.
+    pub fn actor(&self, route: Route, client: Option<SocketAddr>) -> Actor {
+        let person = match (self.session(), self.person_name()) {
+            (Some(session), Some(name)) => format!("{name} (subject {})", session.caller),
+            (Some(session), None) => session.caller.clone(),
+            (None, _) => String::new(),
+        };
+        let address = client.map(|client| client.ip().to_canonical().to_string());
+
+        Actor {
+            route: route.into(),
+            key: self.name().unwrap_or_default().to_owned(),
+            person,
+            address: address.unwrap_or_default(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The operations of `mc admin` that init containers use, in the form in which the S3 port passes them to the node.
 
 use futures_lite::future::BoxedLocal;
+use raft::state::audit::Actor;
 
 use crate::auth::sigv4::keys::Secret;
 use crate::error::S3Result;
@@ -58,7 +59,7 @@ pub struct Request {
     /// The body, which the signature covers.
     pub body: Vec<u8>,
     /// Who the caller is, for the audit log.
-    pub caller: String,
+    pub actor: Actor,
     /// The caller's access key id.
     pub access_key_id: String,
     /// The caller's secret, with which some bodies are encrypted.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use engine::blob::write::Finished;
 use engine::io;
+use raft::state::audit::{Actor, Route};
 use raft::state::command::{Authority, CommandKind, Outcome};
 use raft::state::generation::CALLER_GENERATION;
 use raft::state::record::{Caller, CallerKind, EventKind, Requester};
@@ -18,7 +19,7 @@ use super::exchange::poll_alongside;
 use super::{Exchange, import, outcome};
 use crate::error::{Code, S3Result};
 use crate::operation::Operation;
-use crate::service::audit;
+use crate::service::{Port, audit};
 
 /// An authorisation older than this is repeated before the commit, because a policy may depend on
 /// the time.
@@ -84,6 +85,7 @@ impl Exchange<'_, '_> {
         let admission = &self.service.admission;
         let share = self.share();
         let cost_bytes = self.cost_bytes(&command);
+        let actor = command.is_audited().then(|| Box::new(self.actor()));
         let cancellation = self.body.wire().cancellation();
         let work = pin!(async {
             let _in_flight = admission.admit_command_bytes(share, cost_bytes).await?;
@@ -104,7 +106,9 @@ impl Exchange<'_, '_> {
                         .await
                 }
                 Some(Finished::Small { .. }) | None => {
-                    metadata.commit_cancellable(command, cancellation).await
+                    metadata
+                        .commit_cancellable_as(actor, command, cancellation)
+                        .await
                 }
             };
             Ok(outcome?)
@@ -152,6 +156,15 @@ impl Exchange<'_, '_> {
             caller: self.records_caller().then(|| self.caller()),
             ..self.access.principal.authority()
         }
+    }
+
+    /// Describes the request's sender for the audit log.
+    pub(crate) fn actor(&self) -> Actor {
+        let route = match self.access.peer.port {
+            Port::Admin => Route::Console,
+            Port::S3 | Port::Website | Port::Replication => Route::S3,
+        };
+        self.access.principal.actor(route, self.access.client)
     }
 
     /// Whether apply records who makes the request's write: in the bucket's history, or with the changed setting.

@@ -50,6 +50,10 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
             Code::InvalidRequest.with("x-amz-mp-object-size is not the sum of the parts' sizes.")
         }
         Outcome::QuotaExceeded => Code::QuotaExceeded.into(),
+        Outcome::TooManyChanges => Code::SlowDown.with(
+            "This access key has made more changes than its share of the audit log allows. Try \
+             again later, or ask an operator to raise `hamster tune --audit-limit`.",
+        ),
         Outcome::AclsDisabled => Code::AccessControlListNotSupported.into(),
         Outcome::InvalidKey => Code::InvalidURI.into(),
         Outcome::ReplicationNeedsVersioning => Code::InvalidBucketState.with(

@@ -101,6 +101,7 @@ impl Exchange<'_, '_> {
             | CommandKind::DropHistory(_)
             | CommandKind::Join(_)
             | CommandKind::RecordKeyUse(_)
+            | CommandKind::RecordOperation(_)
             | CommandKind::ChangeTarget(_)
             | CommandKind::WatchBucket(_)
             | CommandKind::TrimLog(_)

@@ -2,6 +2,7 @@
 //!
 //! Nothing of a request's body is read before its caller is known to be an administrator.
 
+use raft::state::audit::Route;
 use sha2::{Digest, Sha256};
 
 use crate::auth::sigv4::{PayloadMode, Version};
@@ -71,16 +72,11 @@ pub(super) async fn serve(
     let (mut body, payload) = Body::new(wire, head, verified.payload)?;
     let bytes = read_signed(&mut body, &payload).await;
     *unread_body = body.unread();
-    let address = access.client.map(|client| client.ip().to_canonical());
     let request = Request {
         call,
         query: head.query().raw().to_vec(),
         body: bytes?,
-        caller: format!(
-            "the key {} from {} with mc admin",
-            principal.name().unwrap_or_default(),
-            address.map_or("an unknown address".to_owned(), |ip| ip.to_string())
-        ),
+        actor: principal.actor(Route::MinioAdmin, access.client),
         access_key_id: access_key_id.to_string(),
         secret: signer.secret,
     };

@@ -18,6 +18,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::io::{self, Stream};
+use raft::metadata::audit::{AUDIT, REFUSAL};
+use raft::state::audit::Route;
 
 use crate::auth::sigv4::{PayloadMode, Verified};
 use crate::conn::body::{Body, UnreadBody, abort_code};
@@ -295,6 +297,11 @@ async fn answer(
     {
         record.denial = Some(error.message().to_owned());
     }
+    if let Err(error) = &result
+        && (record.denial.is_some() || error.status() == 403 || error.not_before().is_some())
+    {
+        log_refusal(&access, error);
+    }
     record.principal = access.principal;
     record.audit = access.audit.into_inner();
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is
@@ -341,6 +348,24 @@ async fn answer(
         }
         (Sent::Complete, _) => Next::Lost,
     }
+}
+
+/// Reports a request whose credentials or permissions were refused to the audit log, which summarises them.
+#[cold]
+fn log_refusal(access: &Access, error: &S3Error) {
+    let port = match access.peer.port {
+        Port::S3 | Port::Replication => "s3",
+        Port::Website => "website",
+        Port::Admin => "admin",
+    };
+    tracing::info!(
+        name: REFUSAL,
+        target: AUDIT,
+        port,
+        caller = %access.principal.actor(Route::S3, access.client),
+        reason = error.code().name(),
+        "refused an S3 request"
+    );
 }
 
 /// Adds `x-amz-bucket-region` to an error if the client signed for another region or sent a HEAD.

@@ -614,7 +614,9 @@ fn a_bucket_is_deleted_although_its_uploads_have_more_parts_than_one_command_del
                         ..Authority::default()
                     };
                     assert_eq!(
-                        metadata.delete_bucket("b", &authority).await,
+                        metadata
+                            .delete_bucket("b", &authority, &Default::default())
+                            .await,
                         Ok(Outcome::Done)
                     );
                 }

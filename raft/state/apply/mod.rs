@@ -33,6 +33,7 @@ use std::sync::Arc;
 
 pub use overlay::Overlay;
 
+use super::audit::{AccountIndex, AuditRecord};
 use super::catalog::access_key::KeyIndex;
 use super::catalog::usage::Usages;
 use super::catalog::usage::prefix::Prefixes;
@@ -93,6 +94,8 @@ pub enum Change {
     Members(Arc<Vec<Member>>),
     /// The cluster's new encryption settings.
     Encryption(EncryptionRecord),
+    /// A record was added to the audit log.
+    Audited(Arc<AuditRecord>),
 }
 
 /// Executes commands. Caches the records that almost every command needs, so that a PUT need not read them.
@@ -107,6 +110,8 @@ pub struct Applier {
     pub(super) encryption: Option<Option<EncryptionRecord>>,
     /// `None` until loaded.
     pub(super) keys: Option<KeyIndex>,
+    /// `None` until the audit log is full.
+    pub(super) audit_accounts: Option<AccountIndex>,
     pub(super) usages: Usages,
     /// Loaded together with `derived`.
     pub(super) prefixes: Prefixes,
@@ -194,7 +199,10 @@ impl<R: Reader> Transaction<'_, R> {
         self.requester = None;
         self.caller = None;
         let kind = command.kind.ok_or_else(Error::later_version)?;
-        let outcome = kind.apply(self, changes)?;
+        let outcome = match command.audit {
+            Some(record) if kind.is_audited() => self.execute_audited(kind, *record, changes)?,
+            _ => kind.apply(self, changes)?,
+        };
 
         if !self.unowned.is_empty() {
             self.release_unowned(changes)?;

@@ -39,7 +39,7 @@ pub struct Lifecycle {
 }
 
 /// A filter, and the actions for the versions and uploads that match it.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct LifecycleRule {
     /// The rule's id, unique in the configuration.
     #[prost(string, tag = "1")]
@@ -86,7 +86,7 @@ pub struct LifecycleRule {
 }
 
 /// A `Transition` or a `NoncurrentVersionTransition` of a rule.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct TransitionAction {
     /// The name of the new [`StorageClass`].
     #[prost(string, tag = "1")]

@@ -9,12 +9,12 @@ use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TopologyRefusal};
 use crate::state::generation::{
-    DEFAULT_HISTORY_GENERATION, DRIVE_CLASS_GENERATION, MINIO_GENERATION, OLDEST_GENERATION,
-    SIGNATURE_V2_GENERATION,
+    AUDIT_GENERATION, DEFAULT_HISTORY_GENERATION, DRIVE_CLASS_GENERATION, MINIO_GENERATION,
+    OLDEST_GENERATION, SIGNATURE_V2_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{Cors, Ownership, Record};
-use crate::state::{key, read};
+use crate::state::{audit, key, read};
 
 /// An erasure-coding profile.
 #[derive(
@@ -139,6 +139,9 @@ pub struct SettingsRecord {
     /// Rises whenever the mirrors on the drives must drop what the metadata held before. Since generation 10.
     #[prost(uint64, tag = "27")]
     pub erasures: u64,
+    /// The stored value of [`SettingsRecord::audit_limit`]. Since generation 10.
+    #[prost(uint64, tag = "28")]
+    pub audit_limit_bytes: u64,
 }
 
 impl SettingsRecord {
@@ -151,6 +154,15 @@ impl SettingsRecord {
             crate::limits::CHANGE_LOG_EVENTS
         } else {
             self.change_log_events
+        }
+    }
+
+    /// The maximum size of the audit log, bytes.
+    pub fn audit_limit(&self) -> u64 {
+        if self.audit_limit_bytes == 0 {
+            audit::DEFAULT_LIMIT_BYTES
+        } else {
+            self.audit_limit_bytes.max(audit::LIMIT_BYTES_MIN)
         }
     }
 
@@ -257,7 +269,9 @@ impl Record for ScrubRecord {
 }
 
 /// Changes the given fields of the [settings](crate::state::record::SettingsRecord). A value of 0 restores the default.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+///
+/// The audit log shows the command as JSON, so a field with a secret needs `#[serde(skip)]`.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct ChangeSettings {
     /// The repair rate of each node, bytes per second.
     #[prost(uint64, optional, tag = "1")]
@@ -288,6 +302,7 @@ pub struct ChangeSettings {
     pub backup_interval_ms: Option<u64>,
     /// Confirms the last recovery.
     #[prost(bool, tag = "10")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub end_recovery: bool,
     /// Whether new buckets have ACLs enabled.
     #[prost(bool, optional, tag = "11")]
@@ -310,12 +325,17 @@ pub struct ChangeSettings {
     /// The window of a new bucket's history, seconds. Since generation 10.
     #[prost(uint64, optional, tag = "17")]
     pub default_history_window_s: Option<u64>,
+    /// The maximum size of the audit log, bytes. Since generation 10.
+    #[prost(uint64, optional, tag = "22")]
+    pub audit_limit_bytes: Option<u64>,
 }
 
 impl ChangeSettings {
     pub(crate) fn generation(&self) -> u32 {
         if self.default_history_window_s.is_some() {
             DEFAULT_HISTORY_GENERATION
+        } else if self.audit_limit_bytes.is_some() {
+            AUDIT_GENERATION
         } else if self.refuses_signature_v2.is_some() {
             SIGNATURE_V2_GENERATION
         } else if self.is_minio_compatible.is_some() {
@@ -344,6 +364,7 @@ impl ChangeSettings {
             ("ACLs by default", self.acls_by_default.is_some()),
             ("default CORS rules", self.default_cors.is_some()),
             ("limit of change logs", self.change_log_limit.is_some()),
+            ("limit of the audit log", self.audit_limit_bytes.is_some()),
             ("Signature Version 2", self.refuses_signature_v2.is_some()),
             ("MinIO compatibility", self.is_minio_compatible.is_some()),
             ("drive classes", self.uses_drive_classes.is_some()),
@@ -390,6 +411,7 @@ impl<R: Reader> Transaction<'_, R> {
             backup_interval_ms: command.backup_interval_ms.unwrap_or(old.backup_interval_ms),
             acls_by_default: command.acls_by_default.unwrap_or(old.acls_by_default),
             change_log_events: command.change_log_limit.unwrap_or(old.change_log_events),
+            audit_limit_bytes: command.audit_limit_bytes.unwrap_or(old.audit_limit_bytes),
             refuses_signature_v2: command
                 .refuses_signature_v2
                 .unwrap_or(old.refuses_signature_v2),

@@ -15,6 +15,7 @@ mod table;
 use engine::placement::{DriveId, Partition, partition_of_key};
 pub use table::{Authorised, Command, CommandKind};
 
+pub use super::audit::RecordOperation;
 pub use super::catalog::access_key::{ChangeKey, RecordKeyUse};
 pub use super::catalog::authority::{AccessVersion, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
@@ -49,6 +50,7 @@ pub use super::cluster::reclaim::Reclaimed;
 pub use super::cluster::secrets::{ConvertFingerprint, EraseOldSecrets};
 pub use super::cluster::settings::{ChangeSettings, SaveScrub};
 pub use super::cluster::topology::{ChangeLabels, ChangeTopology, StatedProfile, TopologyChange};
+use super::generation::AUDIT_GENERATION;
 pub use super::outcome::{
     HistoryRefusal, JoinRefusal, KeyRefusal, Outcome, ReplicaRefusal, TargetRefusal,
     TopologyRefusal,
@@ -142,11 +144,21 @@ impl Command {
         self.kind.as_ref().is_some_and(CommandKind::is_known)
     }
 
+    /// Returns the generation that a member must support to execute the command; `None` if its kind is unknown.
+    pub fn generation(&self) -> Option<u32> {
+        let of_kind = self.kind.as_ref()?.generation();
+        match self.audit {
+            Some(_) => Some(of_kind.max(AUDIT_GENERATION)),
+            None => Some(of_kind),
+        }
+    }
+
     /// Creates a command that takes its time from its log entry.
     pub fn new(command_id: impl Into<Bytes16>, kind: CommandKind) -> Self {
         Self {
             command_id: command_id.into(),
             at_ms: 0,
+            audit: None,
             kind: Some(kind),
         }
     }

@@ -9,21 +9,24 @@
 //! | origin | `S3` if S3 requests make it, so that its [`Authority`] includes its bucket; otherwise `Internal`. |
 //! | values | `checked` if its method `is_known` looks for enumeration values from a later release; otherwise `known`. |
 //! | blob | `blob` if its methods `new_blob` and `new_blob_mut` return a blob that was written for it; otherwise `no_blob`. |
-//! | description | `described` if its method `describe` says what was asked for; `undescribed` for the cluster's own housekeeping. |
+//! | description | `audited` for a change of a key, a bucket or the cluster: its method `describe` says what was asked for, and it has [`Details`] for the [audit log](crate::state::audit). `described` for a write of an object, which has only `describe`. `undescribed` for the cluster's own housekeeping. |
 //! | apply | The call that executes it. |
 //!
 //! To add a command:
 //! 1. Define its message and its method of `Transaction` in the module of its topic, and re-export the message in `mod.rs`.
 //! 2. Add a row with the next free tag, and add that tag to the frozen ones in `tests.rs`.
+//!    An audited command must succeed with one of the outcomes in `Outcome::is_change`.
 //! 3. Say in `s3/pipeline/write_checks.rs` what an S3 request that makes the command must be permitted to do.
 //! 4. Add the variant to `tests/fuzz/fuzz_targets/command.rs`.
 
 use super::*;
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
+use crate::state::audit::{AuditRecord, Details};
 use crate::state::generation::{
-    CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION, MINIO_GENERATION,
-    QUOTA_GENERATION, REWIND_GENERATION, SHARING_GENERATION, STRETCHED_ROOT_GENERATION,
+    AUDIT_GENERATION, CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION,
+    MINIO_GENERATION, QUOTA_GENERATION, REWIND_GENERATION, SHARING_GENERATION,
+    STRETCHED_ROOT_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
@@ -48,8 +51,18 @@ macro_rules! cell {
     (new_blob blob, $call:expr) => { $call };
     (new_blob no_blob, $call:expr) => { None };
 
+    (describe audited, $command:ident) => { $command.describe() };
     (describe described, $command:ident) => { $command.describe() };
     (describe undescribed, $command:ident) => { None };
+
+    // Only the write of an object may be asked for without being audited.
+    (is_audited audited $scope:ident) => { true };
+    (is_audited described Key) => { false };
+    (is_audited described $scope:ident) => { compile_error!("a command that changes more than an object must be `audited`") };
+    (is_audited undescribed $scope:ident) => { false };
+
+    (details audited, $command:ident) => { Some($command.details()) };
+    (details $description:ident, $command:ident) => { None };
 }
 
 /// Defines [`CommandKind`] and the two messages that hold one. [`Authorised`] has no row, because it takes its
@@ -73,6 +86,9 @@ macro_rules! commands {
             #[prost(uint64, tag = "2")]
             pub at_ms: u64,
             // Tag 3 is reserved: it marked a command that had been proposed before.
+            /// The record that apply stores if the command takes effect. Only an audited kind has one. Since generation 10.
+            #[prost(message, optional, boxed, tag = "4")]
+            pub audit: Option<Box<AuditRecord>>,
             /// The operation; `None` if the decoder does not know the kind.
             #[prost(oneof = "CommandKind", tags($($tag,)+ 43))]
             pub kind: Option<CommandKind>,
@@ -118,6 +134,22 @@ macro_rules! commands {
                 match self {
                     $(Self::$name($command) => cell!(describe $description, $command),)+
                     Self::Authorised(authorised) => authorised.describe(),
+                }
+            }
+
+            /// Whether commands of this kind enter the audit log, except those that have no description.
+            pub fn is_audited(&self) -> bool {
+                match self.operation() {
+                    $(Self::$name(_) => cell!(is_audited $description $scope),)+
+                    Self::Authorised(_) => false,
+                }
+            }
+
+            /// Returns the values that the audit log shows; `None` if the kind is not audited.
+            pub(crate) fn audit_details(&self) -> Option<String> {
+                match self.operation() {
+                    $(Self::$name($command) => cell!(details $description, $command),)+
+                    Self::Authorised(_) => None,
                 }
             }
 
@@ -181,10 +213,10 @@ commands! {
     |command, transaction, changes|
 
     /// Creates a bucket: [`Outcome::Done`].
-    CreateBucket(CreateBucket) = 16, since varies, Bucket(command.name), S3, known, no_blob, described
+    CreateBucket(CreateBucket) = 16, since varies, Bucket(command.name), S3, known, no_blob, audited
         => transaction.create_bucket(command, changes);
     /// Deletes an empty bucket, with its uploads in progress: [`Outcome::Done`].
-    DeleteBucket(DeleteBucket) = 17, since 8, Bucket(command.name), S3, known, no_blob, described
+    DeleteBucket(DeleteBucket) = 17, since 8, Bucket(command.name), S3, known, no_blob, audited
         => transaction.delete_bucket(&command, changes);
     /// Adds a version, replacing the null version where versions are not kept: [`Outcome::Written`].
     PutVersion(Box<PutVersion>) = 18, since varies, Key(command), S3, known, blob, described
@@ -211,7 +243,7 @@ commands! {
     StartIncarnation(Box<StartIncarnation>) = 25, since 8, Cluster, Internal, known, no_blob, undescribed
         => transaction.start_incarnation(*command, changes);
     /// Adds a node to the cluster: [`Outcome::Joined`].
-    Join(Box<Join>) = 26, since 8, Cluster, Internal, known, no_blob, described
+    Join(Box<Join>) = 26, since 8, Cluster, Internal, known, no_blob, audited
         => transaction.join(*command, changes);
     /// Updates a blob's record after repair: [`Outcome::Done`].
     ChangeBlob(Box<ChangeBlob>) = 27, since varies, Key(command), Internal, known, blob, undescribed
@@ -220,7 +252,7 @@ commands! {
     ChangeMember(ChangeMember) = 28, since 8, Cluster, Internal, known, no_blob, undescribed
         => transaction.change_member(command, changes);
     /// Changes a setting of a bucket: [`Outcome::Done`].
-    ChangeBucket(ChangeBucket) = 29, since varies, Bucket(command.name), S3, checked, no_blob, described
+    ChangeBucket(ChangeBucket) = 29, since varies, Bucket(command.name), S3, checked, no_blob, audited
         => transaction.change_bucket(command, changes);
     /// Changes a version's retention, legal hold or tags: [`Outcome::Written`].
     ChangeVersion(Box<ChangeVersion>) = 30, since varies, Key(command), S3, checked, no_blob, described
@@ -229,31 +261,31 @@ commands! {
     Noop(Noop) = 31, since 8, Cluster, Internal, known, no_blob, undescribed
         => Ok(Outcome::Cancelled);
     /// Changes the cluster's encryption settings: [`Outcome::Done`].
-    ChangeEncryption(ChangeEncryption) = 32, since 8, AllCores, Internal, known, no_blob, described
+    ChangeEncryption(ChangeEncryption) = 32, since 8, AllCores, Internal, known, no_blob, audited
         => transaction.change_encryption(command, changes);
     /// Replaces wrapped data keys during key rotation: [`Outcome::Done`].
     RewrapKeys(Box<RewrapKeys>) = 33, since 8, Key(command), Internal, known, no_blob, undescribed
         => transaction.rewrap_keys(*command, changes);
     /// Drains, undrains or removes a node or a drive: [`Outcome::Done`].
-    ChangeTopology(ChangeTopology) = 34, since 8, Cluster, Internal, checked, no_blob, described
+    ChangeTopology(ChangeTopology) = 34, since 8, Cluster, Internal, checked, no_blob, audited
         => transaction.change_topology(command, changes);
     /// Changes a member's zone, host or capacity: [`Outcome::Done`].
-    ChangeLabels(ChangeLabels) = 35, since 8, Cluster, Internal, known, no_blob, described
+    ChangeLabels(ChangeLabels) = 35, since 8, Cluster, Internal, known, no_blob, audited
         => transaction.change_labels(command, changes);
     /// Changes the cluster's settings: [`Outcome::Done`].
-    ChangeSettings(Box<ChangeSettings>) = 36, since varies, Cluster, Internal, known, no_blob, described
+    ChangeSettings(Box<ChangeSettings>) = 36, since varies, Cluster, Internal, known, no_blob, audited
         => transaction.change_settings(*command, changes);
     /// Saves the progress of a node's scrub: [`Outcome::Done`].
     SaveScrub(Box<SaveScrub>) = 37, since 8, Cluster, Internal, known, no_blob, undescribed
         => Ok(transaction.save_scrub(&command));
     /// Advances the rotation of the CA: [`Outcome::Done`].
-    ChangeCa(ChangeCa) = 38, since 8, Cluster, Internal, checked, no_blob, described
+    ChangeCa(ChangeCa) = 38, since 8, Cluster, Internal, checked, no_blob, audited
         => transaction.change_ca(command);
     /// Creates, replaces or deletes an access key: [`Outcome::Done`].
-    ChangeKey(Box<ChangeKey>) = 39, since varies, AllCores, Internal, known, no_blob, described
+    ChangeKey(Box<ChangeKey>) = 39, since varies, AllCores, Internal, known, no_blob, audited
         => transaction.change_key(*command, changes);
     /// Changes a bucket's quota, or completes its usage: [`Outcome::Done`].
-    ChangeUsage(ChangeUsage) = 40, since varies, Cluster, Internal, known, no_blob, described
+    ChangeUsage(ChangeUsage) = 40, since varies, Cluster, Internal, known, no_blob, audited
         => transaction.change_usage(&command);
     /// Applies a lifecycle rule to a version or an upload: [`Outcome::Done`].
     Expire(Box<Expire>) = 41, since 8, Key(command), Internal, known, no_blob, undescribed
@@ -269,7 +301,7 @@ commands! {
     RecordKeyUse(RecordKeyUse) = 45, since 8, Cluster, Internal, known, no_blob, undescribed
         => transaction.record_key_use(&command);
     /// Creates, replaces or deletes a target: [`Outcome::Done`].
-    ChangeTarget(Box<ChangeTarget>) = 46, since varies, Cluster, Internal, checked, no_blob, described
+    ChangeTarget(Box<ChangeTarget>) = 46, since varies, Cluster, Internal, checked, no_blob, audited
         => transaction.change_target(*command);
     /// Extends the lease of a bucket's watchers: [`Outcome::Done`].
     WatchBucket(WatchBucket) = 47, since 8, Cluster, Internal, known, no_blob, undescribed
@@ -284,22 +316,22 @@ commands! {
     SaveConsumer(Box<SaveConsumer>) = 50, since varies, Cluster, Internal, known, no_blob, undescribed
         => transaction.save_consumer(*command);
     /// Changes a consumer's progress for an operator: [`Outcome::Done`].
-    SteerConsumer(SteerConsumer) = 51, since 8, Cluster, Internal, checked, no_blob, described
+    SteerConsumer(SteerConsumer) = 51, since 8, Cluster, Internal, checked, no_blob, audited
         => transaction.steer_consumer(&command);
     /// Begins a consistency check of the replicas, or reports its result: [`Outcome::Done`].
     CheckRows(CheckRows) = 52, since CHECK_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => Ok(transaction.check_rows(&command));
     /// Creates, replaces or deletes a named policy of `mc admin`: [`Outcome::Done`].
-    ChangeMinioPolicy(ChangeMinioPolicy) = 53, since MINIO_GENERATION, Cluster, Internal, known, no_blob, described
+    ChangeMinioPolicy(ChangeMinioPolicy) = 53, since MINIO_GENERATION, Cluster, Internal, known, no_blob, audited
         => transaction.change_minio_policy(command);
     /// Gives a version the storage class that a lifecycle rule chooses: [`Outcome::Done`].
     Transition(Box<Transition>) = 54, since DRIVE_CLASS_GENERATION, Key(command), Internal, known, no_blob, undescribed
         => transaction.transition(&command, changes);
     /// Records the classes of a member's drives: [`Outcome::Done`].
-    ChangeDriveClasses(ChangeDriveClasses) = 55, since DRIVE_CLASS_GENERATION, Cluster, Internal, checked, no_blob, described
+    ChangeDriveClasses(ChangeDriveClasses) = 55, since DRIVE_CLASS_GENERATION, Cluster, Internal, checked, no_blob, audited
         => transaction.change_drive_classes(&command, changes);
     /// Changes the window or the limit of a bucket's history: [`Outcome::Done`].
-    ChangeHistory(ChangeHistory) = 56, since HISTORY_GENERATION, Bucket(command.bucket), Internal, known, no_blob, described
+    ChangeHistory(ChangeHistory) = 56, since HISTORY_GENERATION, Bucket(command.bucket), Internal, known, no_blob, audited
         => transaction.change_history(&command, changes);
     /// Seals the seconds of a bucket's history up to now: [`Outcome::Done`].
     SealHistory(SealHistory) = 57, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, undescribed
@@ -308,10 +340,10 @@ commands! {
     ExpireHistory(ExpireHistory) = 58, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => transaction.expire_history(&command, changes);
     /// Erases history for an operator: [`Outcome::Done`].
-    PurgeHistory(PurgeHistory) = 59, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, described
+    PurgeHistory(PurgeHistory) = 59, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, audited
         => transaction.purge_history(&command, changes);
     /// Starts a rewind, or saves its progress: [`Outcome::Done`].
-    SaveRewind(Box<SaveRewind>) = 60, since varies, Cluster, Internal, checked, no_blob, described
+    SaveRewind(Box<SaveRewind>) = 60, since varies, Cluster, Internal, checked, no_blob, audited
         => transaction.save_rewind(*command);
     /// Adds a version that shares the blobs of another: [`Outcome::Written`].
     CopyVersion(Box<CopyVersion>) = 61, since SHARING_GENERATION, Key(command), S3, known, no_blob, described
@@ -323,10 +355,10 @@ commands! {
     RewindKeys(RewindKeys) = 63, since REWIND_GENERATION, AllCores, Internal, known, no_blob, undescribed
         => transaction.rewind_keys(&command, changes);
     /// Drops the history of a span of time for an operator: [`Outcome::Done`].
-    DropHistory(DropHistory) = 64, since REWIND_GENERATION, Bucket(command.bucket), Internal, known, no_blob, described
+    DropHistory(DropHistory) = 64, since REWIND_GENERATION, Bucket(command.bucket), Internal, known, no_blob, audited
         => transaction.drop_history(&command, changes);
     /// Creates, changes or deletes the record of a tenant or a folder: [`Outcome::Done`].
-    ChangePrefix(ChangePrefix) = 65, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, described
+    ChangePrefix(ChangePrefix) = 65, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, audited
         => Ok(transaction.change_prefix(&command));
     /// Completes the usage of a tenant or a folder: [`Outcome::Done`].
     CountPrefix(Box<CountPrefix>) = 66, since QUOTA_GENERATION, Cluster, Internal, known, no_blob, undescribed
@@ -337,6 +369,9 @@ commands! {
     /// Makes the mirrors drop the earlier ciphertexts of secrets: [`Outcome::Done`].
     EraseOldSecrets(EraseOldSecrets) = 68, since STRETCHED_ROOT_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => transaction.erase_old_secrets(changes);
+    /// Only adds its record to the audit log: [`Outcome::Done`].
+    RecordOperation(Box<RecordOperation>) = 69, since AUDIT_GENERATION, Cluster, Internal, known, no_blob, audited
+        => Ok(Outcome::Done);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

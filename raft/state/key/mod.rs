@@ -21,6 +21,9 @@
 //! | event of a change log | `l` bucket NUL sequence number (8, big-endian) |
 //! | version that replication has set aside | `r` consumer (8, big-endian), state (1), key NUL id (16) |
 //! | notification that was set aside | the same, with its sequence number (16, big-endian) as the id |
+//! | audit record | `a` `r` id (8, big-endian) |
+//! | account of the audit log | `a` `c` account |
+//! | entry that lists an audit record under its account | `a` `e` account NUL id (8, big-endian) |
 //!
 //! Rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes, then versions
 //! newest first, uploads oldest first, parts by number. This holds because no component may contain a NUL, which a
@@ -43,6 +46,8 @@ pub const MAX_PART_NUMBER: u32 = 10_000;
 
 /// Tag of cluster state rows.
 pub const TAG_CLUSTER: u8 = b's';
+/// Tag of the rows of the audit log.
+pub const TAG_AUDIT: u8 = b'a';
 /// Tag of bucket rows.
 pub const TAG_BUCKET: u8 = b'b';
 /// Tag of version rows.
@@ -376,6 +381,34 @@ pub fn deferred(consumer: u64, record: &DeferredRecord) -> Vec<u8> {
     deferred_version(consumer, record.state(), &record.key, id)
 }
 
+/// The row of the audit log's totals.
+pub const AUDIT_TOTALS: &[u8] = b"saudit";
+
+/// The `a/` row of an audit record.
+pub fn audit_record(id: u64) -> Vec<u8> {
+    [&[TAG_AUDIT, b'r'], &id.to_be_bytes()[..]].concat()
+}
+
+/// The `a/` row of an account of the audit log.
+pub fn audit_account(name: &str) -> Vec<u8> {
+    [&[TAG_AUDIT, b'c'], name.as_bytes()].concat()
+}
+
+/// The `a/` row that lists an audit record under its account, whose name has no NUL.
+pub fn audit_entry(account: &str, id: u64) -> Vec<u8> {
+    let id = id.to_be_bytes();
+    [&[TAG_AUDIT, b'e'], account.as_bytes(), &[0], &id].concat()
+}
+
+/// Decodes the id in the key of an audit record or of its entry.
+pub fn audit_id(row: &[u8]) -> Result<u64> {
+    let id = row.last_chunk().ok_or(Error::Corrupt {
+        what: "row key",
+        why: "an audit record has no id",
+    })?;
+    Ok(u64::from_be_bytes(*id))
+}
+
 /// The `c/` row with this number.
 pub fn census(number: u32) -> Vec<u8> {
     [&[TAG_CENSUS], &number.to_be_bytes()[..]].concat()
@@ -451,6 +484,8 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 pub enum RowKey<'a> {
     /// `s/`: its name.
     Cluster(&'a [u8]),
+    /// `a/`: a row of the audit log, with the rest of its key.
+    Audit(&'a [u8]),
     /// `b/`: the bucket.
     Bucket(&'a str),
     /// `v/`: a key's newest version.
@@ -527,6 +562,7 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
     let (&tag, rest) = row.split_first()?;
     match tag {
         TAG_CLUSTER => Some(RowKey::Cluster(rest)),
+        TAG_AUDIT => Some(RowKey::Audit(rest)),
         TAG_INDEX => decode_index(row).ok().map(|_| RowKey::Index),
         TAG_CENSUS => Some(RowKey::Census(u32::from_be_bytes(rest.try_into().ok()?))),
         TAG_CREDENTIAL => Some(RowKey::Credential(rest)),

@@ -135,7 +135,10 @@ pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     for _ in 0..ATTEMPTS_MAX {
         let authority = ex.authority();
         let metadata = &ex.service.metadata;
-        match metadata.delete_bucket(&name, &authority).await? {
+        match metadata
+            .delete_bucket(&name, &authority, &ex.actor())
+            .await?
+        {
             Outcome::Stale(_) => ex.authorise_after_change().await?,
             Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
             other => return outcome::to_result(other).map(|_| Reply::empty(204)),

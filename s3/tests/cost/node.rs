@@ -10,6 +10,7 @@ use engine::shard::{self, ClusterView, ShardStore};
 use engine::transport::link_pool::Links;
 use raft::GroupConfig;
 use raft::metadata::KeyTable;
+use raft::state::command::{ChangeSettings, CommandKind};
 use raft::state::kv::MemoryKv;
 use s3::auth::identities::{Identities, SessionToken};
 use s3::auth::sigv4::keys::{Credentials, Secret};
@@ -93,6 +94,7 @@ pub fn run(test: impl AsyncFnOnce(&Node)) {
             .unwrap();
         let metadata = metadata.pop().unwrap().start(&shards);
         let group = group.start(async { Ok(()) }).await.unwrap();
+        lift_audit_limit(&metadata).await;
         let (balancer, inbox) = Balancer::for_cores(1, 1000).pop().unwrap();
         let cluster = ClusterView::new(shards.clone(), Links::none());
         let service = Service::new(service_config(balancer), metadata, shards.clone(), cluster);
@@ -108,6 +110,17 @@ pub fn run(test: impl AsyncFnOnce(&Node)) {
         group.stop().await.unwrap();
     })
     .unwrap();
+}
+
+/// Each case stores a policy, and a long run would exceed the root credential's rate of changes.
+async fn lift_audit_limit(metadata: &raft::Metadata) {
+    let change = ChangeSettings {
+        audit_limit_bytes: Some(1 << 40),
+        ..ChangeSettings::default()
+    };
+    let command = CommandKind::ChangeSettings(Box::new(change));
+    metadata.wait_until_loaded().await;
+    metadata.commit(command).await.unwrap();
 }
 
 fn service_config(balancer: Balancer) -> ServiceConfig {

@@ -57,6 +57,9 @@ pub struct Flags {
     /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
     #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
+    /// Maximum size of the audit log on each node, of which each key gets a sixteenth [default: 128MiB]
+    #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
+    audit_limit: Option<u64>,
     /// Accept Signature Version 2 in headers, presigned URLs and forms [default: on]
     #[arg(long, value_name = "on|off", value_parser = parse_switch_on_by_default)]
     signature_v2: Option<bool>,
@@ -98,6 +101,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         default_history_s: flags.default_history,
         default_cors: flags.default_cors.clone(),
         change_log_limit: flags.change_log_limit,
+        audit_limit_bytes: flags.audit_limit,
         signature_v2: flags.signature_v2,
         minio_compat: flags.minio_compat,
         drive_classes: flags.drive_classes,
@@ -131,6 +135,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     }
     if flags.change_log_limit.is_some() && settings.change_log_limit == 0 {
         return Err(ignored_by_node("--change-log-limit"));
+    }
+    if flags.audit_limit.is_some() && settings.audit_limit_bytes.is_none() {
+        return Err(ignored_by_node("--audit-limit"));
     }
     if flags.signature_v2.is_some() && settings.signature_v2.is_none() {
         return Err(ignored_by_node("--signature-v2"));
@@ -187,6 +194,9 @@ fn describe(settings: &Settings, origins: &str) -> Vec<String> {
         ),
     ];
 
+    if let Some(limit_bytes) = settings.audit_limit_bytes {
+        lines.push(format!("audit-limit {}", bytes(limit_bytes)));
+    }
     if let Some(Labels {
         name,
         zone,

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::{Command, flags};
-use crate::cli::access::key;
+use crate::cli::access::{audit, key};
 use crate::cli::apply;
 use crate::cli::cluster::{encrypt, rotate_ca, rotate_key, token};
 use crate::cli::node::{init, join, quickstart, serve};
@@ -135,6 +135,20 @@ change is in effect on all nodes when the command returns.",
         ],
         flags: key::Flags::augment_args,
         run: |matches, out| key::run(flags(matches)?, out),
+    },
+    Command {
+        name: "audit",
+        summary: "List who has changed keys, buckets and the cluster",
+        description: "\
+Each line has the time, the route, the caller, the change and its new values. The records are
+stored with the changes, so every node lists the same. Reads and writes of objects are not recorded.",
+        examples: &[
+            "hamster audit --data-dir /var/lib/hamster",
+            "hamster audit --about photos",
+            "hamster audit --key gallery --since 2027-01-02T14:00:00Z --json",
+        ],
+        flags: audit::Flags::augment_args,
+        run: |matches, out| audit::run(flags(matches)?, out),
     },
     Command {
         name: "encrypt",

@@ -2,17 +2,21 @@
 //! response types, its time limit, its handler and its [`Level`]. The server's dispatch, the CLI's
 //! typed calls, the HTTP routes and the OpenAPI document are all generated from it.
 //!
-//! Each call is logged with its caller, its request and its result.
+//! An operation's commands enter the audit log by themselves. An operation of the level local enters it too, because some of
+//! those have no command. A call that has changed nothing, or has failed, is logged with its caller, its request and its result.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::timeout;
 use engine::transport::wire;
 use prost::Message;
+use raft::state::audit::{Actor, RecordOperation, compact_json};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use super::audit::{AuditEntry, AuditPage, AuditRequest};
 pub use super::backup::{BackupChunk, BackupRequest};
 pub use super::buckets::{
     BucketReport, BucketRequest, BucketSetting, ENCRYPTION_AES256, NewBucket, SettingRequest,
@@ -64,7 +68,7 @@ pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure,
+    Admin, audit, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure,
     history, keys, locate, minio, prefix_quota, progress, quota, recovery, settings, status,
     targets, token, topology, trace,
 };
@@ -74,7 +78,7 @@ pub use crate::changes::targets::{
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Encryption, Status};
-use crate::telemetry::event_log::AUDIT;
+use crate::telemetry::event_log::{AUDIT, REFUSAL};
 use crate::telemetry::metrics::render;
 
 /// The service for which requests to the admin API are signed.
@@ -221,13 +225,15 @@ macro_rules! operations {
             let admin = &Admin {
                 authorise: caller.authorise.clone(),
                 level: caller.level,
+                actor: caller.actor.clone(),
+                has_logged_change: Rc::default(),
                 ..admin.clone()
             };
             let is_poll = is_poll(admin, kind, body);
             match kind {
                 $($kind => {
                     let handler = async |request| $handler(admin, request).await;
-                    run::<$name>(admin, caller, body, is_poll, handler).await
+                    run::<$name>(admin, body, is_poll, handler).await
                 })*
                 _ => Err(ErrorCode::InvalidRequest.with(format!(
                     "this node has no operation {kind}: use the same version of hamster as the node"
@@ -247,7 +253,7 @@ operations! {
         Observe,
         Operate if TuneRequest::is_change => "it changes a setting",
         Local if TuneRequest::endangers_data
-            => "it sets a zone, a host or the backup interval, or trusts the clock";
+            => "it sets a zone, a host, the backup interval or the audit limit, or trusts the clock";
     /// Turns encryption on, or starts a rotation of the master key.
     // Encryption cannot be turned off, and makes objects depend on a key that the operator may not
     // have saved.
@@ -420,6 +426,8 @@ operations! {
     RemovePrefixQuota = 157: PrefixName => Empty, TIMEOUT, prefix_quota::remove, Operate;
     /// Reports the current rates of the busiest buckets and keys.
     GetTraffic = 135: TrafficRequest => TrafficReport, TIMEOUT, status::traffic::get, Observe;
+    /// Lists one page of the audit log.
+    ListAudit = 169: AuditRequest => AuditPage, TIMEOUT, audit::list, Observe;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -451,6 +459,7 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
         ListHistory::KIND => {
             ListHistoryRequest::decode(body).is_ok_and(|request| !request.cursor.is_empty())
         }
+        ListAudit::KIND => AuditRequest::decode(body).is_ok_and(|request| request.from_id != 0),
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
         ReadChanges::KIND => {
             ChangesRequest::decode(body).is_ok_and(|request| request.cursor.is_some())
@@ -485,27 +494,21 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
 
 /// Returns a request as the audit log shows it: in JSON, without the fields that are absent.
 fn audit_arguments(request: &impl Serialize) -> String {
-    shortest_fields_first(&serde_json::to_value(request).unwrap_or_default())
+    compact_json(&serde_json::to_value(request).unwrap_or_default())
 }
 
-/// Writes JSON so that a long field cannot push the others past the log's limit.
-fn shortest_fields_first(value: &serde_json::Value) -> String {
-    let Some(object) = value.as_object() else {
-        return value.to_string();
-    };
-    let mut fields = Vec::new();
-    for (name, value) in object {
-        if !value.is_null() {
-            fields.push(format!("\"{name}\":{}", shortest_fields_first(value)));
-        }
-    }
-    fields.sort_by_key(String::len);
-    format!("{{{}}}", fields.join(","))
+/// Whether an operation that has needed this level gets a record of its own in the audit log.
+fn is_recorded<O: Operation>(level: Level) -> bool {
+    // These come in many pages. The first changes nothing, and the commands of the others have records.
+    let is_paged = matches!(
+        O::KIND,
+        PreviewConfirmation::KIND | PurgeHistory::KIND | DropHistory::KIND
+    );
+    level == Level::Local && !is_paged
 }
 
 async fn run<O: Operation>(
     admin: &Admin,
-    caller: Caller<'_>,
     body: &[u8],
     is_poll: bool,
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
@@ -513,39 +516,57 @@ async fn run<O: Operation>(
     let request = O::Request::decode(body)?;
     let operation = O::NAME;
     let arguments = audit_arguments(&request);
-    let Caller {
-        description: caller,
-        level,
-        ..
-    } = caller;
+    let caller = &admin.actor;
+
     let requirement = O::requirement(&request);
-    if let Err(denial) = requirement.check(operation, level) {
-        tracing::warn!(
-            target: AUDIT,
-            operation,
-            caller,
-            %arguments,
-            result = "denied",
-            "admin operation"
-        );
+    if let Err(denial) = requirement.check(operation, admin.level) {
+        log_denial(caller, operation, requirement.level);
         return Err(denial);
     }
+
     let finished = timeout(O::TIMEOUT, handler(request)).await;
+    let has_time_left = finished.is_ok();
     let response = match finished {
         Ok(response) => response,
         Err(_) => Err(timed_out::<O>(admin, requirement.level).await),
     };
-    let result = match &response {
-        Ok(_) => "ok",
-        Err(error) => error.message.as_str(),
-    };
-    if is_poll {
-        tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");
+
+    let error = response.as_ref().err().map(|error| error.message.as_str());
+    let result = error.unwrap_or("ok");
+    if is_poll || (error.is_none() && admin.has_logged_change.get()) {
+        tracing::debug!(target: AUDIT, operation, %caller, result, "admin operation");
     } else {
-        tracing::info!(target: AUDIT, operation, caller, %arguments, result, "admin operation");
+        let key = caller.account();
+        let route = caller.route().name();
+        tracing::info!(target: AUDIT, operation, key, %caller, route, %arguments, result, "admin operation");
     }
+
+    if !is_poll && is_recorded::<O>(requirement.level) {
+        let record = RecordOperation {
+            name: operation.to_owned(),
+            arguments,
+            error: error.unwrap_or_default().to_owned(),
+        };
+        let stored = audit::record(admin, record);
+        if has_time_left {
+            stored.await;
+        }
+    }
+
     let response = response?;
     Ok(wire::encode(O::KIND + 1, |out| response.encode_raw(out)))
+}
+
+/// Logs that a caller with a valid credential is missing the level that an operation needs.
+pub fn log_denial(caller: &Actor, operation: &str, needed: Level) {
+    tracing::warn!(
+        name: REFUSAL,
+        target: AUDIT,
+        port = "admin",
+        %caller,
+        reason = %format_args!("{operation} needs the level {needed}"),
+        "denied an admin operation"
+    );
 }
 
 /// The request of an operation without arguments.

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::rc::Rc;
 
+use raft::state::audit::Actor;
 use raft::state::command::Authority;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -82,7 +83,7 @@ pub(crate) type Authorise = Rc<dyn Fn() -> Option<Authority>>;
 /// The authenticated caller of an operation.
 pub struct Caller<'a> {
     /// Who the caller is, for the audit log.
-    pub description: &'a str,
+    pub actor: &'a Actor,
     /// The highest level that the caller may use.
     pub level: Level,
     /// `None` for this node's own key: apply already ignores the commands of a removed member.

@@ -4,6 +4,7 @@
 //! them over the cluster port or the admin port. Every decision is made here, so the CLI only prints, asks and polls.
 
 pub mod api;
+mod audit;
 pub(crate) mod backup;
 mod buckets;
 mod ca;
@@ -37,6 +38,7 @@ mod token;
 mod topology;
 mod trace;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ use engine::io::Stream;
 use engine::placement::plan::Topology;
 pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
 use raft::Metadata;
+use raft::state::audit::{Actor, Route};
 use raft::state::command::{Authority, CommandKind, Outcome};
 use raft::state::generation::ADMIN_AUTHORITY_GENERATION;
 use raft::state::record::{Caller, CallerKind, Member, MemberState};
@@ -99,6 +102,10 @@ pub struct Admin {
     pub(crate) authorise: Option<level::Authorise>,
     /// The level of that caller.
     pub(crate) level: api::Level,
+    /// Who that caller is, for the audit log.
+    pub(crate) actor: Actor,
+    /// Whether the running operation has made a change that has its own line in the audit log.
+    pub(crate) has_logged_change: Rc<Cell<bool>>,
 }
 
 impl Admin {
@@ -160,7 +167,7 @@ impl Admin {
     /// write of an S3 request. The caller is then checked again.
     async fn commit(&self, mut command: CommandKind) -> RpcResult<Outcome> {
         let Some(authorise) = &self.authorise else {
-            return Ok(self.metadata.commit(command).await?);
+            return Ok(self.commit_once(command).await?);
         };
         for _ in 0..ATTEMPTS_MAX {
             self.metadata.read_barrier().await?;
@@ -173,15 +180,26 @@ impl Admin {
                     ..authority
                 });
             }
-            match self.metadata.commit(command).await? {
+            match self.commit_once(command).await? {
                 Outcome::Stale(returned) => command = *returned,
                 Outcome::CredentialsExpired => return Err(lost_authority()),
+                Outcome::TooManyChanges => return Err(too_many_changes()),
                 outcome => return Ok(outcome),
             }
             self.metadata.wait_for_cores().await?;
         }
         Err(ErrorCode::Unavailable
             .with("your key keeps changing, so the change was not made: try again"))
+    }
+
+    /// Commits a command in the name of the running operation's caller.
+    async fn commit_once(&self, command: CommandKind) -> raft::Result<Outcome> {
+        let is_audited = command.is_audited();
+        let outcome = self.metadata.commit_as(&self.actor, command).await?;
+        if is_audited && outcome == Outcome::Done {
+            self.has_logged_change.set(true);
+        }
+        Ok(outcome)
     }
 
     /// Whether the caller of the running operation has access to a node, and not just an S3 credential.
@@ -250,6 +268,13 @@ fn lost_authority() -> RpcError {
     )
 }
 
+fn too_many_changes() -> RpcError {
+    ErrorCode::Unavailable.with(
+        "your key has made more changes than its share of the audit log allows, so the change was \
+         not made: try again later, or run `hamster tune --audit-limit` on a node",
+    )
+}
+
 fn unexpected(outcome: &Outcome) -> RpcError {
     ErrorCode::Internal.with(format!("the command had an unexpected outcome: {outcome}"))
 }
@@ -268,19 +293,30 @@ impl Handler for Admin {
     }
 
     async fn admit(&self, candidate: Candidate) -> RpcResult<Admission> {
-        join::admit(self, candidate).await
+        let actor = Actor {
+            route: Route::Join.into(),
+            ..Actor::default()
+        };
+        join::admit(
+            &Admin {
+                actor,
+                ..self.clone()
+            },
+            candidate,
+        )
+        .await
     }
 
     async fn call(
         &self,
-        caller: &str,
+        actor: &Actor,
         key: Option<&[u8]>,
         kind: u16,
         body: &[u8],
     ) -> RpcResult<Vec<u8>> {
         // The cluster port has checked that the caller holds a member's key.
         let caller = api::Caller {
-            description: caller,
+            actor,
             level: api::Level::Local,
             authorise: key.map(|key| self.authorise_member(key)),
         };

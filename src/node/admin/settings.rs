@@ -7,6 +7,7 @@ use engine::placement::Profile;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, Policy};
 use engine::placement::plan::reencode_reason;
+use raft::state::audit::LIMIT_BYTES_MIN;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::command::{
     ChangeLabels, ChangeSettings, CommandKind, Outcome, SaveLifecycle, TopologyRefusal,
@@ -90,6 +91,10 @@ pub struct TuneRequest {
     #[prost(uint64, optional, tag = "18")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_history_s: Option<u64>,
+    /// The maximum size of the audit log, bytes.
+    #[prost(uint64, optional, tag = "22")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audit_limit_bytes: Option<u64>,
 }
 
 impl TuneRequest {
@@ -105,12 +110,13 @@ impl TuneRequest {
 
     /// Whether the request can lead to data loss. False labels let shards gather in one failure
     /// domain while `status` reports a tolerance, a short backup interval displaces all earlier
-    /// backups, and a wrong clock expires objects early.
+    /// backups, a wrong clock expires objects early, and a low audit limit erases records.
     pub(super) fn endangers_data(&self) -> bool {
         self.zone.is_some()
             || self.host.is_some()
             || self.backup_interval_ms.is_some()
             || self.trust_clock
+            || self.audit_limit_bytes.is_some()
     }
 }
 
@@ -159,6 +165,9 @@ pub struct Settings {
     /// The window of the history of new buckets, seconds; 0 for none, and absent if the node lacks this setting.
     #[prost(uint64, optional, tag = "14")]
     pub default_history_s: Option<u64>,
+    /// The maximum size of the audit log, bytes; absent if the node lacks this setting.
+    #[prost(uint64, optional, tag = "22")]
+    pub audit_limit_bytes: Option<u64>,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -257,6 +266,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         minio_compat,
         drive_classes,
         default_history_s,
+        audit_limit_bytes,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -303,6 +313,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         is_minio_compatible: minio_compat,
         uses_drive_classes: drive_classes,
         default_history_window_s: default_history_s,
+        audit_limit_bytes,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -331,6 +342,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         minio_compat: settings.is_minio_compatible,
         drive_classes: settings.uses_drive_classes,
         default_history_s: Some(settings.default_history_window_s),
+        audit_limit_bytes: Some(settings.audit_limit()),
         node: labels,
     })
 }
@@ -425,6 +437,9 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
         return Err(ErrorCode::InvalidRequest.with(format!(
             "--change-log-limit must be at least {CHANGE_LOG_LIMIT_MIN}"
         )));
+    }
+    if let Some(1..LIMIT_BYTES_MIN) = request.audit_limit_bytes {
+        return Err(ErrorCode::InvalidRequest.with("--audit-limit must be at least 1MiB"));
     }
     history::check_window(request.default_history_s.unwrap_or(0))?;
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {

@@ -1,6 +1,8 @@
 //! The server of the cluster port: authenticates each connection, then serves its calls or hands it over as a link.
 
+use std::fmt::Display;
 use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use engine::io::{Event, Listener, Stream, sleep, spawn_urgent, timeout, yield_if
 use engine::transport::wire;
 use futures_lite::future;
 use prost::Message;
+use raft::state::audit::{Actor, Route};
 use s3::accept::{Connections, Slot};
 
 use super::discovery::{self, ClusterSecret};
@@ -17,9 +20,10 @@ use super::join_server::{self, Admission, Candidate};
 use super::tls::{self, ClusterKeys};
 use super::{
     CALL_BYTES_MAX, ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_DATA, PURPOSE_RAFT,
-    RpcKind, RpcResult, encode,
+    RpcError, RpcKind, RpcResult, encode,
 };
 use crate::identity::NodeRecord;
+use crate::telemetry::event_log::{AUDIT, REFUSAL};
 
 /// The time limit of a handshake, a hello, and each reply.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,11 +48,11 @@ pub(crate) trait Handler: 'static {
     /// Commits a new member. A candidate that retries with the same id and key gets the same number.
     async fn admit(&self, candidate: Candidate) -> RpcResult<Admission>;
 
-    /// Runs an admin operation for an authorised peer, and returns the encoded response. `caller` describes it for the log.
+    /// Runs an admin operation for an authorised peer, and returns the encoded response. `caller` describes it for the audit log.
     /// `key` is its public key, unless that is this node's own.
     async fn call(
         &self,
-        caller: &str,
+        caller: &Actor,
         key: Option<&[u8]>,
         kind: u16,
         body: &[u8],
@@ -103,13 +107,11 @@ impl<H: Handler> Server<H> {
     }
 
     async fn connection(&self, stream: Stream, slot: Arc<Slot>) -> io::Result<()> {
-        let mut stream = with_timeout(
-            EXCHANGE_TIMEOUT,
-            stream.accept_cluster_tls(self.keys.server()),
-        )
-        .await?;
+        let peer = stream.peer_addr().ok();
+        let mut stream = self.handshake(stream, peer).await?;
         let has_certificate = tls::has_certificate(&stream);
         if !has_certificate && !tls::is_applicant(&stream) {
+            log_refusal(peer, &"the peer has no certificate");
             return Ok(());
         }
         let (kind, body) =
@@ -128,19 +130,19 @@ impl<H: Handler> Server<H> {
                 }
             };
             let reply =
-                reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));
+                reply.inspect_err(|error| log_refusal(peer, &format_args!("cannot join: {error}")));
             return reply_and_close(&mut stream, reply).await;
         }
         let hello = match self.check_hello(&stream, kind, &body) {
             Ok(hello) => hello,
-            Err(error) => return reply_and_close(&mut stream, Err(error)).await,
+            Err(error) => return refuse(&mut stream, error).await,
         };
         // A data link waits for the member's Raft link, and must not hold a slot that the Raft link needs.
         drop(slot);
         let key = tls::peer_key(&stream);
         let reply = match self.authorize(&hello, &key).await {
             Ok(reply) => reply,
-            Err(error) => return reply_and_close(&mut stream, Err(error)).await,
+            Err(error) => return refuse(&mut stream, error).await,
         };
         let own_hello = Hello {
             cluster: self.record.cluster.clone(),
@@ -182,6 +184,19 @@ impl<H: Handler> Server<H> {
                 error => return reply_and_close(&mut stream, error).await,
             }
         }
+    }
+
+    async fn handshake(&self, stream: Stream, peer: Option<SocketAddr>) -> io::Result<Stream> {
+        let accepted = stream.accept_cluster_tls(self.keys.server());
+        let result = with_timeout(EXCHANGE_TIMEOUT, accepted).await;
+
+        // A probe that only connects and leaves was not refused.
+        if let Err(error) = &result
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            log_refusal(peer, error);
+        }
+        result
     }
 
     /// Handles [`RpcKind::GetCaKey`].
@@ -229,7 +244,7 @@ impl<H: Handler> Server<H> {
 }
 
 /// Describes a caller: the user that it claims to be, the member whose certificate it has, and its address.
-fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
+fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> Actor {
     let member = members
         .members
         .values()
@@ -241,15 +256,40 @@ fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> Stri
         .filter(|letter| letter.is_ascii_graphic() || *letter == ' ')
         .take(100)
         .collect();
-    let address = stream
-        .peer_addr()
-        .map_or("an unknown address".to_owned(), |address| {
-            address.to_string()
-        });
-    format!(
-        "{} with the certificate of {node} from {address}",
-        if user.is_empty() { "a program" } else { &user }
-    )
+    let user = if user.is_empty() { "a program" } else { &user };
+
+    Actor {
+        route: Route::Node.into(),
+        key: String::new(),
+        person: format!("{user} with the certificate of {node}"),
+        address: address_of(stream.peer_addr().ok()),
+    }
+}
+
+/// Returns a peer's IP address; empty if it is not known.
+fn address_of(peer: Option<SocketAddr>) -> String {
+    let address = peer.map(|peer| peer.ip().to_canonical().to_string());
+    address.unwrap_or_default()
+}
+
+fn log_refusal(peer: Option<SocketAddr>, reason: &dyn Display) {
+    tracing::warn!(
+        name: REFUSAL,
+        target: AUDIT,
+        port = "cluster",
+        caller = address_of(peer),
+        %reason,
+        "the cluster port refused a peer"
+    );
+}
+
+/// Turns away a peer that has a certificate.
+async fn refuse(stream: &mut Stream, error: RpcError) -> io::Result<()> {
+    // The other errors end a connection of a member while this node starts or has no quorum.
+    if error.code() == ErrorCode::Denied {
+        log_refusal(stream.peer_addr().ok(), &error);
+    }
+    reply_and_close(stream, Err(error)).await
 }
 
 /// Sends the last response of a connection, and closes it.

@@ -140,7 +140,13 @@ impl Handler for FakeNode {
         })
     }
 
-    async fn call(&self, _: &str, _: Option<&[u8]>, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+    async fn call(
+        &self,
+        _: &raft::state::audit::Actor,
+        _: Option<&[u8]>,
+        kind: u16,
+        body: &[u8],
+    ) -> RpcResult<Vec<u8>> {
         match kind {
             ECHO => Ok(wire::encode(ECHO + 1, |out| out.extend(body))),
             _ => Err(ErrorCode::InvalidRequest.with("no such operation")),

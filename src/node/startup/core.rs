@@ -406,6 +406,8 @@ fn new_admin(
         fetch_issuer_keys: plan.outside.fetch_issuer_keys,
         authorise: None,
         level: crate::admin::api::Level::Local,
+        actor: raft::state::audit::Actor::default(),
+        has_logged_change: Rc::default(),
     }
 }
 

@@ -14,12 +14,12 @@ use axum::routing::post;
 use engine::transport::wire::HEAD_BYTES;
 use hamster_node::admin::api;
 use hamster_node::admin::api::{Caller, PROTOBUF, Row, TABLE};
-use hamster_node::telemetry::event_log::AUDIT;
+use raft::state::audit::Route;
 use serde::Serialize;
 
 use super::App;
 use super::error::{ApiError, ApiResult};
-use super::session::auth::read_body;
+use super::session::auth::{bearer, read_body};
 
 const JSON: &str = "application/json";
 
@@ -45,15 +45,12 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let (request, body) = request.into_parts();
     let body = read_body(body).await?;
     let caller = app.authenticate(&request, body.clone()).await?;
-    let description = format!("{} from {}", caller.describe(), app.address_of(&request));
+    let mut actor = caller.actor.clone();
+    if bearer(&request).is_none() {
+        actor.set_route(Route::AdminApi);
+    }
     let Some(level) = caller.level else {
-        tracing::warn!(
-            target: AUDIT,
-            operation = row.name,
-            caller = description,
-            result = "denied",
-            "admin operation"
-        );
+        api::log_denial(&actor, row.name, row.level);
         return Err(ApiError::denied(format!(
             "{} needs the level {}, but this key has none: use the root credential, or an admin \
              key (full or read-only) that is not temporary and has no policy",
@@ -77,7 +74,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
             let verifying = backend.clone();
             let authorise = move || credential.authority(&verifying, level);
             let caller = Caller {
-                description: &description,
+                actor: &actor,
                 level,
                 authorise: Some(Rc::new(authorise)),
             };

@@ -18,7 +18,8 @@ use engine::FixedState;
 use engine::io::{now, unix_ms};
 use hamster_node::admin::api::{Level, SERVICE};
 use hamster_node::cluster::CALL_BYTES_MAX;
-use hamster_node::telemetry::event_log::AUDIT;
+use hamster_node::telemetry::event_log::{AUDIT, REFUSAL};
+use raft::state::audit::{Actor, Route};
 use raft::state::command::Authority;
 use raft::state::record::KeyRecord;
 use s3::accept::{Client, Group, Port, Throttle, fingerprint};
@@ -76,6 +77,8 @@ pub(crate) struct Caller {
     pub(crate) level: Option<Level>,
     /// The buckets that its key's permissions name. It may be unable to list all buckets.
     pub(crate) buckets: BTreeSet<String>,
+    /// Who it is, for the audit log. The route is that of the console.
+    pub(crate) actor: Actor,
     pub(crate) credential: Credential,
 }
 
@@ -94,17 +97,6 @@ impl Caller {
         match &self.person {
             Some(person) => format!("person {}", person.subject),
             None => self.name.clone(),
-        }
-    }
-
-    /// Says who the caller is, for the audit log.
-    pub(crate) fn describe(&self) -> String {
-        match &self.person {
-            Some(person) => format!(
-                "{} (subject {}) as the role {}",
-                person.name, person.subject, self.name
-            ),
-            None => format!("the key {}", self.name),
         }
     }
 }
@@ -200,8 +192,10 @@ impl App {
     pub(crate) async fn session(&self, request: &Parts) -> ApiResult<(Login, Caller)> {
         let login = bearer(request)
             .and_then(|token| self.sessions.lock().find(token))
-            .ok_or_else(ApiError::session_ended)?;
-        let caller = self.verify_login(request, login.clone()).await?;
+            .ok_or_else(ApiError::session_ended)
+            .inspect_err(|error| self.log_failure(request, error))?;
+        let verified = self.verify_login(request, login.clone()).await;
+        let caller = verified.inspect_err(|error| self.log_failure(request, error))?;
         Ok((login, caller))
     }
 
@@ -237,13 +231,18 @@ impl App {
         error
     }
 
-    /// Logs an error, if it says that a client's credential is wrong.
+    /// Logs an error, if it says that a client's credential is wrong or that the client is throttled.
     fn log_failure(&self, request: &Parts, error: &ApiError) {
-        if error.status == StatusCode::UNAUTHORIZED {
+        if matches!(
+            error.status,
+            StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS
+        ) {
             tracing::warn!(
+                name: REFUSAL,
                 target: AUDIT,
-                address = %self.address_of(request),
-                reason = error.body.message,
+                port = "admin",
+                caller = %self.address_of(request),
+                reason = %error.body.message,
                 "the admin port refused a credential"
             );
         }
@@ -256,10 +255,12 @@ impl App {
             return Ok(caller);
         }
         if !request.headers.contains_key(header::AUTHORIZATION) {
-            return Err(ApiError::unauthenticated(format!(
+            let error = ApiError::unauthenticated(format!(
                 "sign the request with an admin key, by AWS Signature Version 4 for the service \
                  `{SERVICE}`"
-            )));
+            ));
+            self.log_failure(request, &error);
+            return Err(error);
         }
         let head = to_head(request)?;
         let verify = move |verifier: &mut Verifier| {
@@ -325,6 +326,7 @@ impl App {
                 }),
                 level: (credential.level_of)(&principal),
                 buckets: buckets.unwrap_or_default(),
+                actor: principal.actor(Route::Console, address),
                 credential,
             };
             slot.set_group(Group::Key(FixedState.hash_one(caller.account())));

@@ -107,7 +107,8 @@ def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
     node.refuses("key", "revoke", "nobody")
     node.wait_logged("RevokeKey")
     created, revoked = (
-        next(line for line in reversed(node.log().splitlines()) if name in line) for name in ("CreateKey", "RevokeKey")
+        next(line for line in reversed(node.log().splitlines()) if name in line)
+        for name in ("create the access key", "RevokeKey")
     )
     assert user.key_name in created and node.name in created and "no key has the name" in revoked
 

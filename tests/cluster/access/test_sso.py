@@ -177,6 +177,8 @@ def test_a_person_chooses_among_their_own_roles_once(cluster, visit):
     assert visit().post("console/sso/choose", choice)[0] == 401
     assert olga.post("v1/create-key", {"name": "made-by-olga"})[0] == 200
     olga.node.wait_logged("olga@example.com (subject u-olga) as the role operators")
+    [record] = olga.node.report("audit", "--about", "made-by-olga")["records"]
+    assert (record["person"], record["route"]) == ("olga@example.com (subject u-olga)", "console")
 
     # The same token gives a program the role's rights in S3, and no admin operation.
     assumed = olga.node.boto3("sts").assume_role_with_web_identity(

@@ -77,3 +77,26 @@ def test_a_rewind_works_at_every_step_of_the_upgrade_from_0_4(lab):
     last.does("history", BUCKET, "--window", "off", "--yes")
     wait_for_blobs(lab, 3)
     last.check(objects)
+
+
+def test_changes_are_logged_during_the_upgrade_from_0_4_and_stored_after_it(lab):
+    for _ in range(3):
+        node = lab.node()
+        node.binary = node.cli_binary = RELEASE_0_4.build()
+        node.start()
+    node.set_up()
+    lab.settle()
+
+    new, *others = lab.nodes
+    restart_with(lab, new, binary())
+    new.s3(6).create_bucket(Bucket="during")
+    new.wait_logged("hamster::audit: create the bucket during")
+    assert "upgraded" in new.refuses("audit")
+
+    for node in others:
+        restart_with(lab, node, binary())
+    until(lambda: all(node.status()["generation"] > RELEASE_0_4.generation for node in lab.nodes))
+    new.s3(6).create_bucket(Bucket="after")
+    records = node.report("audit", "--key", "user")["records"]
+    assert [record["action"] for record in records] == ["create the bucket after"]
+    assert "the scrub found no damage" in node.does("scrub")

@@ -123,6 +123,14 @@ def test_users_and_service_accounts_follow_their_policies(either):
     assert len(admin.rights(made["accessKey"], made["secretKey"])) == 4
 
 
+def test_the_audit_log_records_a_new_user_without_its_secret(admin, node):
+    admin("user add store app app-secret")
+    listed = node.cli("audit", "--about", "app", "--json", "--data-dir", node.data_dir)
+    [record] = json.loads(listed)["records"]
+    assert (record["route"], record["key"], record["action"]) == ("mc-admin", "root", "create the access key app")
+    assert "app-secret" not in listed
+
+
 def test_a_service_account_follows_its_user_through_a_rotation_and_ends_with_it(admin, node):
     """Regression: it belonged to whoever had the access key id, and got the rights of a later user of that name."""
     admin("user add store app app-secret")

@@ -193,6 +193,7 @@ fn squeeze(command: &mut Command) {
             | CommandKind::ChangeSettings(_)
             | CommandKind::SaveScrub(_)
             | CommandKind::RecordKeyUse(_)
+            | CommandKind::RecordOperation(_)
             | CommandKind::ChangeKey(_),
         )
         | None => {}
@@ -550,6 +551,7 @@ fn check(rows: &Rows) {
                     "{id:?}"
                 );
             }
+            RowKey::Audit(_) => {}
             RowKey::Event(..) => {
                 EventRecord::from_row(value).expect("an event");
             }

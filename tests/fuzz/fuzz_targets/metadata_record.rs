@@ -56,6 +56,7 @@ fn row_key(row: &[u8]) {
     let Ok(parts) = key::decode(row) else { return };
     let again = match parts {
         RowKey::Cluster(name) => [&[key::TAG_CLUSTER], name].concat(),
+        RowKey::Audit(rest) => [&[key::TAG_AUDIT], rest].concat(),
         RowKey::Bucket(name) => key::bucket(name).expect("it was checked"),
         RowKey::Newest(name) => name.newest(),
         RowKey::Version(name, id) => name.version(id),

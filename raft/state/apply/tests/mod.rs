@@ -1,5 +1,6 @@
 //! Tests of apply: the outcomes of each command, and random histories checked against the invariants.
 
+mod audit;
 mod authority;
 mod blobs;
 mod buckets;

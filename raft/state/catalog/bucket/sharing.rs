@@ -15,7 +15,7 @@ pub enum Ownership {
 }
 
 /// Limits public access to a bucket (AWS, "Blocking public access to your Amazon S3 storage").
-#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct PublicAccessBlock {
     /// Requests that set a public ACL are refused.
     #[prost(bool, tag = "1")]
@@ -32,7 +32,7 @@ pub struct PublicAccessBlock {
 }
 
 /// A bucket's CORS configuration.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Cors {
     /// Its rules; the first that matches a request applies.
     #[prost(message, repeated, tag = "1")]
@@ -40,7 +40,7 @@ pub struct Cors {
 }
 
 /// A CORS rule (AWS, "Elements of a CORS configuration").
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct CorsRule {
     /// Its id.
     #[prost(string, optional, tag = "1")]

@@ -1,7 +1,7 @@
 //! A bucket's website configuration (AWS, "Hosting a static website using Amazon S3"). Field numbers are frozen.
 
 /// How the website port serves a bucket. It has either `redirect_all` or an `index_suffix`; with neither, it is deleted.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Website {
     /// The name that is appended to a path which ends with a slash, such as `index.html`.
     #[prost(string, optional, tag = "1")]
@@ -18,7 +18,7 @@ pub struct Website {
 }
 
 /// A rule that redirects the requests which meet all of its conditions.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct RoutingRule {
     /// The start of the requested key.
     #[prost(string, optional, tag = "1")]
@@ -32,7 +32,7 @@ pub struct RoutingRule {
 }
 
 /// The target of a redirect. Each part that is absent stays as in the request.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Redirect {
     /// The host name.
     #[prost(string, optional, tag = "1")]

@@ -145,8 +145,16 @@ impl SaveRewind {
     }
 
     pub(crate) fn describe(&self) -> Option<String> {
-        self.is_new
-            .then(|| format!("rewind the bucket {}", self.bucket))
+        let action = if self.is_new {
+            "rewind"
+        } else if self.gives_up {
+            "give up the held views of"
+        } else if self.rewind.state() == RewindState::Cancelled {
+            "cancel the rewind of"
+        } else {
+            return None;
+        };
+        Some(format!("{action} the bucket {}", self.bucket))
     }
 
     pub(crate) fn is_known(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Tags of objects and buckets.
 
 /// A tag.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Tag {
     /// The tag's key, unique among the tags of an object or a bucket.
     #[prost(string, tag = "1")]

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use setting::{BucketSetting, ENCRYPTION_AES256, VERSIONING_ENABLED, VERSIONING_SUSPENDED};
 
 use super::api::{CheckRequest, Empty};
-use super::{Admin, history, keys, lost_authority};
+use super::{Admin, history, keys, lost_authority, too_many_changes};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::quoted;
 
@@ -159,6 +159,7 @@ pub(super) async fn authorise(
 fn conclude(bucket: &str, outcome: Outcome) -> RpcResult<Empty> {
     let why = match outcome {
         Outcome::NoSuchBucket => return Err(not_found(bucket)),
+        Outcome::TooManyChanges => return Err(too_many_changes()),
         Outcome::BucketAlreadyExists { .. } => {
             format!("the bucket {bucket} exists: choose another name")
         }
@@ -295,7 +296,7 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
         setting: Some(value),
     };
     let command = CommandKind::ChangeBucket(change).under(authority);
-    conclude(&name, admin.metadata.commit(command).await?)
+    conclude(&name, admin.commit_once(command).await?)
 }
 
 pub(super) async fn delete(
@@ -304,8 +305,11 @@ pub(super) async fn delete(
 ) -> RpcResult<Empty> {
     let bucket = find(admin, &name).await?;
     let authority = authorise(admin, &bucket, "s3:DeleteBucket").await?;
-    conclude(
-        &name,
-        admin.metadata.delete_bucket(&name, &authority).await?,
-    )
+
+    let metadata = &admin.metadata;
+    let outcome = metadata
+        .delete_bucket(&name, &authority, &admin.actor)
+        .await?;
+    admin.has_logged_change.set(outcome == Outcome::Done);
+    conclude(&name, outcome)
 }

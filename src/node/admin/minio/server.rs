@@ -265,7 +265,7 @@ impl<'a> Session<'a> {
 
     async fn call<O: Operation>(&self, request: O::Request) -> RpcResult<O::Response> {
         let caller = Caller {
-            description: &self.request.caller,
+            actor: &self.request.actor,
             level: Level::Operate,
             authorise: Some(self.authorise.clone()),
         };

@@ -5,6 +5,13 @@
 //! do not fit its queue are dropped and counted. Each log statement has a rate limit, and its next
 //! line says how many were suppressed. Every event that passes the filter is counted, whether or
 //! not it is written.
+//!
+//! The audit log's events have rules of their own. A change has no rate limit, and other lines are limited for each key. No
+//! line can displace those of another key (`backlog.rs`), and a line reports any that were dropped. Refused requests are
+//! summarised (`refusals.rs`).
+
+mod backlog;
+mod refusals;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -13,8 +20,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use backlog::{Backlog, Lane};
 use engine::io::{Instant, now, spawn_thread, unix_ms};
 use parking_lot::{Mutex, MutexGuard};
+use raft::metadata::audit::CHANGE;
+pub use raft::metadata::audit::{AUDIT, REFUSAL};
+use raft::state::audit::DETAILS_BYTES_MAX;
+use refusals::Refusals;
 use serde_json::{Map, Value};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
@@ -24,12 +36,12 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use crate::error::{Error, Result};
 
-/// Maximum number of lines that wait for the writer.
-const QUEUE_LINES: usize = 1024;
 /// Maximum length of a message or a field, bytes.
 const FIELD_BYTES: usize = 2048;
 /// How long process exit waits for the writer.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a clean shutdown waits for the writer if audit lines are left.
+const AUDIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The crates of this project. Other crates log only warnings and errors, unless the filter names
 /// them.
 const OWN_CRATES: [&str; 4] = ["hamster", "s3", "raft", "engine"];
@@ -48,9 +60,13 @@ const DEBUG_LIMIT: RateLimit = RateLimit {
     lines: 100,
     period: Duration::from_secs(1),
 };
-/// The target of the lines that record admin operations. At the level `info` they have no rate
-/// limit.
-pub const AUDIT: &str = "hamster::audit";
+/// The rate limit of each key's admin operations and sign-ins. Its changes have lines of their own.
+const ACTIVITY_LIMIT: RateLimit = RateLimit {
+    lines: 600,
+    period: Duration::from_secs(60),
+};
+/// With this many limiters of keys, those of the idle keys are forgotten.
+const ACTIVE_KEYS_MAX: usize = 1024;
 
 static LOG: OnceLock<EventLog> = OnceLock::new();
 /// Whether the last line is written. The threads that still run fail as the process ends, and their
@@ -126,7 +142,8 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
 /// # Errors
 /// No thread can be started.
 pub fn start(settings: &Settings) -> Result<()> {
-    let (queue, lines) = flume::bounded(QUEUE_LINES);
+    // The backlog bounds the queue.
+    let (queue, lines) = flume::unbounded();
     let log = EventLog {
         format: settings.format,
         queue,
@@ -135,13 +152,7 @@ pub fn start(settings: &Settings) -> Result<()> {
     if LOG.set(log).is_err() {
         return Ok(());
     }
-    let write = move || {
-        for line in lines {
-            if std::io::stderr().write_all(line.text.as_bytes()).is_err() {
-                LOG.wait().state().counts.dropped += 1;
-            }
-        }
-    };
+    let write = move || LOG.wait().write_lines(&lines, &mut std::io::stderr());
     spawn_thread("event-log", write).map_err(cannot_start)?;
     let subscriber = tracing_subscriber::registry()
         .with(LOG.wait())
@@ -155,7 +166,7 @@ fn cannot_start(error: impl fmt::Display) -> Error {
 }
 
 /// Writes the queued lines, and then the error with which the process ends. Waits for at most two
-/// seconds. Returns false, and writes nothing, if the log was not started.
+/// seconds, or ten if there is no error and audit lines are left. Returns false, and writes nothing, if the log was not started.
 pub fn finish(error: Option<&Error>) -> bool {
     let Some(log) = LOG.get().filter(|log| !log.queue.is_disconnected()) else {
         return false;
@@ -168,14 +179,16 @@ pub fn finish(error: Option<&Error>) -> bool {
             log.render(Level::ERROR, "hamster", &error.to_string(), Map::new())
         }
     };
-    let (written, flushed) = flume::bounded(1);
-    let line = Line {
-        text,
-        _written: Some(written),
+    let timeout = if error.is_none() && log.state().backlog.has_audit_lines() {
+        AUDIT_FLUSH_TIMEOUT
+    } else {
+        FLUSH_TIMEOUT
     };
-    if log.queue.send_timeout(line, FLUSH_TIMEOUT).is_ok() {
+
+    let (written, flushed) = flume::bounded(1);
+    if log.queue.send(Line::Last { text, written }).is_ok() {
         // If standard error is blocked, there is no other place to report that.
-        let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
+        let _ = flushed.recv_timeout(timeout);
     }
     true
 }
@@ -189,6 +202,12 @@ pub struct Counts {
     pub dropped: u64,
 }
 
+impl Counts {
+    fn add(&mut self, level: Level, target: &str) {
+        *self.events.entry((level, target.to_owned())).or_default() += 1;
+    }
+}
+
 /// See [`Counts`].
 pub fn counts() -> Counts {
     LOG.get()
@@ -196,10 +215,23 @@ pub fn counts() -> Counts {
         .unwrap_or_default()
 }
 
-struct Line {
-    text: String,
-    /// Dropped once the line is written.
-    _written: Option<flume::Sender<()>>,
+enum Line {
+    /// The line of an event, for which the backlog has reserved room.
+    Event { text: String, lane: Lane },
+    /// The line with which the process ends. It may be empty.
+    Last {
+        text: String,
+        /// Dropped once the line is written.
+        written: flume::Sender<()>,
+    },
+}
+
+/// A line of the audit log that the writer adds itself, so that it cannot be dropped.
+struct Report {
+    level: Level,
+    message: String,
+    /// An object.
+    fields: Value,
 }
 
 struct EventLog {
@@ -214,6 +246,28 @@ struct Accounting {
     counts: Counts,
     /// By module and line of the log statement.
     limiters: BTreeMap<(String, Option<u32>), RateLimiter>,
+    /// The limiters of admin operations and sign-ins, by key.
+    key_limiters: BTreeMap<String, RateLimiter>,
+    refusals: Refusals,
+    backlog: Backlog,
+}
+
+impl Accounting {
+    /// Like [`RateLimiter::admit`], for an admin operation or a sign-in of a key.
+    fn admit_activity(&mut self, key: &str, now: Instant) -> Option<u64> {
+        if self.key_limiters.len() >= ACTIVE_KEYS_MAX && !self.key_limiters.contains_key(key) {
+            self.key_limiters
+                .retain(|_, limiter| now < limiter.period_ends);
+        }
+        let limiter = self.key_limiters.entry(key.to_owned()).or_default();
+        limiter.admit(ACTIVITY_LIMIT, now)
+    }
+
+    /// Returns when the next report is due.
+    fn report_at(&self) -> Option<Instant> {
+        let times = [self.refusals.report_at(), self.backlog.report_at()];
+        times.into_iter().flatten().min()
+    }
 }
 
 /// The maximum number of lines in each period.
@@ -250,6 +304,100 @@ impl RateLimiter {
 impl EventLog {
     fn state(&self) -> MutexGuard<'_, Accounting> {
         self.state.lock()
+    }
+
+    /// Writes the queued lines, and the reports as they become due. It blocks for as long as the queue exists.
+    fn write_lines(&self, lines: &flume::Receiver<Line>, out: &mut impl Write) {
+        loop {
+            // Each report is preceded by a line, which ends this wait.
+            let report_at = self.state().report_at();
+            let line = match report_at {
+                Some(report_at) => lines.recv_timeout(report_at - now()),
+                None => lines.recv().map_err(Into::into),
+            };
+
+            match line {
+                Ok(line) => self.write_line(line, out),
+                Err(flume::RecvTimeoutError::Timeout) => {}
+                Err(flume::RecvTimeoutError::Disconnected) => return,
+            }
+            self.write_reports(now(), out);
+        }
+    }
+
+    fn write_line(&self, line: Line, out: &mut impl Write) {
+        match line {
+            Line::Event { text, lane } => {
+                self.write(&text, out);
+                self.state().backlog.release(&lane, text.len());
+            }
+            Line::Last { text, written } => {
+                self.write_reports(Instant(u64::MAX), out);
+                self.write(&text, out);
+                drop(written);
+            }
+        }
+    }
+
+    fn write_reports(&self, due_by: Instant, out: &mut impl Write) {
+        let mut state = self.state();
+        let mut reports = state.refusals.take_reports(due_by, now());
+        reports.extend(state.backlog.take_report(due_by));
+        drop(state);
+
+        for report in reports {
+            let fields = report.fields.as_object().cloned().unwrap_or_default();
+            self.write(
+                &self.render(report.level, AUDIT, &report.message, fields),
+                out,
+            );
+        }
+    }
+
+    fn write(&self, text: &str, out: &mut impl Write) {
+        if out.write_all(text.as_bytes()).is_err() {
+            self.state().counts.dropped += 1;
+        }
+    }
+
+    /// Logs an event of the audit log at the level `info` or above.
+    fn on_audit_event(&self, event: &Event<'_>) {
+        let level = *event.metadata().level();
+        let name = event.metadata().name();
+        let field_bytes = match name {
+            CHANGE => DETAILS_BYTES_MAX,
+            REFUSAL => refusals::FIELD_BYTES,
+            _ => FIELD_BYTES,
+        };
+        let (message, mut fields) = content_of(event, field_bytes);
+        let key = fields.get("key").and_then(Value::as_str);
+        let key = key.unwrap_or_default().to_owned();
+
+        let mut state = self.state();
+        state.counts.add(level, AUDIT);
+        let (lane, admitted) = match name {
+            CHANGE => (Lane::Changes(key), Some(0)),
+            REFUSAL => {
+                let is_example = state.refusals.count(level, &message, &fields, now());
+                (Lane::Ordinary, is_example.then_some(0))
+            }
+            _ => {
+                let admitted = state.admit_activity(&key, now());
+                (Lane::Activity(key), admitted)
+            }
+        };
+        drop(state);
+
+        let Some(suppressed) = admitted else { return };
+        note_suppressed(&mut fields, suppressed);
+        self.enqueue(lane, self.render(level, AUDIT, &message, fields));
+    }
+
+    fn enqueue(&self, lane: Lane, text: String) {
+        let has_room = self.state().backlog.reserve(&lane, text.len(), now());
+        if !has_room || self.queue.send(Line::Event { text, lane }).is_err() {
+            self.state().counts.dropped += 1;
+        }
     }
 
     fn render(
@@ -311,22 +459,18 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         let metadata = bridged.as_ref().unwrap_or(event.metadata());
         let level = *metadata.level();
         let target = metadata.target();
+        if target == AUDIT && level <= Level::INFO {
+            return self.on_audit_event(event);
+        }
+
         let limit = match level {
             Level::DEBUG | Level::TRACE => DEBUG_LIMIT,
             Level::WARN if !OWN_CRATES.iter().any(|name| target.starts_with(name)) => LIBRARY_LIMIT,
-            _ if target == AUDIT => RateLimit {
-                lines: u32::MAX,
-                ..LIMIT
-            },
             _ => LIMIT,
         };
         let admitted = {
             let mut state = self.state();
-            *state
-                .counts
-                .events
-                .entry((level, target.to_owned()))
-                .or_default() += 1;
+            state.counts.add(level, target);
             state
                 .limiters
                 .entry((target.to_owned(), metadata.line()))
@@ -334,142 +478,38 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
                 .admit(limit, now())
         };
         let Some(suppressed) = admitted else { return };
-        let mut message = String::new();
-        let mut fields = Map::new();
-        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            let mut value = format!("{value:?}");
-            value.truncate(value.floor_char_boundary(FIELD_BYTES));
-            match field.name() {
-                "message" => message = value,
-                name if name.starts_with("log.") => {}
-                // Numbers, booleans and quoted strings keep their types.
-                name => {
-                    let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
-                    fields.insert(name.to_owned(), value);
-                }
+
+        let (message, mut fields) = content_of(event, FIELD_BYTES);
+        note_suppressed(&mut fields, suppressed);
+        self.enqueue(Lane::Ordinary, self.render(level, target, &message, fields));
+    }
+}
+
+/// Returns an event's message and its fields, each cut off at `field_bytes`.
+fn content_of(event: &Event<'_>, field_bytes: usize) -> (String, Map<String, Value>) {
+    let mut message = String::new();
+    let mut fields = Map::new();
+    event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+        let mut value = format!("{value:?}");
+        value.truncate(value.floor_char_boundary(field_bytes));
+        match field.name() {
+            "message" => message = value,
+            name if name.starts_with("log.") => {}
+            // Numbers, booleans and quoted strings keep their types.
+            name => {
+                let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
+                fields.insert(name.to_owned(), value);
             }
-        });
-        if suppressed > 0 {
-            fields.insert("suppressed".to_owned(), suppressed.into());
         }
-        let line = Line {
-            text: self.render(level, target, &message, fields),
-            _written: None,
-        };
-        if self.queue.try_send(line).is_err() {
-            self.state().counts.dropped += 1;
-        }
+    });
+    (message, fields)
+}
+
+fn note_suppressed(fields: &mut Map<String, Value>, suppressed: u64) {
+    if suppressed > 0 {
+        fields.insert("suppressed".to_owned(), suppressed.into());
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Runs `events` with a writer that never reads the queue; returns the queued lines and the
-    /// counts.
-    fn logged(
-        format: Format,
-        filter: &str,
-        capacity: usize,
-        events: impl FnOnce(),
-    ) -> (Vec<String>, Counts) {
-        let (queue, lines) = flume::bounded(capacity);
-        let log: &EventLog = Box::leak(Box::new(EventLog {
-            format,
-            queue,
-            state: Mutex::default(),
-        }));
-        let subscriber = tracing_subscriber::registry()
-            .with(log)
-            .with(parse_filter(filter).unwrap());
-        tracing::subscriber::with_default(subscriber, events);
-        (
-            lines.drain().map(|line| line.text).collect(),
-            log.state().counts.clone(),
-        )
-    }
-
-    #[test]
-    fn a_field_cannot_end_its_line_or_reverse_it() {
-        for format in [Format::Text, Format::Json] {
-            let arguments = "{\"name\":\"\u{85}\u{2028}\u{202e}\u{7f}é\"}";
-            let (lines, _) = logged(format, "info", 4, || tracing::warn!(%arguments, "event"));
-            assert!(
-                lines[0].contains(r#"{"name":"\u0085\u2028\u202e\u007fé"}"#),
-                "{}",
-                lines[0]
-            );
-        }
-    }
-
-    #[test]
-    fn an_event_is_one_line_with_time_level_and_fields() {
-        let event = || tracing::warn!(target: "s3", count = 3, "a\nb");
-        assert!(logged(Format::Text, "info", 9, event).0[0].ends_with("Z WARN  s3: a b count=3\n"));
-        let json: Value =
-            serde_json::from_str(&logged(Format::Json, "info", 9, event).0[0]).unwrap();
-        assert!(
-            json["level"] == "WARN" && json["message"] == "a\nb" && json["count"] == 3,
-            "{json}"
-        );
-        assert!(
-            json["time"]
-                .as_str()
-                .unwrap()
-                .parse::<jiff::Timestamp>()
-                .is_ok()
-        );
-    }
-
-    #[test]
-    fn libraries_log_only_warnings_unless_the_filter_names_them() {
-        let events = || {
-            tracing::info!(target: "raft::consensus::node", "own");
-            tracing::info!(target: "openraft::core", "chatter");
-            let record = tracing_log::log::Record::builder()
-                .target("fjall")
-                .level(Level::WARN.as_log())
-                .build();
-            tracing_log::format_trace(&record).unwrap();
-        };
-        for (filter, lines) in [
-            ("info", 2),
-            ("openraft=info", 3),
-            ("raft=warn", 1),
-            ("error", 0),
-        ] {
-            assert_eq!(
-                logged(Format::Text, filter, 9, events).0.len(),
-                lines,
-                "{filter}"
-            );
-        }
-        assert!(parse_filter("verbose").is_err() && parse_filter("raft=loud").is_err());
-    }
-
-    #[test]
-    fn openraft_logs_only_errors_unless_the_filter_names_it() {
-        let events = || {
-            tracing::warn!(target: "openraft::core::heartbeat::worker", "no heartbeat");
-            tracing::error!(target: "openraft::core::raft_core", "storage error");
-        };
-        assert_eq!(logged(Format::Text, "debug", 9, events).0.len(), 1);
-        assert_eq!(logged(Format::Text, "openraft=warn", 9, events).0.len(), 2);
-    }
-
-    #[test]
-    fn a_flood_or_a_blocked_writer_drops_lines_without_blocking() {
-        let (lines, counts) = logged(Format::Text, "info", 5, || {
-            (0..100).for_each(|_| tracing::error!("again"))
-        });
-        assert_eq!(
-            (lines.len(), counts.dropped, counts.events.values().sum()),
-            (5, 15, 100u64)
-        );
-        let mut limiter = RateLimiter::default();
-        let admitted = [0, 1, 2, 600]
-            .map(|at| limiter.admit(LIBRARY_LIMIT, Instant(0) + Duration::from_secs(at)));
-        assert_eq!(admitted, [Some(0), None, None, Some(2)]);
-    }
-}
+mod tests;

@@ -23,7 +23,7 @@ use engine::io::{Instant, now, unix_ms};
 use hamster_client::net::oidc::{Discovery, Provider, Redemption};
 use hamster_node::config::sso::SsoConfig;
 use hamster_node::limits::ISSUER_FETCH_TIMEOUT;
-use hamster_node::telemetry::event_log::AUDIT;
+use hamster_node::telemetry::event_log::{AUDIT, REFUSAL};
 use parking_lot::Mutex;
 use raft::state::record::WebIdentity;
 use s3::accept::{fingerprint, network};
@@ -401,9 +401,11 @@ async fn begin_session(
     });
     let (assumed, person) = assume.await.inspect_err(|error| {
         tracing::warn!(
+            name: REFUSAL,
             target: AUDIT,
-            address = %app.address_of(request),
-            reason = error.body.message,
+            port = "admin",
+            caller = %app.address_of(request),
+            reason = %error.body.message,
             "single sign-on was refused"
         );
     })?;

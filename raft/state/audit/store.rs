@@ -1,0 +1,328 @@
+//! Stores the audit records (`a/` rows) within a limit, so that no caller can push out those of another.
+//!
+//! Each record belongs to the [account](super::Actor::account) of its actor. These invariants hold unless the limit was just
+//! lowered, and then each new record brings the log closer to them:
+//! - The keys and values of all `a/` rows take at most the limit.
+//! - An account holds at most its *share*, a sixteenth of the limit. Beyond that it loses its own oldest records.
+//! - An account loses records to another only while the whole log is full. The log then gives up its oldest record if that is
+//!   older than [`RETENTION_MS`], and otherwise the oldest record of the largest account.
+//! - A key may add half a share at once, and then half a share a day. Further changes are refused, so a key cannot push out
+//!   its own record within a day. Revocations are never refused: beyond that rate they go to an account of their own.
+//!
+//! Apply depends on the numbers in this file, so a change of one needs a new generation.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::AuditRecord;
+use crate::Result;
+use crate::error::corrupt;
+use crate::state::apply::{Change, Transaction};
+use crate::state::command::{CommandKind, Outcome};
+use crate::state::kv::Reader;
+use crate::state::record::Record;
+use crate::state::{key, read};
+
+/// The default limit of the audit log, bytes. A share then holds about 30,000 usual records.
+pub const DEFAULT_LIMIT_BYTES: u64 = 128 << 20;
+/// The lowest limit, bytes. The longest record fits into half of a share.
+pub const LIMIT_BYTES_MIN: u64 = 1 << 20;
+
+/// The number of shares in the limit.
+const SHARES: u64 = 16;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// In a full log, the records beyond this age go first. Otherwise the accounts of revoked keys would fill it in the end.
+const RETENTION_MS: u64 = 90 * DAY_MS;
+/// The maximum number of records that one command removes. That many of the shortest make room for the longest.
+const REMOVALS_MAX: usize = 512;
+/// The most that an account's row takes besides its name, bytes.
+const ACCOUNT_ROW_BYTES: u64 = 48;
+/// The account of the revocations by keys that have exceeded their rate.
+const REVOCATIONS: &str = "(revocations)";
+
+/// Returns the lowest id that a record of this time can have, given milliseconds since 1970.
+pub fn first_id_at(time_ms: u64) -> u64 {
+    time_ms.min(u64::MAX / 2000) * 1000
+}
+
+/// The totals of the audit log. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct AuditTotals {
+    /// The id of the latest record.
+    #[prost(uint64, tag = "1")]
+    pub last_id: u64,
+    /// The size of all `a/` rows, bytes.
+    #[prost(uint64, tag = "2")]
+    pub size_bytes: u64,
+    /// The number of records that were removed to make room.
+    #[prost(uint64, tag = "3")]
+    pub removed: u64,
+}
+
+impl Record for AuditTotals {
+    const NAME: &'static str = "totals of the audit log";
+}
+
+/// An account that has records. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct Account {
+    /// The size of its records with their entries, bytes.
+    #[prost(uint64, tag = "1")]
+    size_bytes: u64,
+    /// The id of its oldest record.
+    #[prost(uint64, tag = "2")]
+    first_id: u64,
+    /// The level of its leaky bucket at `charged_ms`, bytes.
+    #[prost(uint64, tag = "3")]
+    recent_bytes: u64,
+    /// The time of its latest record, milliseconds since 1970.
+    #[prost(uint64, tag = "4")]
+    charged_ms: u64,
+}
+
+impl Record for Account {
+    const NAME: &'static str = "account of the audit log";
+}
+
+impl Account {
+    /// Returns the level of the leaky bucket now.
+    fn recent_bytes_at(self, now_ms: u64, bytes_per_day: u64) -> u64 {
+        let elapsed_ms = now_ms.saturating_sub(self.charged_ms);
+        let leaked_bytes = elapsed_ms.saturating_mul(bytes_per_day) / DAY_MS;
+        self.recent_bytes.saturating_sub(leaked_bytes)
+    }
+}
+
+/// The row that lists a record under its account. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct Entry {
+    /// The size of the record's row and of this one, bytes. Its own length is fixed.
+    #[prost(fixed64, tag = "1")]
+    size_bytes: u64,
+}
+
+impl Record for Entry {
+    const NAME: &'static str = "entry of the audit log";
+}
+
+/// The accounts in the orders in which a full log takes records from them. Apply loads it when the log is first full.
+#[derive(Default)]
+pub(crate) struct AccountIndex {
+    by_size: BTreeSet<(u64, String)>,
+    by_first_id: BTreeSet<(u64, String)>,
+}
+
+impl AccountIndex {
+    fn load(rows: &impl Reader) -> Result<AccountIndex> {
+        let mut index = AccountIndex::default();
+        let prefix = key::audit_account("");
+        rows.scan(&prefix, &key::prefix_end(&prefix), &mut |row, value| {
+            let name = String::from_utf8_lossy(&row[prefix.len()..]);
+            index.replace(&name, None, Some(Account::from_row(value)?));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(index)
+    }
+
+    fn replace(&mut self, name: &str, old: Option<Account>, new: Option<Account>) {
+        if let Some(old) = old {
+            self.by_size.remove(&(old.size_bytes, name.to_owned()));
+            self.by_first_id.remove(&(old.first_id, name.to_owned()));
+        }
+        if let Some(new) = new {
+            self.by_size.insert((new.size_bytes, name.to_owned()));
+            self.by_first_id.insert((new.first_id, name.to_owned()));
+        }
+    }
+
+    /// Returns the account that must give up its oldest record.
+    fn next_to_shrink(&self, now_ms: u64) -> Option<&str> {
+        let (first_id, oldest) = self.by_first_id.first()?;
+        if *first_id < first_id_at(now_ms.saturating_sub(RETENTION_MS)) {
+            return Some(oldest);
+        }
+        self.by_size.last().map(|(_, largest)| largest.as_str())
+    }
+}
+
+impl<R: Reader> Transaction<'_, R> {
+    /// Executes an audited command, and stores its record if it has taken effect.
+    pub(crate) fn execute_audited(
+        &mut self,
+        command: CommandKind,
+        mut record: AuditRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        if !record.is_storable() {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let mut totals: AuditTotals = self.record(key::AUDIT_TOTALS)?.unwrap_or_default();
+        record.id = first_id_at(self.now_ms).max(totals.last_id.wrapping_add(1));
+        record.at_ms = self.now_ms;
+
+        // Choose the account, or refuse a key that has exceeded its rate.
+        let limit_bytes = read::settings(&self.rows)?.audit_limit();
+        let bytes_per_day = limit_bytes / SHARES / 2;
+        let mut name = record.actor.account();
+        let account = self.audit_account(name)?.unwrap_or_default();
+        let mut recent_bytes = account
+            .recent_bytes_at(self.now_ms, bytes_per_day)
+            .saturating_add(size_bytes(&record, name));
+        if record.actor.is_trusted() {
+            recent_bytes = 0;
+        } else if recent_bytes > bytes_per_day {
+            if !record.is_revocation {
+                return Ok(Outcome::TooManyChanges);
+            }
+            name = REVOCATIONS;
+            recent_bytes = 0;
+        }
+
+        // Tools that enforce a configuration set the same values again and again. That is not a change.
+        let bucket_before = match command.operation() {
+            CommandKind::ChangeBucket(change) => self.bucket_record(&change.name)?,
+            _ => None,
+        };
+        let outcome = command.apply(self, changes)?;
+        if !outcome.is_change() {
+            return Ok(outcome);
+        }
+        if let Some(before) = bucket_before
+            && self.bucket_record(&before.name)?.as_ref() == Some(&before)
+        {
+            return Ok(outcome);
+        }
+
+        self.make_audit_room(&mut totals, name, size_bytes(&record, name), limit_bytes)?;
+        self.add_audit_record(&mut totals, name, &record, recent_bytes)?;
+        self.rows.put(key::AUDIT_TOTALS.to_vec(), totals.to_row());
+        changes.push(Change::Audited(Arc::new(record)));
+        Ok(outcome)
+    }
+
+    /// Removes records until an account can add one of this size.
+    fn make_audit_room(
+        &mut self,
+        totals: &mut AuditTotals,
+        name: &str,
+        size_bytes: u64,
+        limit_bytes: u64,
+    ) -> Result<()> {
+        for _ in 0..REMOVALS_MAX {
+            let own_bytes = self.audit_account(name)?.unwrap_or_default().size_bytes;
+            let needed_bytes = size_bytes + account_row_bytes(name);
+
+            let loser = if own_bytes.saturating_add(size_bytes) > limit_bytes / SHARES {
+                Some(name.to_owned())
+            } else if totals.size_bytes.saturating_add(needed_bytes) > limit_bytes {
+                let index = match &mut self.applier.audit_accounts {
+                    Some(index) => index,
+                    empty => empty.insert(AccountIndex::load(&self.rows)?),
+                };
+                index.next_to_shrink(self.now_ms).map(str::to_owned)
+            } else {
+                None
+            };
+            let Some(loser) = loser else { break };
+            self.remove_oldest_audit_record(totals, &loser)?;
+        }
+        Ok(())
+    }
+
+    fn remove_oldest_audit_record(&mut self, totals: &mut AuditTotals, name: &str) -> Result<()> {
+        let old = self.audit_account(name)?;
+        let account = old.unwrap_or_default();
+
+        // The scan starts at the oldest entry, and so passes no tombstones.
+        let start = key::audit_entry(name, account.first_id);
+        let end = key::audit_entry(name, u64::MAX);
+        let mut entries = Vec::with_capacity(2);
+        self.rows.scan(&start, &end, &mut |row, value| {
+            entries.push((key::audit_id(row)?, Entry::from_row(value)?));
+            if entries.len() == 2 {
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let Some((id, entry)) = entries.first() else {
+            return Err(corrupt(Account::NAME, "it has no record"));
+        };
+
+        self.rows.delete(key::audit_record(*id));
+        self.rows.delete(key::audit_entry(name, *id));
+        totals.size_bytes = totals.size_bytes.wrapping_sub(entry.size_bytes);
+        totals.removed = totals.removed.wrapping_add(1);
+
+        let new = entries.get(1).map(|(next_id, _)| Account {
+            size_bytes: account.size_bytes.wrapping_sub(entry.size_bytes),
+            first_id: *next_id,
+            ..account
+        });
+        self.replace_audit_account(totals, name, old, new);
+        Ok(())
+    }
+
+    fn add_audit_record(
+        &mut self,
+        totals: &mut AuditTotals,
+        name: &str,
+        record: &AuditRecord,
+        recent_bytes: u64,
+    ) -> Result<()> {
+        let size_bytes = size_bytes(record, name);
+        let entry = Entry { size_bytes };
+        self.rows.put(key::audit_record(record.id), record.to_row());
+        self.rows
+            .put(key::audit_entry(name, record.id), entry.to_row());
+        totals.last_id = record.id;
+        totals.size_bytes = totals.size_bytes.wrapping_add(size_bytes);
+
+        let old = self.audit_account(name)?;
+        let new = Account {
+            size_bytes: size_bytes.wrapping_add(old.map_or(0, |old| old.size_bytes)),
+            first_id: old.map_or(record.id, |old| old.first_id),
+            recent_bytes,
+            charged_ms: self.now_ms,
+        };
+        self.replace_audit_account(totals, name, old, Some(new));
+        Ok(())
+    }
+
+    fn audit_account(&self, name: &str) -> Result<Option<Account>> {
+        self.record(&key::audit_account(name))
+    }
+
+    fn replace_audit_account(
+        &mut self,
+        totals: &mut AuditTotals,
+        name: &str,
+        old: Option<Account>,
+        new: Option<Account>,
+    ) {
+        if old.is_some() {
+            totals.size_bytes = totals.size_bytes.wrapping_sub(account_row_bytes(name));
+        }
+        if let Some(new) = new {
+            totals.size_bytes = totals.size_bytes.wrapping_add(account_row_bytes(name));
+            self.rows.put(key::audit_account(name), new.to_row());
+        } else {
+            self.rows.delete(key::audit_account(name));
+        }
+
+        if let Some(index) = &mut self.applier.audit_accounts {
+            index.replace(name, old, new);
+        }
+    }
+}
+
+/// Returns the size of the keys and values of a record's two rows, bytes.
+fn size_bytes(record: &AuditRecord, account: &str) -> u64 {
+    let record_row = key::audit_record(record.id).len() + 1 + prost::Message::encoded_len(record);
+    let entry_row = key::audit_entry(account, record.id).len() + 10;
+    (record_row + entry_row) as u64
+}
+
+fn account_row_bytes(name: &str) -> u64 {
+    ACCOUNT_ROW_BYTES + name.len() as u64
+}

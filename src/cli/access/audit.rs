@@ -1,0 +1,119 @@
+//! `hamster audit`: lists the changes of keys, buckets and the cluster.
+
+use std::collections::VecDeque;
+
+use hamster_node::admin::api::{AuditEntry, AuditRequest, ListAudit};
+use hamster_node::error::Result;
+use hamster_node::text::counted;
+
+use crate::cli::Out;
+use crate::cli::remote::Remote;
+use crate::cli::values::parse_time;
+
+/// The flags of `audit`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// List only the changes by the access key or the role with this name
+    #[arg(long, value_name = "NAME")]
+    key: Option<String>,
+    /// List only the changes of the bucket, access key or target with this name
+    #[arg(long, value_name = "NAME")]
+    about: Option<String>,
+    /// List only the changes from this time on, such as 2027-01-02T14:00:00Z or "12h ago"
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<u64>,
+    /// List only the changes up to this time
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    until: Option<u64>,
+    /// Maximum number of records to list; the latest are kept
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    limit: usize,
+}
+
+/// Prints the latest records that pass the filter, oldest first.
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let mut request = AuditRequest {
+        since_s: flags.since,
+        until_s: flags.until,
+        key: flags.key,
+        about: flags.about,
+        from_id: 0,
+    };
+
+    let mut records = VecDeque::new();
+    let mut omitted = 0;
+    let removed = loop {
+        let page = flags.remote.call::<ListAudit>(&request)?;
+        records.extend(page.records);
+        let excess = records.len().saturating_sub(flags.limit);
+        records.drain(..excess);
+        omitted += excess as u64;
+
+        match page.next_id {
+            Some(next_id) => request.from_id = next_id,
+            None => break page.removed,
+        }
+    };
+
+    let mut lines: Vec<String> = records.iter().map(line).collect();
+    if omitted > 0 {
+        let records = counted(omitted, "earlier record");
+        lines.push(format!("--limit has left out {records}"));
+    } else if records.is_empty() {
+        lines.push("no record was found".to_owned());
+    }
+    if removed > 0 {
+        lines.push(format!(
+            "the audit log has removed {} to stay within `hamster tune --audit-limit`",
+            counted(removed, "old record")
+        ));
+    }
+
+    let report = serde_json::json!({ "records": records, "omitted": omitted, "removed": removed });
+    flags.remote.print(out, &report, &lines.join("\n"))
+}
+
+fn line(record: &AuditEntry) -> String {
+    let mut line = format!(
+        "{}  {:<9}  {}: {}",
+        record.time, record.route, record.caller, record.action
+    );
+    if !record.details.is_empty() {
+        line += &format!("  {}", record.details);
+    }
+    if record.result != "ok" {
+        line += &format!("  failed: {}", record.result);
+    }
+    printable(&line)
+}
+
+/// Escapes the characters that could end the line or control a terminal, because clients choose much of the text.
+fn printable(text: &str) -> String {
+    let mut printable = String::with_capacity(text.len());
+    for character in text.chars() {
+        if matches!(character, '"' | '\'' | '\\') {
+            printable.push(character);
+        } else {
+            printable.extend(character.escape_debug());
+        }
+    }
+    printable
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_cannot_forge_a_line_or_control_the_terminal() {
+        let record = AuditEntry {
+            caller: "eve\n2027".into(),
+            details: "{\"tag\":\"\u{9b}\u{202e}é\"}".into(),
+            result: "ok".into(),
+            ..AuditEntry::default()
+        };
+        assert!(line(&record).ends_with(r#"eve\n2027:   {"tag":"\u{9b}\u{202e}é"}"#));
+    }
+}
