@@ -8,6 +8,8 @@
 //!   older than [`RETENTION_MS`], and otherwise the oldest record of the largest account.
 //! - A key may add half a share at once, and then half a share a day. Further changes are refused, so a key cannot push out
 //!   its own record within a day. Revocations are never refused: beyond that rate they go to an account of their own.
+//! - The creation and deletion of buckets is never refused either, so that test suites and cleanups can do any number. Each key
+//!   has a second account for those records, in which they push out only each other.
 //!
 //! Apply depends on the numbers in this file, so a change of one needs a new generation.
 
@@ -164,12 +166,19 @@ impl<R: Reader> Transaction<'_, R> {
         // Choose the account, or refuse a key that has exceeded its rate.
         let limit_bytes = read::settings(&self.rows)?.audit_limit();
         let bytes_per_day = limit_bytes / SHARES / 2;
-        let mut name = record.actor.account();
+        let is_routine = is_routine(command.operation());
+        let routine_name = format!("{} (buckets)", record.actor.account());
+        let mut name = if is_routine {
+            &routine_name
+        } else {
+            record.actor.account()
+        };
+
         let account = self.audit_account(name)?.unwrap_or_default();
         let mut recent_bytes = account
             .recent_bytes_at(self.now_ms, bytes_per_day)
             .saturating_add(size_bytes(&record, name));
-        if record.actor.is_trusted() {
+        if is_routine || record.actor.is_trusted() {
             recent_bytes = 0;
         } else if recent_bytes > bytes_per_day {
             if !record.is_revocation {
@@ -313,6 +322,15 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(index) = &mut self.applier.audit_accounts {
             index.replace(name, old, new);
         }
+    }
+}
+
+/// Whether a command only creates a private bucket, or deletes an empty one.
+fn is_routine(command: &CommandKind) -> bool {
+    match command {
+        CommandKind::CreateBucket(create) => create.grants == 0,
+        CommandKind::DeleteBucket(_) => true,
+        _ => false,
     }
 }
 

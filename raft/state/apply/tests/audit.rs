@@ -171,6 +171,29 @@ fn a_flooding_key_is_slowed_down_and_keeps_its_first_record_for_a_day() {
 }
 
 #[test]
+fn any_number_of_buckets_can_be_created_and_deleted_without_pushing_out_another_record() {
+    let mut world = World::with_small_audit_log();
+    let key = by_key("suite");
+    assert_eq!(world.run_as(&key, create_admin("backdoor")), Outcome::Done);
+
+    let create = CommandKind::CreateBucket(CreateBucket {
+        name: "n".repeat(255),
+        ..CreateBucket::default()
+    });
+    let delete = CommandKind::DeleteBucket(DeleteBucket {
+        name: "n".repeat(255),
+        ..DeleteBucket::default()
+    });
+    for command in [create, delete].into_iter().cycle().take(300) {
+        assert_eq!(world.run_as(&key, command), Outcome::Done);
+    }
+
+    let records = world.audit_records("suite");
+    assert!(records.len() < 300, "the share has overflowed");
+    assert!(records[0].action.contains("backdoor"));
+}
+
+#[test]
 fn neither_a_revocation_nor_an_operator_on_a_node_is_ever_refused() {
     let mut world = World::with_small_audit_log();
     let root = by_key("root");
