@@ -110,6 +110,8 @@ pub const GENERATION: u32 = 10;
 /// How long the leader waits for progress from a snapshot transfer, or from a member that is
 /// catching up after one, before it gives up.
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });
+/// The default of the maximum number of buckets. Jobs, `status` and ListBuckets read the rows of all buckets.
+pub const BUCKET_LIMIT: u64 = if cfg!(test) { 100 } else { 100_000 };
 /// Maximum number of access keys and roles. Every core keeps them in memory.
 pub const KEYS_MAX: usize = 10_000;
 /// Maximum size of all named policies of `mc admin`, in bytes. Each change rewrites them all.

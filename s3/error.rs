@@ -123,6 +123,7 @@ codes! {
         MissingContentLength 411 "You must provide the Content-Length HTTP header.",
         RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed request header section size.",
         RequestTimeout 400 "Your socket connection to the server was not read from or written to within the timeout period.",
+        TooManyBuckets 400 "You have attempted to create more buckets than allowed.",
         UnexpectedContent 400 "This request does not support content.",
         ValidationError 400 "A parameter is missing or not valid.",
         XAmzContentSHA256Mismatch 400 "The provided 'x-amz-content-sha256' header does not match what was computed.",

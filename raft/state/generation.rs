@@ -65,6 +65,8 @@ pub const STRETCHED_ROOT_GENERATION: u32 = 10;
 pub const ENCRYPTED_MIRRORS_GENERATION: u32 = 10;
 /// The generation from which the metadata has an audit log.
 pub const AUDIT_GENERATION: u32 = 10;
+/// The generation from which the number of buckets has a limit.
+pub const BUCKET_LIMIT_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -48,6 +48,11 @@ pub enum Outcome {
         /// Whether the bucket belongs to the requester.
         same_owner: bool,
     },
+    /// Refused: the cluster has as many buckets as its settings allow.
+    BucketLimitReached {
+        /// The maximum number of buckets.
+        limit: u64,
+    },
     /// Refused: the bucket holds versions.
     BucketNotEmpty,
     /// Refused: the bucket would have Object Lock without versioning enabled.
@@ -157,6 +162,7 @@ impl fmt::Display for Outcome {
             Outcome::CredentialsExpired => "the credentials have expired",
             Outcome::NoSuchBucket => "the bucket does not exist",
             Outcome::BucketAlreadyExists { .. } => "the bucket exists",
+            Outcome::BucketLimitReached { .. } => "the cluster has reached its limit of buckets",
             Outcome::BucketNotEmpty => "the bucket is not empty",
             Outcome::LockNeedsVersioning => "Object Lock needs versioning",
             Outcome::NoObjectLock => "the bucket has no Object Lock",

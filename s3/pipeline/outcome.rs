@@ -18,6 +18,7 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::NoSuchBucket => Code::NoSuchBucket.into(),
         Outcome::BucketAlreadyExists { same_owner: true } => Code::BucketAlreadyOwnedByYou.into(),
         Outcome::BucketAlreadyExists { same_owner: false } => Code::BucketAlreadyExists.into(),
+        Outcome::BucketLimitReached { .. } => Code::TooManyBuckets.into(),
         Outcome::BucketNotEmpty => Code::BucketNotEmpty.into(),
         Outcome::LockNeedsVersioning => Code::InvalidBucketState.with(
             "Object Lock needs versioning to be enabled. Versioning cannot be suspended on a \

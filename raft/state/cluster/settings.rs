@@ -5,12 +5,12 @@ use std::time::Duration;
 use engine::placement::Profile;
 
 use crate::Result;
-use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
+use crate::limits::{BUCKET_LIMIT, OUT_AFTER, SCRUB_INTERVAL};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TopologyRefusal};
 use crate::state::generation::{
-    AUDIT_GENERATION, DEFAULT_HISTORY_GENERATION, DRIVE_CLASS_GENERATION, MINIO_GENERATION,
-    OLDEST_GENERATION, SIGNATURE_V2_GENERATION,
+    AUDIT_GENERATION, BUCKET_LIMIT_GENERATION, DEFAULT_HISTORY_GENERATION, DRIVE_CLASS_GENERATION,
+    MINIO_GENERATION, OLDEST_GENERATION, SIGNATURE_V2_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{Cors, Ownership, Record};
@@ -133,6 +133,9 @@ pub struct SettingsRecord {
     /// The window of a new bucket's history unless its request names one, seconds; 0 for none. Since generation 10.
     #[prost(uint64, tag = "23")]
     pub default_history_window_s: u64,
+    /// The stored value of [`SettingsRecord::bucket_limit`]. Since generation 10.
+    #[prost(uint64, tag = "24")]
+    pub buckets_max: u64,
     /// Set by an upgrade until the secrets that version 0.3 or 0.4 stored are converted. Since generation 10.
     #[prost(bool, tag = "26")]
     pub is_converting_secrets: bool,
@@ -163,6 +166,15 @@ impl SettingsRecord {
             audit::DEFAULT_LIMIT_BYTES
         } else {
             self.audit_limit_bytes.max(audit::LIMIT_BYTES_MIN)
+        }
+    }
+
+    /// The maximum number of buckets in the cluster.
+    pub fn bucket_limit(&self) -> u64 {
+        if self.buckets_max == 0 {
+            BUCKET_LIMIT
+        } else {
+            self.buckets_max
         }
     }
 
@@ -328,6 +340,9 @@ pub struct ChangeSettings {
     /// The maximum size of the audit log, bytes. Since generation 10.
     #[prost(uint64, optional, tag = "22")]
     pub audit_limit_bytes: Option<u64>,
+    /// The maximum number of buckets in the cluster. Since generation 10.
+    #[prost(uint64, optional, tag = "18")]
+    pub bucket_limit: Option<u64>,
 }
 
 impl ChangeSettings {
@@ -336,6 +351,8 @@ impl ChangeSettings {
             DEFAULT_HISTORY_GENERATION
         } else if self.audit_limit_bytes.is_some() {
             AUDIT_GENERATION
+        } else if self.bucket_limit.is_some() {
+            BUCKET_LIMIT_GENERATION
         } else if self.refuses_signature_v2.is_some() {
             SIGNATURE_V2_GENERATION
         } else if self.is_minio_compatible.is_some() {
@@ -365,6 +382,7 @@ impl ChangeSettings {
             ("default CORS rules", self.default_cors.is_some()),
             ("limit of change logs", self.change_log_limit.is_some()),
             ("limit of the audit log", self.audit_limit_bytes.is_some()),
+            ("limit of buckets", self.bucket_limit.is_some()),
             ("Signature Version 2", self.refuses_signature_v2.is_some()),
             ("MinIO compatibility", self.is_minio_compatible.is_some()),
             ("drive classes", self.uses_drive_classes.is_some()),
@@ -412,6 +430,7 @@ impl<R: Reader> Transaction<'_, R> {
             acls_by_default: command.acls_by_default.unwrap_or(old.acls_by_default),
             change_log_events: command.change_log_limit.unwrap_or(old.change_log_events),
             audit_limit_bytes: command.audit_limit_bytes.unwrap_or(old.audit_limit_bytes),
+            buckets_max: command.bucket_limit.unwrap_or(old.buckets_max),
             refuses_signature_v2: command
                 .refuses_signature_v2
                 .unwrap_or(old.refuses_signature_v2),

@@ -60,6 +60,9 @@ pub struct Flags {
     /// Maximum size of the audit log on each node, of which each key gets a sixteenth [default: 128MiB]
     #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
     audit_limit: Option<u64>,
+    /// Maximum number of buckets in the cluster [default: 100000]
+    #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
+    bucket_limit: Option<u64>,
     /// Accept Signature Version 2 in headers, presigned URLs and forms [default: on]
     #[arg(long, value_name = "on|off", value_parser = parse_switch_on_by_default)]
     signature_v2: Option<bool>,
@@ -102,6 +105,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         default_cors: flags.default_cors.clone(),
         change_log_limit: flags.change_log_limit,
         audit_limit_bytes: flags.audit_limit,
+        bucket_limit: flags.bucket_limit,
         signature_v2: flags.signature_v2,
         minio_compat: flags.minio_compat,
         drive_classes: flags.drive_classes,
@@ -138,6 +142,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     }
     if flags.audit_limit.is_some() && settings.audit_limit_bytes.is_none() {
         return Err(ignored_by_node("--audit-limit"));
+    }
+    if flags.bucket_limit.is_some() && settings.bucket_limit.is_none() {
+        return Err(ignored_by_node("--bucket-limit"));
     }
     if flags.signature_v2.is_some() && settings.signature_v2.is_none() {
         return Err(ignored_by_node("--signature-v2"));
@@ -193,6 +200,9 @@ fn describe(settings: &Settings, origins: &str) -> Vec<String> {
             on_or_off(settings.signature_v2 != Some(false))
         ),
     ];
+    if let Some(limit) = settings.bucket_limit {
+        lines.push(format!("bucket-limit {limit}"));
+    }
 
     if let Some(limit_bytes) = settings.audit_limit_bytes {
         lines.push(format!("audit-limit {}", bytes(limit_bytes)));

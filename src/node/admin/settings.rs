@@ -95,6 +95,10 @@ pub struct TuneRequest {
     #[prost(uint64, optional, tag = "22")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_limit_bytes: Option<u64>,
+    /// The maximum number of buckets in the cluster.
+    #[prost(uint64, optional, tag = "19")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bucket_limit: Option<u64>,
 }
 
 impl TuneRequest {
@@ -168,6 +172,9 @@ pub struct Settings {
     /// The maximum size of the audit log, bytes; absent if the node lacks this setting.
     #[prost(uint64, optional, tag = "22")]
     pub audit_limit_bytes: Option<u64>,
+    /// The maximum number of buckets in the cluster; absent if the node lacks this setting.
+    #[prost(uint64, optional, tag = "15")]
+    pub bucket_limit: Option<u64>,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -267,6 +274,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         drive_classes,
         default_history_s,
         audit_limit_bytes,
+        bucket_limit,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -314,6 +322,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         uses_drive_classes: drive_classes,
         default_history_window_s: default_history_s,
         audit_limit_bytes,
+        bucket_limit,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -343,6 +352,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         drive_classes: settings.uses_drive_classes,
         default_history_s: Some(settings.default_history_window_s),
         audit_limit_bytes: Some(settings.audit_limit()),
+        bucket_limit: Some(settings.bucket_limit()),
         node: labels,
     })
 }

@@ -219,3 +219,29 @@ fn versioning_can_be_suspended_but_not_undone() {
     );
     assert_eq!(world.versions("k"), "1n");
 }
+
+fn create_numbered(world: &mut World, numbers: std::ops::Range<u64>) -> Vec<Outcome> {
+    let create = |number| {
+        CommandKind::CreateBucket(CreateBucket {
+            name: format!("b{number}"),
+            ..CreateBucket::default()
+        })
+    };
+    world.run_all(numbers.map(create).collect())
+}
+
+#[test]
+fn an_upgrade_leaves_room_for_as_many_buckets_as_the_cluster_has() {
+    use crate::limits::BUCKET_LIMIT;
+    use crate::state::generation::BUCKET_LIMIT_GENERATION;
+
+    for (existing, limit) in [(1, BUCKET_LIMIT), (BUCKET_LIMIT + 1, 2 * BUCKET_LIMIT + 2)] {
+        let mut world = World::new();
+        let mut outcomes = create_numbered(&mut world, 0..existing);
+        world.upgrade_to(BUCKET_LIMIT_GENERATION);
+        outcomes.extend(create_numbered(&mut world, existing..limit + 1));
+
+        assert_eq!(outcomes.pop(), Some(Outcome::BucketLimitReached { limit }));
+        assert!(outcomes.iter().all(|outcome| *outcome == Outcome::Done));
+    }
+}

@@ -173,6 +173,16 @@ impl World {
         world
     }
 
+    /// Starts the only member with a binary of this generation, which becomes that of the cluster.
+    fn upgrade_to(&mut self, generation: u32) {
+        let member = MemberRecord {
+            drives: vec![DriveRecord::default()],
+            generation,
+            ..MemberRecord::default()
+        };
+        self.start(1, member);
+    }
+
     /// Starts a node, which reports this record.
     fn start(&mut self, node: u32, reported: MemberRecord) {
         let member = Some(MemberRecord {

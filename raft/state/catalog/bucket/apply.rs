@@ -9,7 +9,9 @@ use crate::state::catalog::history::view::split_name;
 use crate::state::command::{
     ChangeBucket, CreateBucket, DeleteBucket, HistoryRefusal, Outcome, Setting,
 };
-use crate::state::generation::{CALLER_GENERATION, HISTORY_GENERATION, is_legacy};
+use crate::state::generation::{
+    BUCKET_LIMIT_GENERATION, CALLER_GENERATION, HISTORY_GENERATION, is_legacy,
+};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -47,6 +49,11 @@ impl<R: Reader> Transaction<'_, R> {
             history_window_s,
         } = command;
         let settings = read::settings(&self.rows)?;
+        let limit = settings.bucket_limit();
+        if self.has_generation(BUCKET_LIMIT_GENERATION) && self.totals().buckets >= limit {
+            return Ok(Outcome::BucketLimitReached { limit });
+        }
+
         let ownership = ownership.unwrap_or(settings.default_ownership().into());
         let history_window_s = history_window_s.unwrap_or(settings.default_history_window_s);
 

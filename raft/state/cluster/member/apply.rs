@@ -14,7 +14,9 @@ use crate::state::cluster::topology::{Consent, settings_after};
 use crate::state::command::{
     ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
 };
-use crate::state::generation::{DRIVE_CLASS_GENERATION, STRETCHED_ROOT_GENERATION, is_legacy};
+use crate::state::generation::{
+    BUCKET_LIMIT_GENERATION, DRIVE_CLASS_GENERATION, STRETCHED_ROOT_GENERATION, is_legacy,
+};
 use crate::state::kv::Reader;
 use crate::state::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord, TokenRecord,
@@ -381,8 +383,16 @@ impl<R: Reader> Transaction<'_, R> {
             .map(|member| member.record.generation)
             .min()
             .unwrap_or(0);
-        let settings = read::settings(&self.rows)?;
+        let mut settings = read::settings(&self.rows)?;
         if raised_generation > settings.raised_generation {
+            // A cluster that has grown without a limit on its buckets must be able to grow further.
+            let introduces_limit = settings.raised_generation < BUCKET_LIMIT_GENERATION
+                && raised_generation >= BUCKET_LIMIT_GENERATION;
+            let needed_limit = self.totals().buckets.saturating_mul(2);
+            if introduces_limit && needed_limit > settings.bucket_limit() {
+                settings.buckets_max = needed_limit;
+            }
+
             // An upgrade alone must not start to move data.
             let is_new_cluster = settings.raised_generation == 0;
             let begins_stretching = settings.raised_generation < STRETCHED_ROOT_GENERATION

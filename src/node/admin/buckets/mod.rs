@@ -163,6 +163,10 @@ fn conclude(bucket: &str, outcome: Outcome) -> RpcResult<Empty> {
         Outcome::BucketAlreadyExists { .. } => {
             format!("the bucket {bucket} exists: choose another name")
         }
+        Outcome::BucketLimitReached { limit } => format!(
+            "cannot create the bucket {bucket}, because the cluster's limit of buckets is {limit}: delete a bucket, or raise \
+             `hamster tune --bucket-limit`"
+        ),
         Outcome::BucketNotEmpty => format!(
             "the bucket {bucket} is not empty: delete its objects first, with all their versions and delete markers"
         ),
