@@ -47,6 +47,10 @@ pub const OWNERS_FOR_REWINDS_MAX: usize = if cfg!(sim) { 4 } else { 24 };
 pub const OWNERS_MAX: usize = if cfg!(sim) { 5 } else { 64 };
 /// Maximum number of blobs that one client's copy shares, and about the most that one command of a rewind touches.
 pub const SHARED_BLOBS_PER_COMMAND: usize = if cfg!(sim) { 4 } else { 1024 };
+/// Maximum number of a key's versions that apply passes for one request. The proposer makes a longer search on a scanning thread.
+pub const VERSIONS_WALKED_MAX: usize = 8;
+/// The same before generation 10. A repeated CompleteMultipartUpload still finds its version among this many.
+pub const VERSIONS_SEARCHED_MAX: usize = 1000;
 /// Maximum number of keys in one command of a rewind.
 pub const REWIND_BATCH_KEYS: usize = if cfg!(sim) { 2 } else { 64 };
 /// Maximum number of counts in one row of the census.

@@ -27,6 +27,7 @@ mod keys;
 mod listing;
 mod read_index;
 mod reclaim;
+mod search;
 mod usage;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -68,7 +69,6 @@ use crate::state::command::{Command, CommandKind, Join, Outcome, Selector};
 use crate::state::key::Name;
 use crate::state::kv::Kv;
 use crate::state::read;
-use crate::state::read::UploadState;
 use crate::state::record::{
     BucketRecord, Bytes16, CaRecord, EncryptionRecord, Member, MemberState, SettingsRecord,
     UploadRecord, VersionRecord,
@@ -657,27 +657,6 @@ impl Metadata {
             .read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id))
             .await?;
         Ok(upload.map(Arc::new))
-    }
-
-    /// Returns the state of an upload; see [`read::upload_state`].
-    ///
-    /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
-    pub async fn upload_state(
-        &self,
-        bucket: &str,
-        key: &str,
-        id: Bytes16,
-    ) -> Result<Option<UploadState>> {
-        if let Some(upload) = self.upload(bucket, key, id).await? {
-            return Ok(Some(UploadState::Open(Arc::unwrap_or_clone(upload))));
-        }
-        let bucket = bucket.to_owned();
-        let key = key.to_owned();
-        self.scan_store(move |view| {
-            read::upload_state(view, Name::new(&bucket, &key)?, id).map(Some)
-        })
-        .await
     }
 
     /// Returns this core's statistics.

@@ -67,6 +67,8 @@ pub const ENCRYPTED_MIRRORS_GENERATION: u32 = 10;
 pub const AUDIT_GENERATION: u32 = 10;
 /// The generation from which the number of buckets has a limit.
 pub const BUCKET_LIMIT_GENERATION: u32 = 10;
+/// The generation from which apply passes only a few of a key's versions for a request, and leaves longer searches to the proposer.
+pub const SHORT_WALK_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

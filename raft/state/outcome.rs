@@ -296,7 +296,7 @@ pub enum ReplicaRefusal {
     OtherNullVersion,
     /// An id from the future would make an older version hide a newer one.
     Misordered,
-    /// Its place is too far down in the key's list.
+    /// Its place is too far below the version that the proposer has found for it, because the key has changed since.
     TooManyNewerVersions,
     /// The bucket's versioning is not enabled.
     NoVersioning,

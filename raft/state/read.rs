@@ -14,10 +14,6 @@ use super::record::{
 use crate::Result;
 use crate::error::corrupt;
 
-/// Maximum number of a key's versions that a repeated Complete searches for its earlier result. This bounds the work of
-/// one command. An unversioned bucket has only one version per key.
-const MAX_VERSIONS_SEARCHED: usize = 1000;
-
 /// Reads and decodes one row.
 pub(crate) fn record<T: Record>(reader: &impl Reader, row: &[u8]) -> Result<Option<T>> {
     match reader.get(row)? {
@@ -187,37 +183,16 @@ pub enum UploadState {
     Completed(VersionRecord),
 }
 
-/// Returns the state of an upload; `None` if neither the upload nor its resulting version is found.
-pub fn upload_state(
-    reader: &impl Reader,
-    name: Name<'_>,
-    upload_id: Bytes16,
-) -> Result<Option<UploadState>> {
-    Ok(match upload(reader, name, upload_id)? {
-        Some(upload) => Some(UploadState::Open(upload)),
-        None => completed_version(reader, name, upload_id)?.map(UploadState::Completed),
-    })
-}
-
-/// Returns the version completed from this upload, if it is among the key's most recent versions.
-pub fn completed_version(
-    reader: &impl Reader,
-    name: Name<'_>,
-    upload_id: Bytes16,
-) -> Result<Option<VersionRecord>> {
-    completed_row(reader, name, upload_id)?
-        .map(|version| with_blobs(reader, name, version))
-        .transpose()
-}
-
-/// Like [`completed_version`], but does not load a separate blob list.
+/// Returns the version completed from this upload, if it is among the key's newest `versions_max`. Does not load a separate
+/// blob list.
 pub(crate) fn completed_row(
     reader: &impl Reader,
     name: Name<'_>,
     upload_id: Bytes16,
+    versions_max: usize,
 ) -> Result<Option<VersionRecord>> {
     let mut next = newest_row(reader, name)?;
-    for _ in 0..MAX_VERSIONS_SEARCHED {
+    for _ in 0..versions_max {
         let Some(version) = next else { break };
         if version.upload_id == Some(upload_id) {
             return Ok(Some(VersionRecord {

@@ -45,6 +45,9 @@ impl Exchange<'_, '_> {
         mut write: CommandKind,
         mut blob: Option<Finished>,
     ) -> S3Result<Outcome> {
+        if let Some((key, replica)) = import::replica_of(&mut write) {
+            Box::pin(import::find_place(self, key, replica)).await?;
+        }
         if self.is_authorisation_due() {
             Box::pin(self.renew_authorisation()).await?;
             Box::pin(self.authorise_write(&mut write)).await?;

@@ -12,7 +12,7 @@
 //! Only an administrator may import: a backdated version makes lifecycle rules expire its predecessor early, and escapes the
 //! default retention. A replica does neither, so it needs only `s3:ReplicateObject`, or `s3:ReplicateDelete` for a delete marker.
 
-use raft::state::command::{Import, Precondition, Selector};
+use raft::state::command::{CommandKind, Import, Precondition, Selector};
 use raft::state::record::Bytes16;
 
 use super::Exchange;
@@ -205,6 +205,43 @@ pub(crate) fn add_to(
         import: Some(Box::new(import)),
         ..precondition.unwrap_or_default()
     }))
+}
+
+/// Returns the key and the import of a write that adds a replica.
+pub(crate) fn replica_of(write: &mut CommandKind) -> Option<(&str, &mut Import)> {
+    let (key, precondition) = match write {
+        CommandKind::PutVersion(put) => (&put.key, &mut put.precondition),
+        CommandKind::DeleteVersion(delete) => (&delete.key, &mut delete.precondition),
+        CommandKind::CompleteUpload(complete) => (&complete.key, &mut complete.precondition),
+        _ => return None,
+    };
+    let import = precondition.as_mut()?.import.as_deref_mut()?;
+    import.replica_id.is_some().then_some((key, import))
+}
+
+/// Sets the hint of a replica to the version below which it belongs, because apply passes only a few versions.
+pub(crate) async fn find_place(
+    ex: &Exchange<'_, '_>,
+    key: &str,
+    import: &mut Import,
+) -> S3Result<()> {
+    let metadata = &ex.service.metadata;
+    let bucket = ex.bucket()?;
+    let id = import.replica_id.unwrap_or_default();
+
+    // Most replicas become the newest version, and need no search.
+    let newest = metadata.resolve_local(bucket, key, Selector::Current(true));
+    if newest.await?.is_none_or(|newest| newest.version_id <= id) {
+        return Ok(());
+    }
+
+    let hint = match import.follows {
+        Some(Selector::Id(hint)) => Some(hint),
+        _ => None,
+    };
+    let newer = ex.scan(metadata.next_newer_version(bucket, key, id, hint));
+    import.follows = newer.await?.map(Selector::Id);
+    Ok(())
 }
 
 /// Returns the time at which the original had the tags or the legal hold of the request, if replication sends it.

@@ -126,8 +126,9 @@ fn replica_refused(refusal: ReplicaRefusal) -> S3Error {
             .with("The key has another null version, which a replica never replaces. Delete that version."),
         ReplicaRefusal::Misordered => Code::InvalidBucketState
             .with("An older version of the key would hide a newer one, because its id is ahead of its time. Delete the older version."),
-        ReplicaRefusal::TooManyNewerVersions => Code::InvalidBucketState
-            .with("The key has more than 1,000 newer versions, and lacks the one that follows this one at the source. Copy that first."),
+        ReplicaRefusal::TooManyNewerVersions => {
+            Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
+        }
         ReplicaRefusal::NoVersioning => {
             Code::InvalidBucketState.with("A bucket receives replicas only while its versioning is enabled.")
         }

@@ -101,7 +101,7 @@ pub(crate) fn scan_with_changes<'a>(
 /// Limits one chunk of a long scan. When the budget is used up, the scan yields its thread to other reads.
 #[derive(Clone, Copy, Debug)]
 pub struct ScanBudget {
-    /// Number of rows and tombstones that may still be read.
+    /// Number of rows and tombstones that may still be read. A long row counts once more for each KiB.
     pub rows_left: usize,
 }
 
@@ -128,7 +128,8 @@ impl ScanBudget {
                 resume = Some(key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
-            self.rows_left -= 1;
+            let cost_rows = 1 + (key.len() + value.len()) / 1024;
+            self.rows_left = self.rows_left.saturating_sub(cost_rows);
             if value.is_empty() {
                 Ok(ControlFlow::Continue(()))
             } else {

@@ -98,7 +98,7 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         // Answer a retry here: a command would make every node repeat the costly search for this
         // version.
         Some(UploadState::Completed(version)) => command.repeated(version),
-        _ => commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?,
+        _ => commit_or_find(ex, command).await?,
     };
     match outcome {
         Outcome::Written { version } => {
@@ -109,6 +109,23 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
         Outcome::NoSuchUpload => Err(no_such_upload(ex)),
         _ => Err(Code::InternalError.into()),
+    }
+}
+
+/// Commits the command. If the upload has ended meanwhile, looks for the version of a concurrent request, because apply
+/// searches only the key's newest few versions.
+async fn commit_or_find(ex: &mut Exchange<'_, '_>, command: CompleteUpload) -> S3Result<Outcome> {
+    let proposed = CommandKind::CompleteUpload(Box::new(command.clone()));
+    let missing = match commit(ex, proposed).await {
+        Err(error) if error.code() == Code::NoSuchUpload => error,
+        result => return result,
+    };
+
+    let metadata = &ex.service.metadata;
+    let state = metadata.upload_state(&command.bucket, &command.key, command.upload_id);
+    match ex.scan(state).await? {
+        Some(UploadState::Completed(version)) => Ok(command.repeated(version)),
+        Some(UploadState::Open(_)) | None => Err(missing),
     }
 }
 

@@ -603,3 +603,14 @@ fn a_slow_clock_makes_no_upload_older() {
         assert_eq!(upload.authorised_ms.unwrap_or(created_ms), 5);
     }
 }
+
+/// Regression: apply read 1,000 versions for each Complete that had lost a race with an abort.
+#[test]
+fn a_complete_of_an_ended_upload_reads_only_the_newest_versions() {
+    let mut world = World::with_bucket(Versioning::Enabled);
+    world.run_all((1..200).map(|number| put("k", number, None)).collect());
+    world.upgrade_to(crate::state::generation::SHORT_WALK_GENERATION);
+
+    let late = CommandKind::CompleteUpload(Box::new(complete(&[(1, 1001)])));
+    assert_eq!(run_bounded(&mut world, late), Outcome::NoSuchUpload);
+}

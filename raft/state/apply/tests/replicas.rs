@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::LIFECYCLE_DAY_MS as DAY_MS;
+use crate::state::generation::SHORT_WALK_GENERATION;
 use crate::state::read;
 use crate::state::record::{BucketLock, DefaultRetention, Lifecycle, LifecycleRule, LockMode};
 
@@ -72,25 +73,37 @@ fn a_replica_replaces_nothing_and_searches_only_so_far() {
         world.run(put("k", 101, replica_of(11, true))),
         refused(ReplicaRefusal::OtherNullVersion)
     );
-    for number in 11..17 {
+    for number in 11..20 {
         world.put("k", number);
     }
     assert_eq!(
         world.run(put("k", 102, replica_of(9, true))),
         refused(ReplicaRefusal::OtherNullVersion)
     );
+    world.upgrade_to(SHORT_WALK_GENERATION);
     assert_eq!(
         world.run(put("k", 103, replica_of(9, false))),
         refused(ReplicaRefusal::TooManyNewerVersions)
     );
-    assert_eq!(world.versions("k"), "16 15 14 13 12 11 10n");
+    assert_eq!(world.versions("k"), "19 18 17 16 15 14 13 12 11 10n");
     let mut hinted = replica_of(9, false);
     let import = hinted
         .as_mut()
         .and_then(|precondition| precondition.import.as_mut());
     import.unwrap().follows = Some(Selector::Id(id(11)));
     world.run(put("k", 104, hinted));
-    assert_eq!(world.versions("k"), "16 15 14 13 12 11 10n 9");
+    assert_eq!(world.versions("k"), "19 18 17 16 15 14 13 12 11 10n 9");
+}
+
+/// Entries of earlier generations must give the rows that they gave when they were first applied.
+#[test]
+fn a_replica_of_an_earlier_generation_passes_many_versions() {
+    let mut world = World::with_bucket(Versioning::Enabled);
+    world.run_all((10..30).map(|number| put("k", number, None)).collect());
+    world.upgrade_to(SHORT_WALK_GENERATION - 1);
+
+    world.run(put("k", 100, replica_of(9, false)));
+    assert!(world.versions("k").ends_with(" 11 10 9"));
 }
 
 #[test]

@@ -248,9 +248,11 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Handles a `CompleteUpload` command whose upload no longer exists. If an identical request
     /// created a version that still exists, returns the same outcome again, because the client may
-    /// have missed the first response.
+    /// have missed the first response. The proposer searches further than the newest few versions.
     fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
-        let Some(row) = read::completed_row(&self.rows, name, command.upload_id)? else {
+        let versions_max = self.versions_walked_max();
+        let Some(row) = read::completed_row(&self.rows, name, command.upload_id, versions_max)?
+        else {
             return Ok(Outcome::NoSuchUpload);
         };
         // Refuse before loading the blobs if the version has more blobs than the command lists, so

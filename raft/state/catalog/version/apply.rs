@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::Result;
+use crate::limits::{VERSIONS_SEARCHED_MAX, VERSIONS_WALKED_MAX};
 use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::lock::Governance;
 use crate::state::catalog::object::precondition::{Target, refusal};
@@ -10,7 +11,7 @@ use crate::state::catalog::version::id;
 use crate::state::catalog::version::replica::ReplicaPlace;
 use crate::state::changes::log::Standing;
 use crate::state::command::{Outcome, Precondition, ReplicaRefusal, Selector};
-use crate::state::generation::FAILOVER_GENERATION;
+use crate::state::generation::{FAILOVER_GENERATION, SHORT_WALK_GENERATION};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -74,6 +75,15 @@ pub(crate) fn target_of(version: &VersionRecord) -> Target<'_> {
 }
 
 impl<R: Reader> Transaction<'_, R> {
+    /// Returns how many of a key's versions the command of a request may pass.
+    pub(crate) fn versions_walked_max(&self) -> usize {
+        if self.has_generation(SHORT_WALK_GENERATION) {
+            VERSIONS_WALKED_MAX
+        } else {
+            VERSIONS_SEARCHED_MAX
+        }
+    }
+
     /// Reads the state of a key: one row, unless the bucket's versioning is suspended.
     pub(crate) fn key_state(&self, name: Name<'_>, versioning: Versioning) -> Result<KeyState> {
         let newest = read::newest_row(&self.rows, name)?.map(Box::new);

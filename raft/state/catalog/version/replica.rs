@@ -2,6 +2,9 @@
 //!
 //! A replica takes the place that its id gives it among the key's versions. So replicas may arrive in any order and more than
 //! once, and two clusters that exchange their versions end up with the same list.
+//!
+//! Apply follows only a few links from the version that the command names as a hint. The proposer finds that version with
+//! [`Metadata::next_newer_version`](crate::Metadata::next_newer_version), because a seek may cross any number of tombstones.
 
 use std::sync::Arc;
 
@@ -15,8 +18,6 @@ use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{Bytes16, Record, VersionPointer, VersionRecord};
 
-/// The maximum number of newer versions that one command passes to find a replica's place.
-const NEWER_VERSIONS_MAX: usize = if cfg!(test) { 5 } else { 1000 };
 /// The clocks of two sites differ by less than this, or their signatures would be refused.
 const CLOCK_SKEW_MS_MAX: u64 = 15 * 60 * 1000;
 
@@ -72,7 +73,7 @@ impl<R: Reader> Transaction<'_, R> {
         {
             newer = self.record(&name.version(hint))?.unwrap_or(newer);
         }
-        for _ in 0..NEWER_VERSIONS_MAX {
+        for _ in 0..self.versions_walked_max() {
             match read::next_older_row(&self.rows, name, &newer)? {
                 Some(older) if older.version_id > id => newer = older,
                 _ => {
