@@ -16,6 +16,17 @@ pub const STAGED_BYTES: usize = 4 << 20;
 pub const STORE_WRITE_BYTES: usize = 8 << 10;
 /// Smaller amounts are written at this interval.
 pub const STORE_WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// Reading or writing a row counts as this many bytes of work, besides the bytes of the row.
+pub const ROW_WORK_BYTES: u64 = 512;
+/// A command adds to the [debt](crate::consensus::debts) of its key only with the work beyond this, bytes. An ordinary PUT
+/// takes a few KiB.
+pub const FREE_WORK_BYTES: u64 = 16 << 10;
+/// A debt is this many times as long as its work took. The factor also covers the later writes and compactions of the store.
+pub const DEBT_FACTOR: u32 = 4;
+/// A key is throttled once its debt is longer than this.
+pub const DEBT_TOLERANCE: Duration = Duration::from_millis(50);
+/// The longest debt. It is reached when a node replays its log, and is far below the time for which a command may queue.
+pub const DEBT_MAX: Duration = Duration::from_millis(if cfg!(sim) { 100 } else { 4000 });
 /// Maximum number of entries whose rows are read ahead of apply.
 pub const PREFETCH_ENTRIES: usize = if cfg!(sim) { 6 } else { 256 };
 /// Apply itself reads the rows of entries up to this total size, bytes. That is about three PUTs.

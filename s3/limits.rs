@@ -108,6 +108,12 @@ pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// than the small commands of all requests in progress, so only large commands and DeleteObjects
 /// wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
+/// A command that ends an upload counts as at least this many bytes, because it may delete 10,000 parts that it does not list.
+/// That limits the work that a key can queue before its [debt](raft::consensus::debts) is known.
+pub const END_OF_UPLOAD_BYTES_MIN: usize = COMMAND_BYTES_IN_FLIGHT / 16;
+/// The reads of a version by its id, or in a view, that the requests of one core have in flight. No cache serves them, and each
+/// may load 10,000 rows on a thread that all keys share.
+pub const LOOKUPS_IN_FLIGHT: usize = 16;
 
 /// The most buckets, and the most keys, whose traffic a core counts by name within a second. All keys of a cluster fit.
 pub const TALLY_NAMES_MAX: usize = 14_000;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use engine::FixedState;
 use engine::placement::{home_core, partition_of_key};
 
+use crate::consensus::debts::Debts;
 use crate::consensus::log_signals::LogSignals;
 use crate::consensus::recovery::Signals;
 use crate::consensus::recovery::freshness::digest::Digests;
@@ -76,6 +77,8 @@ pub struct Progress {
     generation: AtomicU32,
     /// The counts of the placement groups.
     pub census: SharedCensus,
+    /// What the keys owe for their expensive commands.
+    pub debts: Arc<Debts>,
     /// The hashes of the applied entries.
     pub digests: Digests,
     /// Wakes those who wait for a change log.
@@ -103,6 +106,7 @@ impl Progress {
             unknown_outcomes: AtomicU64::new(0),
             generation: AtomicU32::new(0),
             census: SharedCensus::default(),
+            debts: Arc::default(),
             digests: Digests::default(),
             durability: Signals::default(),
             log_signals: LogSignals::default(),

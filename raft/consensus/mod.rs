@@ -3,6 +3,7 @@
 pub(crate) mod applied_state;
 pub(crate) mod applier;
 pub(crate) mod compaction;
+pub mod debts;
 pub(crate) mod feed;
 pub(crate) mod group;
 pub(crate) mod lifetime;

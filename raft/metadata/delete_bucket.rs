@@ -5,8 +5,11 @@
 //! its delete command. Any new version or upload clears the fence, and apply then refuses the
 //! delete. A fence blocks nothing, so a proposer that crashes leaves nothing to clean up.
 
+use engine::io::{now, sleep};
+
 use super::{ListQuery, Metadata};
 use crate::Result;
+use crate::consensus::debts::Debtor;
 use crate::state::audit::Actor;
 use crate::state::catalog::list::Listed;
 use crate::state::command::{
@@ -117,6 +120,13 @@ impl Metadata {
                 }
             }
             for upload in uploads {
+                // The request was admitted once, but each abort may delete 10,000 parts.
+                if let Some(key) = authority.keys.first()
+                    && let Some(delay) = self.debts().delay(Debtor::named(Some(&key.name)), now())
+                {
+                    sleep(delay).await;
+                }
+
                 if self
                     .known_bucket(name)
                     .await?

@@ -58,6 +58,7 @@ pub use listing::ListQuery;
 pub use reclaim::Reclaimer;
 pub use usage::KeyQuota;
 
+use crate::consensus::debts::Debts;
 use crate::consensus::feed::Progress;
 use crate::consensus::lifetime::{CancellationToken, Lifetime};
 use crate::consensus::node::{self, CoreInit, GroupConfig, LocalIncarnation, NodeInit};
@@ -510,6 +511,11 @@ impl Metadata {
     pub async fn recoveries(&self) -> Result<Vec<crate::state::record::RecoveryRecord>> {
         let (_, recoveries) = self.read_store(|view| read::recoveries(view)).await?;
         Ok(recoveries)
+    }
+
+    /// Returns what the access keys owe for their expensive commands.
+    pub fn debts(&self) -> &Arc<Debts> {
+        &self.0.progress.debts
     }
 
     /// Returns this core's view of the access keys.

@@ -412,9 +412,12 @@ impl Exchange<'_, '_> {
             };
             let selector = selector.unwrap_or(Selector::Current(true));
             let metadata = &self.service.metadata;
+            let permit = self.admit_lookup(&selector).await?;
             let resolved_version = metadata
                 .resolve_local(self.bucket()?, self.key()?, selector)
                 .await?;
+            drop(permit);
+
             let object = match resolved_version.as_deref() {
                 Some(version) if !version.is_delete_marker() => Object::Found(version),
                 _ => Object::Missing,

@@ -165,7 +165,10 @@ pub(crate) async fn find_source(
         None => Selector::Current(true),
     };
     let metadata = &ex.service.metadata;
+    let permit = ex.admit_lookup(&selector).await?;
     let mut resolved_version = metadata.resolve(bucket, key, selector.clone()).await?;
+    drop(permit);
+
     let (source_bucket, view) = match ex.service.load_bucket(bucket).await? {
         Some(source_bucket) => {
             authorise_source_name(ex, name, None)?;

@@ -20,6 +20,7 @@ use crate::conn::{Body, EarlyReply, Reply};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::iam::OWNER;
+use crate::limits::END_OF_UPLOAD_BYTES_MIN;
 use crate::operation::Operation;
 use crate::request::copy_source::CopySource;
 use crate::request::encryption::{CustomerKey, KeyHeaders};
@@ -284,6 +285,16 @@ impl<'r, 'w> Exchange<'r, 'w> {
         self.service.admission.admit_scan(self.share()).await
     }
 
+    /// Waits until the caller may read the selected version. The current one is usually cached, and
+    /// needs no permit.
+    pub(crate) async fn admit_lookup(&self, selector: &Selector) -> S3Result<Option<FairPermit>> {
+        if let Selector::Current(_) = selector {
+            return Ok(None);
+        }
+        let permit = self.service.admission.admit_lookup(self.share()).await?;
+        Ok(Some(permit))
+    }
+
     /// Returns about how many bytes a command makes every node write.
     pub(crate) fn cost_bytes(&self, kind: &CommandKind) -> usize {
         let mut bytes = kind.encoded_len();
@@ -293,6 +304,9 @@ impl<'r, 'w> Exchange<'r, 'w> {
             CommandKind::CopyVersion(copy) => {
                 let row_bytes = 128 + copy.key.len() + copy.source.key.len();
                 bytes += 3 * row_bytes * copy.source.count as usize;
+            }
+            CommandKind::CompleteUpload(_) | CommandKind::AbortUpload(_) => {
+                bytes = bytes.max(END_OF_UPLOAD_BYTES_MIN);
             }
             _ => {}
         }

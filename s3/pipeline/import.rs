@@ -162,6 +162,7 @@ pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> 
     fields(ex)?;
     ex.read_barrier().await?;
     check_deny_of_removal(ex)?;
+    let _permit = ex.admit_lookup(selector).await?;
     let version = ex
         .service
         .metadata

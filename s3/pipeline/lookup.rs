@@ -52,6 +52,7 @@ pub(crate) async fn find(
     }
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;
+    let _permit = ex.admit_lookup(&selector).await?;
     let resolved = match lookup {
         Lookup::RecordAndLocation => metadata.resolve_located(bucket, key, selector).await?,
         Lookup::Record => Resolved {

@@ -83,6 +83,7 @@ impl View {
             return Ok(Resolved::default());
         }
         let metadata = &ex.service.metadata;
+        let _permit = ex.service.admission.admit_lookup(ex.share()).await?;
         let object = metadata
             .resolve_in_view(self.bucket.as_str(), key, self.second)
             .await?;

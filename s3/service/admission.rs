@@ -12,14 +12,21 @@
 //! Separate `FairSemaphore`s limit the requests, commands, scans, XML documents and copies in
 //! progress, and the `Scheduler` divides the core's time. So only a key that wants more than its
 //! fair part has to queue, and only its requests are shed.
+//!
+//! A command is admitted by its size. If it then takes much more work, apply charges that to the
+//! key's [debt](raft::consensus::debts), and the key's next commands wait here.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use engine::budget::{Account, BudgetHolder, CoreMemory};
+use engine::io;
 use engine::limits::{COPY_CONCURRENCY, QUEUE_TIMEOUT, SMALL_COPY_CONCURRENCY};
+use raft::consensus::debts::Debts;
 use raft::state::command::CommandKind;
 
 use super::fair_semaphore::{FairPermit, FairSemaphore, Share};
@@ -29,8 +36,8 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::iam::principal::Principal;
 use crate::limits::{
     BODY_BYTES_PER_QUEUE_DELAY, COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT,
-    DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, LISTENERS, QUEUE_DELAY_MAX, SCANS_IN_FLIGHT,
-    TURN_DELAY_MAX, WORKING_REQUESTS,
+    DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, LISTENERS, LOOKUPS_IN_FLIGHT, QUEUE_DELAY_MAX,
+    SCANS_IN_FLIGHT, TURN_DELAY_MAX, WORKING_REQUESTS,
 };
 use crate::operation::Class;
 
@@ -41,7 +48,9 @@ pub struct Admission {
     places: [FairSemaphore; 5],
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
+    debts: Arc<Debts>,
     scans: FairSemaphore,
+    lookups: FairSemaphore,
     /// The bytes of long documents. They stay in memory while their requests wait, so the budget
     /// cannot reclaim them.
     documents: FairSemaphore,
@@ -77,12 +86,14 @@ pub(crate) fn account(principal: &Principal, peer: Option<SocketAddr>) -> Accoun
 
 impl Admission {
     /// Creates the queues of a core that has this memory.
-    pub(crate) fn new(memory: CoreMemory) -> Admission {
+    pub(crate) fn new(memory: CoreMemory, debts: Arc<Debts>) -> Admission {
         Admission {
             scheduler: Scheduler::default(),
             places: Class::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
             commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
+            debts,
             scans: FairSemaphore::new(SCANS_IN_FLIGHT),
+            lookups: FairSemaphore::new(LOOKUPS_IN_FLIGHT),
             documents: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
             replies: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
             large_copies: FairSemaphore::new(2 * COPY_CONCURRENCY),
@@ -160,6 +171,38 @@ impl Admission {
         share: Share,
         bytes: usize,
     ) -> S3Result<FairPermit> {
+        if self.debt_delay(share).is_none() {
+            let permit = self.acquire_command_bytes(share, bytes).await?;
+            // The commands that it has queued behind may have been expensive.
+            if self.debt_delay(share).is_none() {
+                return Ok(permit);
+            }
+        }
+        Box::pin(self.admit_throttled_command(share)).await
+    }
+
+    /// Admits the commands of a throttled key one at a time, so that each is charged before the
+    /// next one is proposed.
+    async fn admit_throttled_command(&self, share: Share) -> S3Result<FairPermit> {
+        let permit = self
+            .acquire_command_bytes(share, COMMAND_BYTES_IN_FLIGHT)
+            .await?;
+
+        if let Some(delay) = self.debt_delay(share) {
+            io::sleep(delay).await;
+        }
+        Ok(permit)
+    }
+
+    /// Returns how long a share's next command must wait; `None` if the share is not throttled.
+    fn debt_delay(&self, share: Share) -> Option<Duration> {
+        if !self.debts.has_throttled() {
+            return None;
+        }
+        self.debts.delay(share.debtor(), io::now())
+    }
+
+    async fn acquire_command_bytes(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
         let permit = self
             .commands
             .acquire_within(share, bytes.max(COMMAND_BYTES_MIN), QUEUE_TIMEOUT)
@@ -179,6 +222,18 @@ impl Admission {
         let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| {
             Code::SlowDown.with("This access key has too many listings in progress. Try again.")
+        })
+    }
+
+    /// Waits until a request may read a version that no cache has. Hold the permit until the read
+    /// has ended.
+    ///
+    /// # Errors
+    /// `SlowDown` after [`QUEUE_TIMEOUT`].
+    pub(crate) async fn admit_lookup(&self, share: Share) -> S3Result<FairPermit> {
+        let permit = self.lookups.acquire_within(share, 1, QUEUE_TIMEOUT).await;
+        permit.ok_or_else(|| {
+            Code::SlowDown.with("This access key reads too many versions at once. Try again.")
         })
     }
 
@@ -461,6 +516,39 @@ mod tests {
             for semaphore in [&service.admission.documents, &service.admission.replies] {
                 let head = waits_for(semaphore, address, "POST /bucket?delete=", &list).await;
                 assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+            }
+        });
+    }
+
+    #[test]
+    fn a_read_by_version_id_waits_while_its_own_key_has_too_many_in_flight() {
+        on_a_node(async |service, address| {
+            let line = format!("GET /bucket/k?versionId={}", "0".repeat(32));
+            let head = waits_for(&service.admission.lookups, address, &line, "").await;
+            assert!(head.starts_with("HTTP/1.1 404 "), "{head}");
+        });
+    }
+
+    #[test]
+    fn a_key_in_debt_waits_before_its_next_command_and_another_key_does_not() {
+        on_a_node(async |service, _| {
+            let work = raft::state::apply::Work {
+                total_bytes: 1 << 40,
+                excess_bytes: vec![(Some("heavy".into()), 1 << 40)],
+            };
+            let now = io::now();
+            let debts = service.metadata.debts();
+            debts.charge(&work, now, now + Duration::from_secs(600));
+
+            for (name, is_admitted) in [("heavy", false), ("other", true)] {
+                let identity = Identity {
+                    name: name.into(),
+                    ..Identity::of_root("id".into())
+                };
+                let share = Share::of(&Principal::Key(identity.into()));
+                let admitted = service.admission.admit_command_bytes(share, 1);
+                let permit = futures_lite::future::poll_once(admitted).await;
+                assert_eq!(permit.is_some(), is_admitted, "{name}");
             }
         });
     }

@@ -12,13 +12,13 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::BuildHasher;
 use std::rc::Rc;
 use std::time::Duration;
 
 use engine::FixedState;
 use engine::io::{self, OneshotSender, oneshot};
 use hashbrown::HashMap;
+use raft::consensus::debts::Debtor;
 
 use crate::iam::principal::Principal;
 
@@ -29,7 +29,12 @@ pub(crate) struct Share(pub(crate) u64);
 
 impl Share {
     pub(crate) fn of(principal: &Principal) -> Share {
-        Share(FixedState.hash_one(principal.name()))
+        Share(Debtor::named(principal.name()).0)
+    }
+
+    /// The name under which apply charges the share's commands.
+    pub(crate) fn debtor(self) -> Debtor {
+        Debtor(self.0)
     }
 }
 

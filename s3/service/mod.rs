@@ -190,7 +190,7 @@ impl Service {
             metadata.keys().clone(),
         );
         verifier.accepts_any_region = config.settings.accepts_any_region;
-        let admission = Admission::new(shard_store.budget().memory());
+        let admission = Admission::new(shard_store.budget().memory(), metadata.debts().clone());
         let connections = Connections::new("S3", config.balancer.open_connections_max());
         Rc::new(Service {
             metadata,

@@ -483,6 +483,10 @@ impl<K: Kv> ApplyThread<K> {
             None => PrefetchedRows::default(),
         };
         let (mut batch, check_after) = self.execute(entries, prefetched, &mut updates)?;
+        if !self.applier.work.excess_bytes.is_empty() {
+            let debts = &self.progress.debts;
+            debts.charge(&self.applier.work, started, now());
+        }
         let entries = &entries[..check_after.unwrap_or(entries.len())];
         let last = &entries[entries.len() - 1];
         self.applied.last = Some(last.log_id);

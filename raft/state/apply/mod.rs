@@ -98,6 +98,16 @@ pub enum Change {
     Audited(Arc<AuditRecord>),
 }
 
+/// The work of a batch, in the unit of [`Overlay::work_bytes`].
+#[derive(Debug, Default)]
+pub struct Work {
+    /// The work of all commands.
+    pub total_bytes: u64,
+    /// For each S3 write that took more than [`FREE_WORK_BYTES`](crate::limits::FREE_WORK_BYTES): the name of its access key, if
+    /// it has one, and the rest of its work.
+    pub excess_bytes: Vec<(Option<String>, u64)>,
+}
+
 /// Executes commands. Caches the records that almost every command needs, so that a PUT need not read them.
 #[derive(Default)]
 pub struct Applier {
@@ -118,6 +128,8 @@ pub struct Applier {
     pub(super) derived: Derived,
     /// The buckets whose change logs or consumers the last batch has changed.
     pub(crate) changed_logs: Vec<String>,
+    /// The work of the last batch.
+    pub(crate) work: Work,
 }
 
 impl Applier {
@@ -135,6 +147,7 @@ impl Applier {
     /// commands see each other's changes.
     pub fn begin<'a, R: Reader>(&'a mut self, reader: &'a R) -> Transaction<'a, R> {
         self.derived.begin_batch();
+        self.work.excess_bytes.clear();
         let rows = Overlay::new(reader);
         Transaction {
             applier: self,
@@ -222,6 +235,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.write_incarnations();
         self.write_usages();
         self.write_change_logs();
+        self.applier.work.total_bytes = self.rows.work_bytes();
         self.rows.into_batch()
     }
 

@@ -1,9 +1,13 @@
 //! A write buffer over the store, so that the commands of a batch can read each other's unwritten changes.
+//!
+//! It also measures the work of the batch, by the rows that are read and written.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::Result;
+use crate::limits::ROW_WORK_BYTES;
 use crate::state::kv::{Batch, Reader, Slice, Visit, scan_with_changes};
 
 /// The rows that the state machine adds to each batch: the applied state and the digest.
@@ -13,6 +17,7 @@ const BOOKKEEPING_ROWS: usize = 2;
 pub struct Overlay<'a, R> {
     base: &'a R,
     changes: BTreeMap<Slice, Option<Slice>>,
+    work_bytes: Cell<u64>,
 }
 
 impl<'a, R: Reader> Overlay<'a, R> {
@@ -21,18 +26,32 @@ impl<'a, R: Reader> Overlay<'a, R> {
         Self {
             base,
             changes: BTreeMap::new(),
+            work_bytes: Cell::new(0),
         }
     }
 
     /// Sets a row.
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         debug_assert!(!value.is_empty(), "an empty value is a tombstone");
+        self.count_row(key.len() + value.len());
         self.changes.insert(key.into(), Some(value.into()));
     }
 
     /// Deletes a row.
     pub fn delete(&mut self, key: Vec<u8>) {
+        self.count_row(key.len());
         self.changes.insert(key.into(), None);
+    }
+
+    /// Returns the work so far: the bytes of all rows that were read or written, and [`ROW_WORK_BYTES`] for each. Tombstones
+    /// count too, so replicas differ in this number, and no outcome or row may depend on it.
+    pub fn work_bytes(&self) -> u64 {
+        self.work_bytes.get()
+    }
+
+    fn count_row(&self, bytes: usize) {
+        self.work_bytes
+            .update(|work| work + ROW_WORK_BYTES + bytes as u64);
     }
 
     /// Returns the changes as a batch, with one change per row.
@@ -45,10 +64,12 @@ impl<'a, R: Reader> Overlay<'a, R> {
 
 impl<R: Reader> Reader for Overlay<'_, R> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        match self.changes.get(key) {
-            Some(change) => Ok(change.clone()),
-            None => self.base.get(key),
-        }
+        let value = match self.changes.get(key) {
+            Some(change) => change.clone(),
+            None => self.base.get(key)?,
+        };
+        self.count_row(key.len() + value.as_ref().map_or(0, |value| value.len()));
+        Ok(value)
     }
 
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
@@ -61,7 +82,10 @@ impl<R: Reader> Reader for Overlay<'_, R> {
             self.changes.range::<[u8], _>(range),
             start,
             end,
-            visit,
+            &mut |key, value| {
+                self.count_row(key.len() + value.len());
+                visit(key, value)
+            },
         )
     }
 }

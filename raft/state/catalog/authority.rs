@@ -7,6 +7,7 @@
 //! allows. Ids are never reused, so a record that is deleted and created again has another version.
 //! A record has no access version until it changes in generation 8 or later.
 
+use crate::limits::FREE_WORK_BYTES;
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Authorised, CommandKind, Outcome, Scope};
 use crate::state::generation::{
@@ -147,7 +148,18 @@ impl<R: Reader> Transaction<'_, R> {
         }
         self.requester = authority.requester.map(|requester| *requester);
         self.caller = authority.caller;
-        kind.apply(self, changes)
+
+        // Jobs and operators pace their own commands.
+        let is_charged = kind.is_s3_write();
+        let free_until_bytes = self.rows.work_bytes() + FREE_WORK_BYTES;
+        let outcome = kind.apply(self, changes);
+
+        let excess_bytes = self.rows.work_bytes().saturating_sub(free_until_bytes);
+        if is_charged && excess_bytes > 0 {
+            let key = authority.keys.into_iter().next().map(|key| key.name);
+            self.applier.work.excess_bytes.push((key, excess_bytes));
+        }
+        outcome
     }
 
     /// Returns the access version for a record that the current command changes. Returns `None`

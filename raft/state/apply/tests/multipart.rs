@@ -614,3 +614,26 @@ fn a_complete_of_an_ended_upload_reads_only_the_newest_versions() {
     let late = CommandKind::CompleteUpload(Box::new(complete(&[(1, 1001)])));
     assert_eq!(run_bounded(&mut world, late), Outcome::NoSuchUpload);
 }
+
+#[test]
+fn only_an_expensive_command_is_charged_to_its_key() {
+    let mut world = with_parts(100);
+    world.run(put("other", 1, None).under(Authority::default()));
+    assert_eq!(world.applier.work.excess_bytes, []);
+
+    // A refusal is charged too.
+    let listed: Vec<_> = (1..=101)
+        .map(|number| (number, 1000 + u64::from(number)))
+        .collect();
+    let refused = CommandKind::CompleteUpload(Box::new(complete(&listed)));
+    assert_eq!(
+        world.run(refused.under(Authority::default())),
+        Outcome::InvalidPart { number: 101 }
+    );
+
+    let work = &world.applier.work;
+    let [(None, excess_bytes)] = work.excess_bytes[..] else {
+        panic!("{work:?}");
+    };
+    assert!((work.total_bytes / 2..work.total_bytes).contains(&excess_bytes));
+}
