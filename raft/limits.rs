@@ -116,6 +116,8 @@ pub const ROUND_TRIP_PER_APPEND: Duration =
     Duration::from_micros(if cfg!(sim) { 100 } else { 500 });
 /// Maximum number of unanswered chunks of a snapshot.
 pub const SNAPSHOT_CHUNKS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 8 };
+/// A page of a listing ends once its entries take this much memory, bytes. That is enough for 1,000 objects with the longest keys.
+pub const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Rows that one turn of a scan may read: enough for a page of 1,000 keys with a few versions each.
 pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 /// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.

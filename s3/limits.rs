@@ -96,7 +96,21 @@ pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 }
 pub const TURN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The scans of the metadata that the requests of one core have in flight. All cores share the
 /// scanning threads, so this limit bounds the queue that one key can put in front of the others.
+/// Each may hold the memory of a page, so a small memory budget lowers it, down to the next limit.
 pub const SCANS_IN_FLIGHT: usize = 8;
+/// The same limit with the smallest memory budget.
+pub const SCANS_IN_FLIGHT_MIN: usize = 2;
+/// The memory that a listing reserves for its page, in bytes. The simulator's pages are short.
+pub const LISTED_PAGE_BYTES: usize = if cfg!(sim) {
+    16 << 10
+} else {
+    raft::limits::PAGE_BYTES_MAX
+};
+/// The most memory that one entry of a page takes, in bytes.
+pub const LISTED_RECORD_BYTES_MAX: usize = 48 << 10;
+/// The memory that a listing reserves for each entry of its document before it knows the keys, in
+/// bytes.
+pub const LISTED_DOCUMENT_BYTES: usize = if cfg!(sim) { 32 } else { 1152 };
 /// The bytes of the long XML bodies that the requests of one core hold, at the full size of the
 /// memory budget. Their buffers take up to twice as much. The replies that these requests reserve
 /// have the same limit.

@@ -203,7 +203,8 @@ impl Metadata {
         loop {
             let chunk = move |view: &View<'_>| {
                 let (marker, cursor) = &mut position;
-                let page = list::buckets(view, "", marker, JOB_BATCH, cursor)?;
+                let page =
+                    list::buckets(view, "", marker, JOB_BATCH, cursor, BucketRecord::from_row)?;
                 let Some((buckets, _)) = page else {
                     return Ok((None, position));
                 };

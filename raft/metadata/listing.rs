@@ -4,10 +4,10 @@
 use super::Metadata;
 use crate::Result;
 use crate::state::catalog::list::{
-    self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker,
+    self, Cursor, ListedBucket, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker,
 };
 use crate::state::key::Name;
-use crate::state::record::{BucketRecord, Bytes16, UploadRecord};
+use crate::state::record::{Bytes16, UploadRecord};
 
 /// The parameters of a listing of a bucket's keys; an owned [`Query`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -117,7 +117,7 @@ impl Metadata {
     }
 
     /// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more; see
-    /// [`list::buckets`].
+    /// [`list::buckets`]. Each entry says whether the bucket's policy contains `policy_text`.
     ///
     /// # Errors
     /// The store can't be read.
@@ -126,11 +126,17 @@ impl Metadata {
         prefix: &str,
         marker: &str,
         max: usize,
-    ) -> Result<(Vec<BucketRecord>, bool)> {
+        policy_text: Option<&str>,
+    ) -> Result<(Vec<ListedBucket>, bool)> {
         let prefix = prefix.to_owned();
         let marker = marker.to_owned();
+        let policy_text = policy_text.map(str::to_owned);
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| list::buckets(view, &prefix, &marker, max, &mut cursor))
-            .await
+
+        self.scan_store(move |view| {
+            let decode = |value: &[u8]| ListedBucket::from_row(value, policy_text.as_deref());
+            list::buckets(view, &prefix, &marker, max, &mut cursor, decode)
+        })
+        .await
     }
 }

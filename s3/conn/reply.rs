@@ -165,10 +165,13 @@ impl Reply {
     /// If the object cannot be read, or there is no memory to send it from, and nothing has been
     /// sent yet.
     pub(crate) async fn send(self, wire: &mut Wire, out: &mut Vec<u8>) -> Result<Sent, S3Error> {
-        let _share = self.share;
+        let mut share = self.share;
         let sent = match self.body {
             ReplyBody::Empty | ReplyBody::LengthOnly(_) => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {
+                if let Some(share) = &mut share {
+                    share.shrink(bytes.len());
+                }
                 let _memory = match self.reserved {
                     Some(mut reserved) => {
                         reserved.shrink(bytes.len());
@@ -217,7 +220,13 @@ impl Sent {
 }
 
 /// Charges a body of `bytes` to the memory budget while it is sent. Small bodies are not charged.
-fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<BudgetPermit>, S3Error> {
+///
+/// # Errors
+/// `SlowDown` if the memory is not free now.
+pub(crate) fn charge_memory(
+    holder: &Rc<BudgetHolder>,
+    bytes: usize,
+) -> Result<Option<BudgetPermit>, S3Error> {
     if bytes <= UNCHARGED_REPLY_BYTES {
         return Ok(None);
     }

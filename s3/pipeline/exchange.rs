@@ -275,14 +275,8 @@ impl<'r, 'w> Exchange<'r, 'w> {
 
     /// Runs a scan of the metadata within the caller's share of the scanning threads.
     pub(crate) async fn scan<T>(&self, scan: impl Future<Output = raft::Result<T>>) -> S3Result<T> {
-        let _permit = self.admit_scan().await?;
+        let _permit = self.service.admission.admit_scan(self.share()).await?;
         Ok(scan.await?)
-    }
-
-    /// Waits until the caller may scan the metadata. A listing of keys holds the permit until it has written its document, which
-    /// limits the memory of unfinished documents.
-    pub(crate) async fn admit_scan(&self) -> S3Result<FairPermit> {
-        self.service.admission.admit_scan(self.share()).await
     }
 
     /// Waits until the caller may read the selected version. The current one is usually cached, and

@@ -11,6 +11,7 @@ mod exchange;
 pub(crate) mod expiry;
 pub(crate) mod headers;
 pub(crate) mod import;
+pub(crate) mod listing;
 pub(crate) mod lookup;
 pub(crate) mod minio_keys;
 pub(crate) mod outcome;

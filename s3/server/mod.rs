@@ -556,7 +556,17 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ) {
         admitted.release();
     }
-    admitted.run(ex.holder, pin!(op::dispatch(ex))).await
+    let mut result = admitted.run(ex.holder, pin!(op::dispatch(ex))).await;
+
+    // Only a read may still be refused. A write whose reply can be long has reserved its share.
+    if let Ok(reply) = &mut result
+        && let ReplyBody::Bytes(bytes) = &reply.body
+        && reply.share.is_none()
+        && ex.head.method() == Method::Get
+    {
+        reply.share = admission.admit_built_reply(ex.share(), bytes.len())?;
+    }
+    result
 }
 
 /// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser

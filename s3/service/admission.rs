@@ -37,7 +37,7 @@ use crate::iam::principal::Principal;
 use crate::limits::{
     BODY_BYTES_PER_QUEUE_DELAY, COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT,
     DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, LISTENERS, LOOKUPS_IN_FLIGHT, QUEUE_DELAY_MAX,
-    SCANS_IN_FLIGHT, TURN_DELAY_MAX, WORKING_REQUESTS,
+    SCANS_IN_FLIGHT, SCANS_IN_FLIGHT_MIN, TURN_DELAY_MAX, UNCHARGED_REPLY_BYTES, WORKING_REQUESTS,
 };
 use crate::operation::Class;
 
@@ -54,8 +54,8 @@ pub struct Admission {
     /// The bytes of long documents. They stay in memory while their requests wait, so the budget
     /// cannot reclaim them.
     documents: FairSemaphore,
-    /// The bytes that writes have reserved for long replies. A request acquires `documents` before
-    /// `replies`.
+    /// The bytes of long replies, until they are sent. A request acquires `documents` and `scans`
+    /// before `replies`.
     replies: FairSemaphore,
     /// The copies that hold a copy permit or are next in line for one. The permits themselves are
     /// shared with repair.
@@ -92,7 +92,7 @@ impl Admission {
             places: Class::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
             commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
             debts,
-            scans: FairSemaphore::new(SCANS_IN_FLIGHT),
+            scans: FairSemaphore::new(memory.scale(SCANS_IN_FLIGHT).max(SCANS_IN_FLIGHT_MIN)),
             lookups: FairSemaphore::new(LOOKUPS_IN_FLIGHT),
             documents: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
             replies: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
@@ -268,7 +268,7 @@ impl Admission {
         })
     }
 
-    /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the reply is
+    /// Waits until a request may reserve `bytes` for its reply. Hold the permit until the reply is
     /// sent.
     ///
     /// # Errors
@@ -278,10 +278,24 @@ impl Admission {
             .replies
             .acquire_within(share, bytes, QUEUE_TIMEOUT)
             .await;
-        permit.ok_or_else(|| {
-            Code::SlowDown
-                .with("This access key has too many large responses in progress. Try again.")
-        })
+        permit.ok_or_else(too_many_replies)
+    }
+
+    /// Admits the reply of a read that has built it without a reservation. Returns `None` for a
+    /// short one. Hold the permit until the reply is sent.
+    ///
+    /// # Errors
+    /// `SlowDown` if the share holds too much already. To wait would keep the reply in memory.
+    pub(crate) fn admit_built_reply(
+        &self,
+        share: Share,
+        bytes: usize,
+    ) -> S3Result<Option<FairPermit>> {
+        if bytes <= UNCHARGED_REPLY_BYTES {
+            return Ok(None);
+        }
+        let permit = self.replies.try_overdraw(share, bytes);
+        permit.map(Some).ok_or_else(too_many_replies)
     }
 
     /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
@@ -310,6 +324,10 @@ impl Admission {
         );
         Code::SlowDown.into()
     }
+}
+
+fn too_many_replies() -> S3Error {
+    Code::SlowDown.with("This access key has too many large responses in progress. Try again.")
 }
 
 impl Admitted<'_> {
@@ -516,6 +534,38 @@ mod tests {
             for semaphore in [&service.admission.documents, &service.admission.replies] {
                 let head = waits_for(semaphore, address, "POST /bucket?delete=", &list).await;
                 assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+            }
+        });
+    }
+
+    /// Regression: the unread replies of one key could take all memory.
+    #[test]
+    fn a_long_reply_to_a_read_counts_against_its_keys_share() {
+        on_a_node(async |service, address| {
+            let mut client = Client::connect(address).await;
+            for number in 0..10 {
+                let line = format!("PUT /bucket/{number}{}", "k".repeat(1000));
+                client.request(&line, &[], "").await;
+            }
+            let replies = &service.admission.replies;
+            let head = waits_for(replies, address, "GET /bucket?list-type=2", "").await;
+            assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+
+            let tag = |key| {
+                format!(
+                    "<Tag><Key>{key}</Key><Value>{}</Value></Tag>",
+                    "v".repeat(250)
+                )
+            };
+            let tags: String = (0..50).map(tag).collect();
+            let tagging = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>");
+            client.request("PUT /bucket?tagging=", &[], &tagging).await;
+
+            let root = Share::of(&Principal::Root("id".into()));
+            for (holder, status) in [(Share(0), "200"), (root, "503")] {
+                let _all = replies.overdraw(holder, usize::MAX / 4);
+                let (head, _) = client.request("GET /bucket?tagging=", &[], "").await;
+                assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
             }
         });
     }

@@ -197,6 +197,22 @@ impl FairSemaphore {
         Box::pin(self.wait(share, units, timeout)).await
     }
 
+    /// Takes `units` without waiting, unless the share would then hold more than twice the limit.
+    /// This suits a caller that already uses what it asks for.
+    pub(crate) fn try_overdraw(&self, share: Share, units: usize) -> Option<FairPermit> {
+        let ledger = self.ledger.borrow();
+        let held = ledger
+            .accounts
+            .get(&share)
+            .map_or(0, |account| account.held);
+        if held > 0 && held + units > 2 * ledger.limit {
+            return None;
+        }
+
+        drop(ledger);
+        Some(self.overdraw(share, units))
+    }
+
     #[cfg(test)]
     pub(crate) fn has_waiters(&self) -> bool {
         !self.ledger.borrow().order.is_empty()
@@ -259,13 +275,23 @@ impl Drop for Queued<'_> {
     }
 }
 
-impl Drop for FairPermit {
-    fn drop(&mut self) {
+impl FairPermit {
+    /// Releases all but `units`.
+    pub(crate) fn shrink(&mut self, units: usize) {
+        let surplus = self.units.saturating_sub(units);
+        self.units -= surplus;
+
         self.semaphore
             .ledger
             .borrow_mut()
-            .change(self.share, |account| account.held -= self.units);
+            .change(self.share, |account| account.held -= surplus);
         self.semaphore.serve();
+    }
+}
+
+impl Drop for FairPermit {
+    fn drop(&mut self) {
+        self.shrink(0);
     }
 }
 

@@ -5,10 +5,12 @@
 //! list keys yield to other tasks, because a page can take several MiB.
 
 use engine::io::yield_now;
-use raft::state::catalog::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
-use raft::state::record::{BucketRecord, Checksum, ObjectLock, StorageClass, VersionRecord};
+use raft::state::catalog::list::{
+    Listed, ListedBucket, ListedObject, ListedVersion, Page, VersionMarker,
+};
+use raft::state::record::{Checksum, ObjectLock, StorageClass, VersionRecord};
 
-use super::write::Xml;
+use super::write::{Xml, escaped_bytes_max};
 use super::{Owner, write_spec, write_storage_class};
 use crate::http::uri::{EncodeSet, encode_into};
 use crate::request::object_headers::{Overrides, RESTORED_UNTIL_S, system_headers};
@@ -18,13 +20,73 @@ use crate::request::object_lock::{hold_name, mode_name};
 const YIELD_BYTES: usize = 64 << 10;
 /// The usual length of an entry's XML, in bytes.
 const ENTRY_BYTES: usize = 384;
+/// The most bytes of an entry's XML besides its key, headers and tags.
+const MARKUP_BYTES_MAX: usize = 768;
+/// The length of a key that is taken to have only the longest entities, because a look at its bytes would cost more.
+const SHORT_KEY_BYTES: usize = 64;
+
+/// Returns the most bytes that the entries of [`buckets`] take.
+pub fn buckets_bytes_max(region: &str, buckets: &[ListedBucket]) -> usize {
+    const BUCKET_MARKUP_BYTES: usize = 128;
+
+    let entry_bytes =
+        |bucket: &ListedBucket| BUCKET_MARKUP_BYTES + bucket.name.len() + region.len();
+    buckets.iter().map(entry_bytes).sum()
+}
+
+/// Returns the most bytes that the entries of a listing of keys take. `parts_of` returns the key of a row, and its version if the
+/// document has the headers or the tags of that version.
+pub fn entries_bytes_max<T>(
+    echo: ListEcho<'_>,
+    entries: &[Listed<T>],
+    parts_of: impl Fn(&T) -> (&str, Option<&VersionRecord>),
+) -> usize {
+    let mut bytes = 0;
+    for entry in entries {
+        let (key, version) = match entry {
+            Listed::Row(row) => parts_of(row),
+            Listed::CommonPrefix(prefix) => (prefix.as_str(), None),
+        };
+        let key_bytes = if echo.is_url_encoded {
+            3 * key.len()
+        } else if key.len() <= SHORT_KEY_BYTES {
+            6 * key.len()
+        } else {
+            escaped_bytes_max(key)
+        };
+        bytes += MARKUP_BYTES_MAX + key_bytes + version.map_or(0, metadata_bytes_max);
+    }
+    bytes
+}
+
+/// Returns the most bytes that [`write_metadata`] writes.
+fn metadata_bytes_max(version: &VersionRecord) -> usize {
+    const PAIR_MARKUP_BYTES: usize = 32;
+
+    let element_bytes =
+        |name: &str, value: &str| PAIR_MARKUP_BYTES + 2 * name.len() + escaped_bytes_max(value);
+    let mut bytes = 0;
+    if let Some(headers) = &version.headers {
+        for (name, value) in system_headers(headers, &Overrides::default()) {
+            bytes += element_bytes(name, value);
+        }
+        for entry in &headers.user_metadata {
+            bytes += element_bytes(&entry.name, &entry.value);
+        }
+    }
+
+    for tag in version.tags.iter().flat_map(|tags| &tags.all) {
+        bytes += PAIR_MARKUP_BYTES + 3 * (tag.key.len() + tag.value.len());
+    }
+    bytes
+}
 
 /// Appends `ListAllMyBucketsResult`.
 pub fn buckets(
     owner: Owner<'_>,
     prefix: Option<&str>,
     region: &str,
-    buckets: &[BucketRecord],
+    buckets: &[ListedBucket],
     next_token: Option<&str>,
     out: &mut Vec<u8>,
 ) {

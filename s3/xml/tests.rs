@@ -8,8 +8,7 @@ use raft::state::catalog::list::{
     Listed, ListedObject, ListedVersion, Page, PartsPage, VersionMarker,
 };
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, ListedFields, PartRecord, UploadRecord, VersionKind,
-    VersionRecord,
+    BlobRecord, Bytes16, ListedFields, PartRecord, UploadRecord, VersionKind, VersionRecord,
 };
 
 use super::list::{Continuation, ListEcho};
@@ -68,10 +67,10 @@ fn object(key: &str, checksum: Option<ChecksumSpec>) -> Listed<ListedObject> {
 
 #[test]
 fn buckets_are_listed_and_located() {
-    let bucket = BucketRecord {
+    let bucket = raft::state::catalog::list::ListedBucket {
         name: "b".into(),
         created_ms: 1,
-        ..BucketRecord::default()
+        policy_matches: false,
     };
     assert_eq!(
         inner("ListAllMyBucketsResult", |out| list::buckets(

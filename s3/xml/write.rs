@@ -201,6 +201,12 @@ pub fn escape(text: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(&bytes[copied_up_to..]);
 }
 
+/// Returns the most bytes that [`escape`] can turn `text` into. The longest entity, `&quot;`, has six.
+pub fn escaped_bytes_max(text: &str) -> usize {
+    let is_escaped = |byte: &u8| matches!(byte, ..0x20 | b'&' | b'<' | b'>' | b'"');
+    text.len() + 5 * text.bytes().filter(is_escaped).count()
+}
+
 /// U+FFFD, the replacement character.
 const REPLACEMENT: &[u8] = "\u{fffd}".as_bytes();
 

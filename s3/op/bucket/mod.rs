@@ -24,7 +24,9 @@ use crate::error::{Code, S3Result};
 use crate::iam::OWNER;
 use crate::iam::access::arn;
 use crate::iam::acl::Acl;
+use crate::limits::LIST_KEYS_MAX;
 use crate::pipeline::commit::ATTEMPTS_MAX;
+use crate::pipeline::listing::Listing;
 use crate::pipeline::write_checks::authorise_settings;
 use crate::pipeline::{Exchange, import, no_such_bucket, outcome, xml_body};
 use crate::xml;
@@ -125,6 +127,9 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
+
+    // The delete scans the bucket, and holds a page of its uploads.
+    let _listing = Listing::admit(ex, LIST_KEYS_MAX).await?;
     let admission = &ex.service.admission;
     let _in_flight = admission
         .admit_command_bytes(ex.share(), ex.bucket_bytes())

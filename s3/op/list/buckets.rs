@@ -3,7 +3,7 @@
 //! AWS refuses a caller without `s3:ListAllMyBuckets`. As at MinIO, such a caller gets the buckets
 //! that it may use, because many tools begin with this request. A Deny of that action still refuses.
 
-use raft::state::record::BucketRecord;
+use raft::state::catalog::list::ListedBucket;
 
 use super::params::{limit, read_token, write_token};
 use crate::conn::Reply;
@@ -14,6 +14,7 @@ use crate::iam::action::Action;
 use crate::iam::principal::Identity;
 use crate::pipeline::Exchange;
 use crate::pipeline::authorise::Check;
+use crate::pipeline::listing::Listing;
 use crate::xml;
 
 /// The maximum number of buckets per page (AWS, "ListBuckets").
@@ -37,6 +38,8 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let marker = token.map(|token| read_token(&token)).transpose()?;
     let cluster_region = ex.service.region();
     let wants_other_region = region.is_some_and(|region| region != cluster_region);
+
+    let mut listing = Listing::admit(ex, PAGE_MAX).await?;
     let (buckets, has_more) = if wants_other_region {
         (Vec::new(), false)
     } else {
@@ -44,7 +47,9 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         let marker = marker.as_deref().unwrap_or_default();
         let page_size = page_size as usize;
         if ex.decide(&ex.check(Action::LIST_ALL_MY_BUCKETS)).is_allowed {
-            ex.scan(ex.service.metadata.list_buckets(prefix, marker, page_size))
+            let metadata = &ex.service.metadata;
+            metadata
+                .list_buckets(prefix, marker, page_size, None)
                 .await?
         } else {
             list_usable(ex, prefix, marker, page_size).await?
@@ -54,16 +59,18 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(last) if has_more => Some(write_token(&last.name)),
         _ => None,
     };
-    Ok(Reply::xml(|out| {
-        xml::list::buckets(
-            OWNER,
-            prefix.as_deref(),
-            &cluster_region,
-            &buckets,
-            next_token.as_deref(),
-            out,
-        );
-    }))
+
+    let bytes = xml::list::buckets_bytes_max(&cluster_region, &buckets);
+    let mut body = listing.reserve_document(ex, bytes).await?;
+    xml::list::buckets(
+        OWNER,
+        prefix.as_deref(),
+        &cluster_region,
+        &buckets,
+        next_token.as_deref(),
+        &mut body,
+    );
+    Ok(listing.reply(body))
 }
 
 /// Returns a page of the buckets that the caller may use, and whether there are more of those.
@@ -72,20 +79,21 @@ async fn list_usable(
     prefix: &str,
     marker: &str,
     page_size: usize,
-) -> S3Result<(Vec<BucketRecord>, bool)> {
+) -> S3Result<(Vec<ListedBucket>, bool)> {
+    // This is how the caller's ARN ends in a policy.
     let principal_end = format!("/{}\"", ex.access.principal.name().unwrap_or_default());
     let mut usable = Vec::new();
     let mut marker = marker.to_owned();
     loop {
-        let scan = ex
+        let (buckets, has_more) = ex
             .service
             .metadata
-            .list_buckets(prefix, &marker, SCAN_BUCKETS);
-        let (buckets, has_more) = ex.scan(scan).await?;
+            .list_buckets(prefix, &marker, SCAN_BUCKETS, Some(&principal_end))
+            .await?;
         for bucket in buckets {
             engine::io::yield_if_needed().await;
             marker.clone_from(&bucket.name);
-            if !may_use(ex, &bucket, &principal_end).await? {
+            if !may_use(ex, &bucket).await? {
                 continue;
             }
             if usable.len() == page_size {
@@ -100,18 +108,10 @@ async fn list_usable(
 }
 
 /// Whether the caller may list some part of a bucket or ask for its location, or has rights on its
-/// objects by name. `principal_end` is the end of the caller's ARN in a policy.
-async fn may_use(
-    ex: &Exchange<'_, '_>,
-    bucket: &BucketRecord,
-    principal_end: &str,
-) -> S3Result<bool> {
+/// objects by name.
+async fn may_use(ex: &Exchange<'_, '_>, bucket: &ListedBucket) -> S3Result<bool> {
     // Parsing the policies of all buckets would take long, so only those that may name the caller count.
-    let loaded = if bucket
-        .policy
-        .as_ref()
-        .is_some_and(|text| text.contains(principal_end))
-    {
+    let loaded = if bucket.policy_matches {
         ex.service.load_bucket(&bucket.name).await?
     } else {
         None

@@ -2,12 +2,16 @@
 
 use std::borrow::Cow;
 
+use raft::state::catalog::list::ListedObject;
+use raft::state::record::VersionRecord;
+
 use super::metadata::prepare_objects;
 use super::params::{ListRequest, asks_for_restore_status, flag, read_token, write_token};
 use crate::conn::Reply;
 use crate::error::S3Result;
 use crate::iam::OWNER;
 use crate::pipeline::Exchange;
+use crate::pipeline::listing::Listing;
 use crate::xml::list;
 
 /// Handles ListObjects.
@@ -16,7 +20,7 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = ListRequest::parse(&query, "max-keys")?;
     let marker = query.get("marker")?.unwrap_or_default();
     let bucket = ex.existing_bucket().await?;
-    let _permit = ex.admit_scan().await?;
+    let mut listing = Listing::admit(ex, request.max).await?;
     let page = ex
         .list_objects(request.query(bucket, &marker), false)
         .await?;
@@ -25,9 +29,11 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         has_restore_status: asks_for_restore_status(ex.head),
         ..request.echo(ex.requested_bucket()?)
     };
-    let mut body = Vec::new();
+
+    let bytes = list::entries_bytes_max(echo, &page.entries, key_and_record);
+    let mut body = listing.reserve_document(ex, bytes).await?;
     list::objects_v1(echo, &marker, &page, OWNER, &mut body).await;
-    Ok(Reply::document(body))
+    Ok(listing.reply(body))
 }
 
 /// Handles ListObjectsV2.
@@ -43,7 +49,7 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => start_after.clone().unwrap_or_default(),
     };
     let bucket = ex.existing_bucket().await?;
-    let _permit = ex.admit_scan().await?;
+    let mut listing = Listing::admit(ex, request.max).await?;
     let list_query = request.query(bucket, &marker);
     let mut page = ex.list_objects(list_query, has_metadata).await?;
     if has_metadata {
@@ -59,7 +65,13 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         has_restore_status: asks_for_restore_status(ex.head),
         ..request.echo(ex.requested_bucket()?)
     };
-    let mut body = Vec::new();
+
+    let bytes = list::entries_bytes_max(echo, &page.entries, key_and_record);
+    let mut body = listing.reserve_document(ex, bytes).await?;
     list::objects_v2(echo, continuation, &page.entries, owner, &mut body).await;
-    Ok(Reply::document(body))
+    Ok(listing.reply(body))
+}
+
+fn key_and_record(object: &ListedObject) -> (&str, Option<&VersionRecord>) {
+    (&object.key, object.record.as_deref())
 }

@@ -17,7 +17,7 @@ pub(crate) struct ListRequest<'a> {
     prefix: Cow<'a, str>,
     delimiter: Option<Cow<'a, str>>,
     /// The maximum number of entries per page.
-    max: u32,
+    pub(crate) max: u32,
     /// `encoding-type=url` was requested.
     is_url_encoded: bool,
 }

@@ -8,9 +8,10 @@ use crate::error::{Code, S3Result};
 use crate::iam::OWNER;
 use crate::limits::LIST_KEYS_MAX;
 use crate::op::multipart::{missing_upload, upload_id};
+use crate::pipeline::listing::Listing;
 use crate::pipeline::{Exchange, expiry};
 use crate::request::encryption;
-use crate::xml::multipart;
+use crate::xml::{list, multipart};
 
 /// Handles ListMultipartUploads.
 pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -31,7 +32,7 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
-    let _permit = ex.admit_scan().await?;
+    let mut listing = Listing::admit(ex, request.max).await?;
     let page = metadata
         .list_uploads(request.query(bucket, &key_marker), after_upload)
         .await?;
@@ -40,9 +41,12 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         key_marker.as_ref(),
         id_marker.as_deref().unwrap_or_default(),
     );
-    let mut body = Vec::new();
-    multipart::uploads(request.echo(bucket), markers, &page, OWNER, &mut body).await;
-    Ok(Reply::document(body))
+
+    let echo = request.echo(bucket);
+    let bytes = list::entries_bytes_max(echo, &page.entries, |upload| (&upload.key, None));
+    let mut body = listing.reserve_document(ex, bytes).await?;
+    multipart::uploads(echo, markers, &page, OWNER, &mut body).await;
+    Ok(listing.reply(body))
 }
 
 /// Handles ListParts.

@@ -13,6 +13,7 @@ use crate::iam::OWNER;
 use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::pipeline::Exchange;
+use crate::pipeline::listing::Listing;
 use crate::pipeline::lookup::parse_version_id;
 use crate::xml::list;
 
@@ -33,7 +34,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let has_metadata = flag(&query, crate::METADATA_PARAMETER)?;
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
-    let _permit = ex.admit_scan().await?;
+    let mut listing = Listing::admit(ex, request.max).await?;
     let mut page = metadata
         .list_versions(request.query(bucket, &key_marker), after_version)
         .await?;
@@ -53,9 +54,14 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         has_restore_status: asks_for_restore_status(ex.head),
         ..request.echo(bucket)
     };
-    let mut body = Vec::new();
+
+    let shows_records = has_metadata || has_tags;
+    let bytes = list::entries_bytes_max(echo, &page.entries, |listed| {
+        (&listed.key, shows_records.then_some(&listed.version))
+    });
+    let mut body = listing.reserve_document(ex, bytes).await?;
     list::versions(echo, markers, &page, OWNER, &mut body).await;
-    Ok(Reply::document(body))
+    Ok(listing.reply(body))
 }
 
 /// Whether the caller may read the tags and the lock of every version on a page. Only a caller who may replicate is given that

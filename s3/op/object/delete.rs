@@ -22,6 +22,7 @@ use crate::request::object_lock::{BYPASS, asks_to_bypass};
 use crate::service::audit::ListedDelete;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
+use crate::xml::write::escaped_bytes_max;
 
 /// The maximum length of a version id or an ETag in a DeleteObjects request, in bytes. Valid ids
 /// and ETags are never longer.
@@ -187,12 +188,7 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 fn result_bytes(object: &DeleteObject) -> usize {
     const MARKUP_BYTES: usize = 256;
     let version_id = object.version_id.as_deref().unwrap_or_default();
-    // The longest entity, `&quot;`, has six bytes.
-    let echoed = object.key.bytes().chain(version_id.bytes());
-    let escaped_bytes: usize = echoed
-        .map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 })
-        .sum();
-    MARKUP_BYTES + escaped_bytes
+    MARKUP_BYTES + escaped_bytes_max(&object.key) + escaped_bytes_max(version_id)
 }
 
 /// Treats an empty version id as none if the bucket was never versioned, where it can only mean the
@@ -259,31 +255,50 @@ async fn delete_remaining(
     // The caller and the policies change only between two attempts.
     let cache = ConditionCache::default();
     let mut tasks = Vec::with_capacity(objects.len());
+    let service = ex.service;
+    let share = ex.share();
+    let mut overload = None;
+
     for (object, result) in objects.iter().zip(results) {
         if result.is_some() {
             continue;
         }
-        let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
-        match command_for_entry(ex, object, bypasses_governance, &cache) {
-            Ok(command) => {
-                let service = ex.service.clone();
-                let share = ex.share();
-                let cancellation = ex.body.wire().cancellation();
-                let task = io::spawn(async move {
-                    let _permit = permit;
-                    let _in_flight = service.admission.admit_command(share, &command).await?;
-                    service
-                        .metadata
-                        .commit_cancellable(command, cancellation)
-                        .await
-                        .map_err(S3Error::from)
-                });
-                tasks.push((result, task));
-            }
-            Err(error) => *result = Some(Err(error)),
-        }
         io::yield_if_needed().await;
+
+        let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
+        let command = match command_for_entry(ex, object, bypasses_governance, &cache) {
+            Ok(command) => command,
+            Err(error) => {
+                *result = Some(Err(error));
+                continue;
+            }
+        };
+
+        // A task begins only once its command is admitted, so that waiting requests hold no memory for tasks. After one
+        // timeout, the remaining objects do not wait for their own.
+        let admitted = match overload.take() {
+            Some(error) => Err(error),
+            None => {
+                let admitted = pin!(service.admission.admit_command(share, &command));
+                ex.wait_for_commit(admitted).await
+            }
+        };
+        let Ok(in_flight) = admitted else {
+            overload = admitted.err();
+            *result = overload.clone().map(Err);
+            continue;
+        };
+
+        let metadata = service.metadata.clone();
+        let cancellation = ex.body.wire().cancellation();
+        let task = io::spawn(async move {
+            let _permits = (permit, in_flight);
+            let committed = metadata.commit_cancellable(command, cancellation);
+            committed.await.map_err(S3Error::from)
+        });
+        tasks.push((result, task));
     }
+
     for (result, task) in tasks {
         let committed = ex.wait_for_commit(pin!(task)).await;
         *result = match committed.ok_or(Code::InternalError)? {

@@ -6,6 +6,7 @@
 //!   counts as one entry of the page.
 //! - A marker equal to a common prefix, or inside it, skips the whole common prefix.
 //! - A page is marked as truncated only if at least one more entry exists.
+//! - A page may have fewer entries than were asked for, because it ends at [`PAGE_BYTES_MAX`].
 //!
 //! Within a common prefix that is already listed, the scan steps over the first few rows and seeks past the rest.
 //!
@@ -20,13 +21,14 @@ use std::ops::ControlFlow;
 
 use crate::Result;
 use crate::error::corrupt;
-use crate::limits::STEPS_BEFORE_SEEK;
+use crate::limits::{PAGE_BYTES_MAX, STEPS_BEFORE_SEEK};
 use crate::state::command::Selector;
 use crate::state::key::{self, Name};
 use crate::state::kv::{Reader, ScanBudget};
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, ListedFields, PartRecord, Record, UploadRecord, VersionRecord,
+    BucketRecord, Bytes16, ListedFields, ObjectHeaders, PartRecord, Record, Tags, UploadRecord,
+    VersionRecord,
 };
 
 /// The parameters of a listing of a bucket's keys.
@@ -82,6 +84,44 @@ pub struct ListedVersion {
     pub is_latest: bool,
 }
 
+/// A bucket in a listing, without its settings, which can take hundreds of KiB.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ListedBucket {
+    /// The bucket's name.
+    pub name: String,
+    /// When it was created, milliseconds since 1970.
+    pub created_ms: u64,
+    /// Whether its policy contains the text that the listing looks for.
+    pub policy_matches: bool,
+}
+
+/// The fields of a [`BucketRecord`] that a listing needs. Decoding a `b/` row as this skips the others.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct BucketFields {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(uint64, tag = "2")]
+    created_ms: u64,
+    #[prost(string, tag = "9")]
+    policy: String,
+}
+
+impl Record for BucketFields {
+    const NAME: &'static str = BucketRecord::NAME;
+}
+
+impl ListedBucket {
+    /// Decodes the value of a `b/` row, and looks for `policy_text` in its policy.
+    pub(crate) fn from_row(value: &[u8], policy_text: Option<&str>) -> Result<ListedBucket> {
+        let fields = BucketFields::from_row(value)?;
+        Ok(ListedBucket {
+            name: fields.name,
+            created_ms: fields.created_ms,
+            policy_matches: policy_text.is_some_and(|text| fields.policy.contains(text)),
+        })
+    }
+}
+
 /// Where in a key's version list a page starts (exclusive).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionMarker {
@@ -94,6 +134,8 @@ pub enum VersionMarker {
 /// The state of an unfinished page between two chunks of a scan.
 pub struct Cursor<T> {
     entries: Vec<T>,
+    /// About how much memory the entries take.
+    page_bytes: usize,
     /// The row at which the next chunk starts.
     resume: Option<Vec<u8>>,
     /// The budget of each chunk.
@@ -104,6 +146,7 @@ impl<T> Default for Cursor<T> {
     fn default() -> Self {
         Self {
             entries: Vec::new(),
+            page_bytes: 0,
             resume: None,
             budget: ScanBudget::default(),
         }
@@ -178,11 +221,17 @@ fn current_objects(
         if version.is_delete_marker() {
             return Ok(RowAction::Skip { same_tail: 0 });
         }
-        Ok(RowAction::Take(ListedObject {
+
+        let record = record_of(value)?;
+        let bytes = record.as_deref().map_or(0, |record| {
+            size_of_val(record) + heap_bytes(value, record.headers.as_ref(), record.tags.as_ref())
+        });
+        let object = ListedObject {
             key: key.to_owned(),
             version,
-            record: record_of(value)?,
-        }))
+            record,
+        };
+        Ok(RowAction::Take(object, bytes))
     })?;
     let Some((entries, truncated)) = page else {
         return Ok(None);
@@ -216,11 +265,13 @@ pub fn versions(
     let page = scan.run(reader, cursor, start, |key, older, value| {
         ends_inside_key = !older.is_empty();
         let version = VersionRecord::from_row(value)?;
-        Ok(RowAction::Take(ListedVersion {
+        let bytes = heap_bytes(value, version.headers.as_ref(), version.tags.as_ref());
+        let listed = ListedVersion {
             key: key.to_owned(),
             version,
             is_latest: older.is_empty(),
-        }))
+        };
+        Ok(RowAction::Take(listed, bytes))
     })?;
     let Some((entries, truncated)) = page else {
         return Ok(None);
@@ -244,6 +295,15 @@ pub fn versions(
         Listed::CommonPrefix(common) => (common.clone(), None),
     });
     Ok(Some(Page { entries, next }))
+}
+
+/// Returns about how much memory the strings and lists of a record take, once its row's `value` is decoded.
+fn heap_bytes(value: &[u8], headers: Option<&ObjectHeaders>, tags: Option<&Tags>) -> usize {
+    const PAIR_BYTES: usize = 64;
+
+    let metadata_pairs = headers.map_or(0, |headers| headers.user_metadata.len());
+    let tag_pairs = tags.map_or(0, |tags| tags.all.len());
+    value.len() + PAIR_BYTES * (metadata_pairs + tag_pairs)
 }
 
 /// Returns the entry after which the next page starts; `None` if this page is the last.
@@ -290,7 +350,11 @@ pub fn uploads(
         _ => scan.after_marker(),
     };
     let page = scan.run(reader, cursor, start, |_, tail, value| match tail.len() {
-        16 => Ok(RowAction::Take(UploadRecord::from_row(value)?)),
+        16 => {
+            let upload = UploadRecord::from_row(value)?;
+            let bytes = heap_bytes(value, upload.headers.as_ref(), upload.tags.as_ref());
+            Ok(RowAction::Take(upload, bytes))
+        }
         // Skip the upload's parts; there may be ten thousand.
         18 => Ok(RowAction::Skip { same_tail: 16 }),
         _ => Err(corrupt("row key", "not the key of an upload or a part")),
@@ -342,14 +406,16 @@ pub fn parts(
     Ok(Some(page))
 }
 
-/// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more.
-pub fn buckets(
+/// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more. `decode` turns the
+/// value of a row into an entry.
+pub fn buckets<T>(
     reader: &impl Reader,
     prefix: &str,
     marker: &str,
     max: usize,
-    cursor: &mut Cursor<BucketRecord>,
-) -> Result<Option<(Vec<BucketRecord>, bool)>> {
+    cursor: &mut Cursor<T>,
+    decode: impl Fn(&[u8]) -> Result<T>,
+) -> Result<Option<(Vec<T>, bool)>> {
     let buckets = &mut cursor.entries;
     let mut budget = cursor.budget;
     let mut truncated = false;
@@ -374,7 +440,7 @@ pub fn buckets(
                     truncated = true;
                     return Ok(ControlFlow::Break(()));
                 }
-                buckets.push(BucketRecord::from_row(value)?);
+                buckets.push(decode(value)?);
                 Ok(ControlFlow::Continue(()))
             },
         )?;
@@ -387,8 +453,8 @@ pub fn buckets(
 
 /// What to do with a row.
 enum RowAction<T> {
-    /// List the row as an entry.
-    Take(T),
+    /// List the row as an entry, which owns this many bytes of memory besides its key.
+    Take(T, usize),
     /// Skip the row, and all rows that share its object key and the first `same_tail` bytes after that key.
     Skip { same_tail: usize },
 }
@@ -469,20 +535,23 @@ impl BucketScan<'_> {
                 if let Some(len) = group.filter(|len| common == key[..*len]) {
                     return Ok(skip(&row[..key_offset + len]));
                 }
-                let entry = match (on_row(key, tail, value)?, group) {
-                    (RowAction::Take(_), Some(len)) => Listed::CommonPrefix(key[..len].to_owned()),
-                    (RowAction::Take(entry), None) => Listed::Row(entry),
+                let (entry, bytes) = match (on_row(key, tail, value)?, group) {
+                    (RowAction::Take(..), Some(len)) => {
+                        (Listed::CommonPrefix(key[..len].to_owned()), 0)
+                    }
+                    (RowAction::Take(entry, bytes), None) => (Listed::Row(entry), bytes),
                     (RowAction::Skip { same_tail }, _) => {
                         return Ok(skip(&row[..key_offset + key.len() + 1 + same_tail]));
                     }
                 };
-                if entries.len() == max {
+                if entries.len() == max || cursor.page_bytes >= PAGE_BYTES_MAX {
                     truncated = true;
                     return Ok(ControlFlow::Break(()));
                 }
                 if let Listed::CommonPrefix(new) = &entry {
                     common.clone_from(new);
                 }
+                cursor.page_bytes += size_of_val(&entry) + key.len() + bytes;
                 entries.push(entry);
                 skipped.set(0);
                 Ok(ControlFlow::Continue(()))

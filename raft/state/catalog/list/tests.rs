@@ -496,8 +496,12 @@ fn buckets_are_listed_by_name() {
     }
     kv.write(batch).unwrap();
     let list = |prefix, marker, max| {
-        let (found, more) =
-            run_to_end(|cursor| buckets(&kv.snapshot(), prefix, marker, max, cursor)).unwrap();
+        let (found, more) = run_to_end(|cursor| {
+            buckets(&kv.snapshot(), prefix, marker, max, cursor, |row| {
+                ListedBucket::from_row(row, None)
+            })
+        })
+        .unwrap();
         (
             found
                 .into_iter()
@@ -556,10 +560,12 @@ fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
             .unwrap()
             .entries
             .len(),
-        run_to_end(|at| buckets(&reader, "", "", 1, at).inspect(|_| bounded()))
-            .unwrap()
-            .0
-            .len(),
+        run_to_end(|at| {
+            buckets(&reader, "", "", 1, at, BucketRecord::from_row).inspect(|_| bounded())
+        })
+        .unwrap()
+        .0
+        .len(),
     ];
     assert_eq!(found, [1; 4]);
     assert!(
