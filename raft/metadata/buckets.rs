@@ -203,8 +203,7 @@ impl Metadata {
         loop {
             let chunk = move |view: &View<'_>| {
                 let (marker, cursor) = &mut position;
-                let page =
-                    list::buckets(view, "", marker, JOB_BATCH, cursor, BucketRecord::from_row)?;
+                let page = list::buckets(view, "", marker, JOB_BATCH, cursor, decode_bucket)?;
                 let Some((buckets, _)) = page else {
                     return Ok((None, position));
                 };
@@ -276,6 +275,13 @@ fn scan_uncounted_quotas(view: &View<'_>, start: &[u8], end: &[u8]) -> Result<Qu
 /// Returns the first row key after a bucket's usage row.
 fn after_usage_row(bucket: &str) -> Vec<u8> {
     [key::usage(bucket), vec![0]].concat()
+}
+
+/// Returns the record in a `b/` row, and its bytes of memory.
+fn decode_bucket(value: &[u8]) -> Result<(BucketRecord, usize)> {
+    let record = BucketRecord::from_row(value)?;
+    let bytes = record.memory_bytes();
+    Ok((record, bytes))
 }
 
 /// Reads the rows that jobs keep for a bucket.

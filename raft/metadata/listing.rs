@@ -134,7 +134,7 @@ impl Metadata {
         let mut cursor = Cursor::default();
 
         self.scan_store(move |view| {
-            let decode = |value: &[u8]| ListedBucket::from_row(value, policy_text.as_deref());
+            let decode = |value: &[u8]| ListedBucket::decode(value, policy_text.as_deref());
             list::buckets(view, &prefix, &marker, max, &mut cursor, decode)
         })
         .await

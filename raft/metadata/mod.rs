@@ -193,9 +193,7 @@ impl MetadataInit {
             loaded: Event::new(),
             shards: shards.clone(),
             rows: RefCell::new(Cache::new(init.cache_bytes, weigh_version)),
-            buckets: RefCell::new(Cache::new(BUCKET_CACHE_BYTES, |bucket| {
-                size_of::<BucketRecord>() + prost::Message::encoded_len(bucket)
-            })),
+            buckets: RefCell::new(Cache::new(BUCKET_CACHE_BYTES, BucketRecord::memory_bytes)),
             buckets_version: Cell::new(0),
             replicated: changes::ReplicatedCache::default(),
             keys: KeyTable::default(),

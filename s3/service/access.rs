@@ -199,7 +199,7 @@ impl Service {
             .and_then(|cached_bucket| cached_bucket.policy)
             .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
         // An estimate: a parsed policy is several times as large as its text.
-        let bytes = 8 * text.len() + prost::Message::encoded_len(&*record);
+        let bytes = 8 * text.len() + record.memory_bytes();
         let loaded = LoadedBucket {
             record,
             policy: Some(policy),

@@ -51,6 +51,8 @@ use crate::{Error, Result};
 /// Maximum number of cached buckets. A full cache is cleared, so a cluster with more active buckets pays one extra read
 /// per command.
 pub(super) const CACHED_BUCKETS: usize = 4096;
+/// The cache is also cleared once its buckets take this much memory, bytes. The settings of one can take hundreds of KiB.
+const CACHED_BUCKET_BYTES: usize = 16 << 20;
 
 /// A change that a command made, sent to the cores to update their caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,6 +114,8 @@ pub struct Work {
 #[derive(Default)]
 pub struct Applier {
     pub(super) buckets: BTreeMap<String, Arc<BucketRecord>>,
+    /// The memory that `buckets` takes, bytes.
+    bucket_bytes: usize,
     /// The latest incarnation of each node that has proposed a command.
     pub(super) incarnations: BTreeMap<u16, IncarnationRecord>,
     /// The numbers of the members that were not removed; `None` until loaded.
@@ -264,17 +268,20 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     pub(super) fn cache_bucket(&mut self, name: &str, record: Option<Arc<BucketRecord>>) {
-        match record {
-            Some(record) => {
-                if self.applier.buckets.len() >= CACHED_BUCKETS {
-                    self.applier.buckets.clear();
-                }
-                self.applier.buckets.insert(name.to_owned(), record);
-            }
-            None => {
-                self.applier.buckets.remove(name);
-            }
+        let applier = &mut *self.applier;
+        if let Some(old) = applier.buckets.remove(name) {
+            applier.bucket_bytes -= old.memory_bytes();
         }
+        let Some(record) = record else {
+            return;
+        };
+
+        if applier.buckets.len() >= CACHED_BUCKETS || applier.bucket_bytes >= CACHED_BUCKET_BYTES {
+            applier.buckets.clear();
+            applier.bucket_bytes = 0;
+        }
+        applier.bucket_bytes += record.memory_bytes();
+        applier.buckets.insert(name.to_owned(), record);
     }
 
     /// Whether the cluster has reached a generation at the current entry.

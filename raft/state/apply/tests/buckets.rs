@@ -245,3 +245,23 @@ fn an_upgrade_leaves_room_for_as_many_buckets_as_the_cluster_has() {
         assert!(outcomes.iter().all(|outcome| *outcome == Outcome::Done));
     }
 }
+
+/// Regression: apply kept up to 4,096 buckets in memory, whatever their size.
+#[test]
+fn apply_caches_only_so_many_bytes_of_buckets() {
+    let mut world = World::new();
+    create_numbered(&mut world, 0..20);
+
+    let change = |number| {
+        CommandKind::ChangeBucket(ChangeBucket {
+            name: format!("b{number}"),
+            setting: Some(Setting::Policy("p".repeat(CACHED_BUCKET_BYTES / 18))),
+        })
+    };
+    world.run_all((0..20).map(change).collect());
+
+    let cached = world.applier.buckets.values();
+    let cached_bytes: usize = cached.map(|bucket| bucket.memory_bytes()).sum();
+    assert!(cached_bytes < CACHED_BUCKET_BYTES);
+    assert_eq!(cached_bytes, world.applier.bucket_bytes);
+}

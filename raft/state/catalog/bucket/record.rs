@@ -91,6 +91,21 @@ pub struct BucketRecord {
 }
 
 impl BucketRecord {
+    /// Returns about how much memory the record takes, bytes. Many short rules take ten times as much as their encoding.
+    pub fn memory_bytes(&self) -> usize {
+        let mut bytes = size_of::<BucketRecord>() + prost::Message::encoded_len(self);
+
+        for rule in self.lifecycle.iter().flat_map(|lifecycle| &lifecycle.rules) {
+            bytes += size_of_val(rule) + size_of_val(&rule.tags[..]);
+        }
+        for rule in self.cors().iter().flat_map(|cors| &cors.rules) {
+            let patterns =
+                rule.origins.len() + rule.methods.len() + rule.headers.len() + rule.exposed.len();
+            bytes += size_of_val(rule) + patterns * size_of::<String>();
+        }
+        bytes
+    }
+
     /// Whether the bucket has a window of history.
     pub fn keeps_history(&self) -> bool {
         self.history_window_s > 0

@@ -111,14 +111,17 @@ impl Record for BucketFields {
 }
 
 impl ListedBucket {
-    /// Decodes the value of a `b/` row, and looks for `policy_text` in its policy.
-    pub(crate) fn from_row(value: &[u8], policy_text: Option<&str>) -> Result<ListedBucket> {
+    /// Decodes the value of a `b/` row, and looks for `policy_text` in its policy. Also returns the entry's bytes of memory.
+    pub(crate) fn decode(value: &[u8], policy_text: Option<&str>) -> Result<(ListedBucket, usize)> {
         let fields = BucketFields::from_row(value)?;
-        Ok(ListedBucket {
+        let bytes = size_of::<ListedBucket>() + fields.name.len();
+
+        let bucket = ListedBucket {
             name: fields.name,
             created_ms: fields.created_ms,
             policy_matches: policy_text.is_some_and(|text| fields.policy.contains(text)),
-        })
+        };
+        Ok((bucket, bytes))
     }
 }
 
@@ -407,14 +410,14 @@ pub fn parts(
 }
 
 /// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more. `decode` turns the
-/// value of a row into an entry.
+/// value of a row into an entry, and the bytes with which that counts towards [`PAGE_BYTES_MAX`].
 pub fn buckets<T>(
     reader: &impl Reader,
     prefix: &str,
     marker: &str,
     max: usize,
     cursor: &mut Cursor<T>,
-    decode: impl Fn(&[u8]) -> Result<T>,
+    decode: impl Fn(&[u8]) -> Result<(T, usize)>,
 ) -> Result<Option<(Vec<T>, bool)>> {
     let buckets = &mut cursor.entries;
     let mut budget = cursor.budget;
@@ -436,11 +439,13 @@ pub fn buckets<T>(
             &start,
             &key::prefix_end(&first_row),
             &mut |_, value| {
-                if buckets.len() == max {
+                if buckets.len() == max || cursor.page_bytes >= PAGE_BYTES_MAX {
                     truncated = true;
                     return Ok(ControlFlow::Break(()));
                 }
-                buckets.push(decode(value)?);
+                let (entry, bytes) = decode(value)?;
+                cursor.page_bytes += bytes;
+                buckets.push(entry);
                 Ok(ControlFlow::Continue(()))
             },
         )?;

@@ -498,7 +498,7 @@ fn buckets_are_listed_by_name() {
     let list = |prefix, marker, max| {
         let (found, more) = run_to_end(|cursor| {
             buckets(&kv.snapshot(), prefix, marker, max, cursor, |row| {
-                ListedBucket::from_row(row, None)
+                ListedBucket::decode(row, None)
             })
         })
         .unwrap();
@@ -561,7 +561,10 @@ fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
             .entries
             .len(),
         run_to_end(|at| {
-            buckets(&reader, "", "", 1, at, BucketRecord::from_row).inspect(|_| bounded())
+            buckets(&reader, "", "", 1, at, |row| {
+                ListedBucket::decode(row, None)
+            })
+            .inspect(|_| bounded())
         })
         .unwrap()
         .0
