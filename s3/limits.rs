@@ -122,6 +122,9 @@ pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// than the small commands of all requests in progress, so only large commands and DeleteObjects
 /// wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
+/// A command of a DeleteObjects counts as at least this many bytes, so that a key can have no more
+/// of them in flight than of PUTs.
+pub const LISTED_DELETE_BYTES_MIN: usize = COMMAND_BYTES_IN_FLIGHT / WORKING_REQUESTS;
 /// A command that ends an upload counts as at least this many bytes, because it may delete 10,000 parts that it does not list.
 /// That limits the work that a key can queue before its [debt](raft::consensus::debts) is known.
 pub const END_OF_UPLOAD_BYTES_MIN: usize = COMMAND_BYTES_IN_FLIGHT / 16;

@@ -10,7 +10,9 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::action::Action;
 use crate::iam::context::ConditionCache;
-use crate::limits::{DELETE_CONCURRENCY, UNCHARGED_REPLY_BYTES, XML_BODY_BYTES_MAX};
+use crate::limits::{
+    DELETE_CONCURRENCY, LISTED_DELETE_BYTES_MIN, UNCHARGED_REPLY_BYTES, XML_BODY_BYTES_MAX,
+};
 use crate::pipeline::authorise::Check;
 use crate::pipeline::commit::ATTEMPTS_MAX;
 use crate::pipeline::context::Details;
@@ -279,7 +281,8 @@ async fn delete_remaining(
         let admitted = match overload.take() {
             Some(error) => Err(error),
             None => {
-                let admitted = pin!(service.admission.admit_command(share, &command));
+                let bytes = command.encoded_len().max(LISTED_DELETE_BYTES_MIN);
+                let admitted = pin!(service.admission.admit_command_bytes(share, bytes));
                 ex.wait_for_commit(admitted).await
             }
         };
