@@ -254,6 +254,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     check(&request)?;
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
+
     let TuneRequest {
         repair_rate,
         scrub_rate,
@@ -281,6 +282,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     } else {
         Some(default_cors::rules(&origins).map_err(|why| ErrorCode::InvalidRequest.with(why))?)
     };
+
     let member = node.as_ref().map(|text| admin.member(text)).transpose()?;
     if let Some(member) = &member
         && !confirmed
@@ -290,6 +292,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     if drive_classes == Some(true) && !confirmed {
         check_drive_classes(admin)?;
     }
+
     if trust_clock {
         resume_lifecycle(admin).await?;
     }
@@ -308,6 +311,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
             other => return Err(unexpected(&other)),
         }
     }
+
     let change = ChangeSettings {
         repair_rate,
         scrub_rate,
@@ -332,12 +336,18 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         // A request reads this setting before its read barrier.
         admin.metadata.wait_for_cores().await?;
     }
+
     let labels = match node {
         Some(text) => Some(labels_of(admin.member(&text)?)),
         None => None,
     };
+    Ok(current_settings(admin, labels))
+}
+
+/// Reports the settings of the cluster, with the `labels` of one node.
+fn current_settings(admin: &Admin, labels: Option<Labels>) -> Settings {
     let settings = admin.metadata.settings();
-    Ok(Settings {
+    Settings {
         repair_rate: admin.repair.limiter.rate(),
         is_repair_rate_set: settings.repair_rate > 0,
         scrub_rate: settings.scrub_rate(),
@@ -354,7 +364,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         audit_limit_bytes: Some(settings.audit_limit()),
         bucket_limit: Some(settings.bucket_limit()),
         node: labels,
-    })
+    }
 }
 
 fn labels_of(Member { record, .. }: Member) -> Labels {
