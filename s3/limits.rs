@@ -58,6 +58,11 @@ pub const LINGER: Duration = Duration::from_secs(5);
 
 /// Largest body of one PUT or one part, in bytes.
 pub const OBJECT_PUT_BYTES_MAX: u64 = 5 << 30;
+/// A body of up to this size is checked against its quotas only at its commit, bytes. The limits on requests bound how many
+/// there are.
+pub const UNRESERVED_BYTES_MAX: u64 = if cfg!(sim) { 2 << 10 } else { 1 << 20 };
+/// Even under a smaller quota, a node receives this many bytes at once, so that a client can send several parts in parallel.
+pub const UPLOADING_BYTES_MIN: u64 = 64 << 20;
 /// Smallest part except the last, in bytes.
 pub const PART_BYTES_MIN: u64 = raft::limits::MIN_PART_BYTES;
 /// Highest part number.

@@ -63,7 +63,7 @@ pub(crate) struct Access {
     /// The open upload that the request completes.
     pub(crate) upload: Option<Box<UploadRecord>>,
     /// What the request's new blob may take of its quotas, if the blob is large.
-    pub(crate) reservation: Option<Box<super::quota::Reservation>>,
+    pub(crate) reservation: Option<Box<crate::service::upload_ledger::Reservation>>,
     /// When the request was last authorised.
     pub(crate) authorised_at: Option<Instant>,
     /// When the request was last authorised, in milliseconds since 1970; `None` if it was

@@ -15,7 +15,7 @@ pub(crate) mod listing;
 pub(crate) mod lookup;
 pub(crate) mod minio_keys;
 pub(crate) mod outcome;
-pub(crate) mod quota;
+mod quota;
 pub(crate) mod receive;
 pub(crate) mod replication;
 pub(crate) mod targets;

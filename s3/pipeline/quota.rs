@@ -1,81 +1,24 @@
 //! Checks a large upload against its quotas while its bytes are written, and so before apply makes the final check.
 //!
 //! Apply counts an object only at its commit. Without this module, a key with a small quota could fill the drives with
-//! uploads that it never finishes. On each node, the large uploads in progress under one quota together take at most the
-//! size of that quota, or [`UPLOADING_BYTES_MIN`] if that is more. A further one is told to retry.
+//! uploads that it never finishes.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-use parking_lot::Mutex;
 use raft::metadata::KeyQuota;
 use raft::state::record::{Usage, Versioning};
 
 use super::Exchange;
 use crate::error::{Code, S3Result};
+use crate::limits::UNRESERVED_BYTES_MAX;
+use crate::service::upload_ledger::Reservation;
 
-/// A body of up to this size is checked only at its commit, bytes. The limits on requests bound how many there are.
-const UNRESERVED_BYTES_MAX: u64 = if cfg!(sim) { 2 << 10 } else { 1 << 20 };
-/// Even under a smaller quota, this many bytes may be in progress, so that a client can send several parts at once.
-const UPLOADING_BYTES_MIN: u64 = 64 << 20;
 /// A body of unknown length reserves this much more whenever it outgrows its reservation, bytes.
 const STEP_BYTES: u64 = 1 << 20;
-
-/// The bytes that a node's uploads in progress have reserved, by the name of their quota.
-#[derive(Default)]
-pub struct UploadLedger(Mutex<BTreeMap<String, u64>>);
-
-/// The bytes that one request has reserved under each of its quotas. They are released when the request ends.
-pub(crate) struct Reservation {
-    ledger: Arc<UploadLedger>,
-    quotas: Vec<KeyQuota>,
-    bytes: u64,
-}
-
-impl Reservation {
-    /// Raises the reservation to `bytes`. Returns false if other uploads leave no room for that.
-    fn raise_to(&mut self, bytes: u64) -> bool {
-        if self.quotas.is_empty() {
-            self.bytes = u64::MAX;
-            return true;
-        }
-
-        let mut reserved = self.ledger.0.lock();
-        let has_room = |quota: &KeyQuota| {
-            let of_others = reserved.get(&quota.name).map_or(0, |all| all - self.bytes);
-            of_others == 0 || of_others + bytes <= quota.quota.bytes.max(UPLOADING_BYTES_MIN)
-        };
-        if !self.quotas.iter().all(has_room) {
-            return false;
-        }
-
-        for quota in &self.quotas {
-            *reserved.entry(quota.name.clone()).or_default() += bytes - self.bytes;
-        }
-        self.bytes = bytes;
-        true
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        for quota in &self.quotas {
-            let mut reserved = self.ledger.0.lock();
-            if let Some(bytes) = reserved.get_mut(&quota.name) {
-                *bytes -= self.bytes;
-                if *bytes == 0 {
-                    reserved.remove(&quota.name);
-                }
-            }
-        }
-    }
-}
 
 impl Exchange<'_, '_> {
     /// Whether [`Exchange::reserve_quota`] must be called before the request's new blob grows to `bytes`.
     pub(crate) fn needs_reservation(&self, bytes: u64) -> bool {
         let reservation = self.access.reservation.as_ref();
-        bytes > reservation.map_or(UNRESERVED_BYTES_MAX, |it| it.bytes)
+        bytes > reservation.map_or(UNRESERVED_BYTES_MAX, |it| it.bytes())
     }
 
     /// Reserves room for a new blob of at least `bytes`, until the request ends.
@@ -85,15 +28,14 @@ impl Exchange<'_, '_> {
     pub(crate) async fn reserve_quota(&mut self, bytes: u64) -> S3Result<()> {
         let mut reservation = match self.access.reservation.take() {
             Some(reservation) => reservation,
-            None => Box::new(Reservation {
-                ledger: self.service.upload_ledger.clone(),
-                quotas: self.byte_quotas().await?,
-                bytes: 0,
-            }),
+            None => {
+                let ledger = self.service.upload_ledger.clone();
+                Box::new(Reservation::new(ledger, self.byte_quotas().await?))
+            }
         };
 
         // This node may not have seen a deletion or a higher quota yet, so look again before refusing.
-        if !allow(&reservation.quotas, bytes) {
+        if !allow(reservation.quotas(), bytes) {
             self.service.metadata.read_barrier().await?;
             let replaced_bytes = self.replaceable_bytes().await?;
             let quotas = self.byte_quotas().await?;

@@ -12,6 +12,7 @@ pub mod health;
 pub(crate) mod scheduler;
 pub mod stages;
 pub mod traffic;
+pub(crate) mod upload_ledger;
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -37,6 +38,7 @@ use health::{HealthPath, Probe};
 use raft::Metadata;
 use raft::state::record::{BucketRecord, ReplicationRule, TargetRecord};
 use stages::StageTimes;
+pub use upload_ledger::UploadLedger;
 
 use crate::accept::{Client, Connections, Throttle};
 pub use crate::accept::{Peer, Port};
@@ -49,7 +51,6 @@ use crate::http::response::DateCache;
 use crate::iam::principal::Principal;
 use crate::minio;
 use crate::operation::Operation;
-pub use crate::pipeline::quota::UploadLedger;
 use crate::route::{Route, bucket_of_host};
 
 /// Returns the current TLS configuration of a port; `None` if the port is plain.

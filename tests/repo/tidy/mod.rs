@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 const FILE_LINES_MAX: usize = 800;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
-const ENGINE_FOR_RAFT: [&str; 14] = [
+const ENGINE_FOR_RAFT: [&str; 15] = [
+    "crypto",
     "io",
     "drives",
     "ids",

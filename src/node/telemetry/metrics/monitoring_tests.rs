@@ -12,6 +12,18 @@ use crate::generated_docs::{assert_current, escape};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
 const NOT_SHOWN: &[(&str, &str)] = &[
+    ("hamster_bucket_delete_markers", PART_OF_A_QUOTA),
+    ("hamster_bucket_metadata_bytes", PART_OF_A_QUOTA),
+    ("hamster_bucket_quota_bytes", PART_OF_A_QUOTA),
+    ("hamster_bucket_quota_objects", PART_OF_A_QUOTA),
+    ("hamster_bucket_uploads", PART_OF_A_QUOTA),
+    ("hamster_prefix_buckets", PART_OF_A_QUOTA),
+    ("hamster_prefix_history_bytes", PART_OF_A_QUOTA),
+    ("hamster_prefix_objects", PART_OF_A_QUOTA),
+    ("hamster_prefix_quota_buckets", PART_OF_A_QUOTA),
+    ("hamster_prefix_quota_bytes", PART_OF_A_QUOTA),
+    ("hamster_prefix_quota_history_bytes", PART_OF_A_QUOTA),
+    ("hamster_prefix_quota_objects", PART_OF_A_QUOTA),
     ("hamster_class_blob_bytes", ONLY_WITH_CLASSES),
     ("hamster_class_room_bytes", ONLY_WITH_CLASSES),
     ("hamster_class_spilled_bytes", ONLY_WITH_CLASSES),
@@ -58,6 +70,8 @@ const NOT_SHOWN: &[(&str, &str)] = &[
         "grows only after crashes and abandoned writes; for reading by hand",
     ),
 ];
+const PART_OF_A_QUOTA: &str =
+    "explains the used ratio of a quota, which is shown; `hamster quota` has it too";
 const ONLY_WITH_CLASSES: &str = "its panel would be empty in a cluster with one class of drives";
 
 /// Labels that Prometheus adds.
