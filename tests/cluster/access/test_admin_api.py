@@ -125,6 +125,8 @@ OPERATE = [
             "start-rewind",
             "cancel-rewind",
             "list-history",
+            "change-prefix-quota",
+            "remove-prefix-quota",
         )
     ),
     ("tune", {"change_log_limit": 2000}),
@@ -143,8 +145,6 @@ OPERATE = [
     ("revoke-key", {}),
     ("change-quota", {"bucket": BUCKET, "bytes": 0}),
     ("change-history", {"bucket": BUCKET, "limit_bytes": 0}),
-    ("change-prefix-quota", {"prefix": "team-*"}),
-    ("remove-prefix-quota", {"prefix": "team-*"}),
 ]
 LOCAL = [
     ("remove", {}),
