@@ -29,6 +29,7 @@ pub mod limits;
 pub mod minio;
 pub mod recovery;
 pub mod startup;
+mod target_secrets;
 pub mod telemetry;
 pub mod text;
 pub mod tls;

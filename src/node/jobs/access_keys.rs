@@ -16,8 +16,8 @@ use s3::auth::secrets::SecretWriter;
 use s3::auth::sigv4::keys::{CredentialTable, Credentials};
 
 use super::{Job, JobError, Next, blocking};
-use crate::changes::destination::TargetSecrets;
 use crate::limits::ISSUER_FETCH_TIMEOUT;
+use crate::target_secrets::TargetSecrets;
 use crate::telemetry::metrics::JobProgress;
 
 /// The interval at which the leader fetches the issuers' keys.
