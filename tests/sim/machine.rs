@@ -530,16 +530,7 @@ impl Machine {
         if self.number == 1 {
             launch.buckets.push(BUCKET.to_owned());
         }
-        // Argon2 would take longer than most runs, so a constant stands for the stretched secret.
-        let secret = Secret::new(sign::SECRET_KEY);
-        let root = RootKey::new(
-            &identity.record.cluster,
-            sign::ACCESS_KEY,
-            &secret,
-            &[3; 32],
-        );
-        let credentials =
-            Credentials::single(sign::ACCESS_KEY, secret).with_root_keys(RootKeys(vec![root]));
+        let credentials = root_credentials(&identity.record.cluster);
         let plan = Plan {
             config: self.config(),
             identity,
@@ -687,4 +678,11 @@ impl Machine {
         self.kill();
         in_order
     }
+}
+
+fn root_credentials(cluster: &[u8]) -> Credentials {
+    // Argon2 would take longer than most runs, so a constant stands for the stretched secret.
+    let secret = Secret::new(sign::SECRET_KEY);
+    let root = RootKey::new(cluster, sign::ACCESS_KEY, &secret, &[3; 32]);
+    Credentials::single(sign::ACCESS_KEY, secret).with_root_keys(RootKeys(vec![root]))
 }
