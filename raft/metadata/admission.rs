@@ -15,7 +15,8 @@ use crate::state::record::{CallerKind, StoredSetting, Versioning};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Admission {
     Always,
-    /// The command adds a little, but may be needed to lock a client out or to clean up after it.
+    /// The command adds a little, or rewrites a row as often as it is repeated. But it may be needed to lock a client out, or to
+    /// clean up after one.
     ForAdministrators,
     Never,
 }
@@ -70,8 +71,8 @@ fn admission_of(command: &CommandKind) -> Admission {
         | Kind::CopyVersion(_)
         | Kind::CopyPart(_)
         | Kind::RewindKeys(_)
-        | Kind::WatchBucket(_)
-        | Kind::ChangeMinioPolicy(_) => Admission::Never,
+        | Kind::WatchBucket(_) => Admission::Never,
+        Kind::ChangeMinioPolicy(_) => Admission::ForAdministrators,
 
         // An empty object or part has no shards that could be left behind.
         Kind::PutVersion(put) if put.version.size == 0 => Admission::Never,
@@ -82,8 +83,8 @@ fn admission_of(command: &CommandKind) -> Admission {
             .as_ref()
             .map_or(Admission::Never, admission_of_setting),
         Kind::ChangeVersion(change) => match &change.change {
-            Some(VersionChange::Grants(0)) => Admission::Always,
-            Some(VersionChange::Tags(tags)) if tags.all.is_empty() => Admission::Always,
+            Some(VersionChange::Grants(0)) => Admission::ForAdministrators,
+            Some(VersionChange::Tags(tags)) if tags.all.is_empty() => Admission::ForAdministrators,
             // A lock must be lifted before its version can be deleted.
             Some(VersionChange::Retention(_) | VersionChange::LegalHold(_)) => {
                 Admission::ForAdministrators
@@ -154,7 +155,7 @@ fn admission_of_setting(setting: &Setting) -> Admission {
     };
 
     match setting {
-        _ if removes_setting => Admission::Always,
+        _ if removes_setting => Admission::ForAdministrators,
         Setting::Policy(_)
         | Setting::PublicAccessBlock(_)
         | Setting::Ownership(_)

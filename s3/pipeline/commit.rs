@@ -174,7 +174,9 @@ impl Exchange<'_, '_> {
     fn records_caller(&self) -> bool {
         let bucket = self.access.bucket.as_ref();
         let keeps_history = bucket.is_some_and(|bucket| bucket.record.keeps_history());
-        (keeps_history || self.is_change_of_a_bucket())
+        // Neither the root credential nor an anonymous client has a key, so only the caller tells them apart.
+        let is_anonymous = self.access.principal.name().is_none();
+        (keeps_history || is_anonymous || self.is_change_of_a_bucket())
             && self.service.metadata.generation() >= CALLER_GENERATION
     }
 

@@ -80,8 +80,8 @@ pub struct Authority {
     /// The public key of the other member that has asked for an admin operation. Since generation 9.
     #[prost(bytes = "vec", optional, tag = "6")]
     pub member_key: Option<Vec<u8>>,
-    /// Who makes the change. It is given only if the bucket keeps a history, or the write changes one of its settings. Since
-    /// generation 10.
+    /// Who makes the change. It is given only if the bucket keeps a history, the write changes one of its settings, or the
+    /// client is anonymous. Since generation 10.
     #[prost(message, optional, boxed, tag = "7")]
     pub caller: Option<Box<Caller>>,
 }

@@ -169,6 +169,8 @@ def test_a_key_without_a_quota_that_fills_the_metadata_can_be_revoked_and_cleane
         (s3.create_multipart_upload, kept),
         (s3.copy_object, {"Bucket": BUCKET, "Key": "copy", "CopySource": kept}),
         (s3.put_object_tagging, {**kept, "Tagging": {"TagSet": [{"Key": "k", "Value": "v"}]}}),
+        (s3.delete_object_tagging, kept),
+        (s3.delete_bucket_cors, {"Bucket": BUCKET}),
         (s3.put_bucket_policy, {"Bucket": BUCKET, "Policy": deny}),
         (s3.create_bucket, {"Bucket": "another"}),
     ]:
