@@ -110,9 +110,9 @@ impl ClusterView {
         }
     }
 
-    /// Finds out whether the metadata is full, and records that for all cores. It is full once a node lacks space for it,
-    /// unless the reachable nodes that have space are a majority. More metadata would then cost the cluster its quorum.
-    pub fn check_metadata_space(&self) {
+    /// Finds out whether the metadata is full, and records that for all cores. It is full once a voter lacks space for it,
+    /// unless the reachable `voters` that have space are a majority. More metadata would then cost the cluster its quorum.
+    pub fn check_metadata_space(&self, voters: &[u64]) {
         let drives = self.0.local.node_drives();
 
         // `None` stands for a node that is down.
@@ -123,6 +123,7 @@ impl ClusterView {
             *of_node = status.map(|it| it.lacks_metadata_space).max(*of_node);
         }
         lacks_space.insert(self.number(), Some(drives.system.lacks_metadata_space()));
+        lacks_space.retain(|node, _| voters.contains(&u64::from(*node)));
 
         let count = |state| lacks_space.values().filter(|it| **it == state).count();
         let has_majority = 2 * count(Some(false)) > lacks_space.len();

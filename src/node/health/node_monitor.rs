@@ -143,8 +143,8 @@ impl NodeMonitor {
             .has_wrong_credential
             .store(self.has_wrong_credential(), Ordering::Relaxed);
         self.peer_pool.evict_guests();
-        self.peer_pool.cluster.check_metadata_space();
         let stats = self.node.stats();
+        self.peer_pool.cluster.check_metadata_space(&stats.voters);
         self.watch_log(&stats);
         let problems = Problems {
             needs: self.needs(&stats),
