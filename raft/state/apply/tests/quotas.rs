@@ -197,6 +197,23 @@ fn delete_markers_and_uploads_count_as_objects() {
     assert!(is_refused(&mut world, marker("object", 10)));
 }
 
+/// Regression: each round added a marker, because its PUT replaced the null version and so added nothing.
+#[test]
+fn suspending_and_enabling_versioning_earns_no_further_markers() {
+    let mut world = with_versioned_bucket(GENERATION);
+    world.run(limit_bucket(0, 3));
+    for round in 1..20 {
+        world.run(change_versioning("b", Versioning::Suspended));
+        if round % 2 == 0 {
+            world.run(marker("k", 10 * round));
+        }
+        world.put("k", 10 * round + 1);
+        world.run(change_versioning("b", Versioning::Enabled));
+        world.run(marker("k", 10 * round + 2));
+    }
+    assert!(bucket_record(&world).usage.charged_objects() <= 4);
+}
+
 #[test]
 fn a_replicated_marker_below_an_object_is_not_taken_for_its_deletion() {
     let mut world = with_versioned_bucket(GENERATION);

@@ -185,7 +185,13 @@ impl<R: Reader> Transaction<'_, R> {
             return !self.is_history_beyond(name, bucket, HISTORY_MULTIPLE_FOR_DELETES);
         }
 
-        let change = Usage::of_version(name, version) - state.replaced_usage(name);
+        // An object above a delete marker needs room of its own, even if it replaces a null version. Otherwise a client could
+        // hide the same key again and again, and earn a marker each time.
+        let mut change = Usage::of_version(name, version);
+        let uncovers_key = !version.is_delete_marker() && state.target().is_none();
+        if !uncovers_key || !self.has_generation(QUOTA_GENERATION) || self.is_rewinding() {
+            change = change - state.replaced_usage(name);
+        }
         self.fits_quota(name, change) && self.has_room_for_history(name, bucket)
     }
 
