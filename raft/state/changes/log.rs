@@ -4,11 +4,12 @@ use crate::Result;
 use crate::limits::TRIM_EVENTS;
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TrimLog, WatchBucket};
+use crate::state::generation::QUOTA_GENERATION;
 use crate::state::key::{self, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, ConsumerRecord, EventKind, EventRecord, Record, Requester, Usage, VersionRecord,
+    BucketRecord, ConsumerRecord, EventKind, EventRecord, Record, Requester, VersionRecord,
 };
 
 /// The extent of a bucket's change log, and its readers.
@@ -142,7 +143,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Appends an event, and returns its sequence number.
     fn append(&mut self, bucket: &str, event: &EventRecord) -> Result<u64> {
-        let limit = self.applier.derived.change_log_limit;
+        let limit = self.events_max(bucket)?;
         let log = self.change_log(bucket)?;
         log.last += 1;
         let sequence = log.last;
@@ -150,9 +151,24 @@ impl<R: Reader> Transaction<'_, R> {
         let excess = (log.last - log.trimmed).saturating_sub(limit).min(2);
         engine::reach!("change-log-overflows", excess > 0);
         self.rows.put(key::event(bucket, sequence), event.to_row());
-        self.count_in_tenant(bucket, Usage::of_events(1));
         self.drop_oldest(bucket, excess)?;
         Ok(sequence)
+    }
+
+    /// Returns the most events that a bucket's log keeps. Any key that may read can listen, so a log that only listeners need
+    /// stays within the size of the bucket's quota. No write is refused because of them.
+    fn events_max(&mut self, bucket: &str) -> Result<u64> {
+        let limit = self.applier.derived.change_log_limit;
+        let now_ms = self.now_ms;
+        let log = self.change_log(bucket)?;
+        let is_resumable = log.watch.is_some_and(|it| it.resumable_until_ms > now_ms);
+        if is_resumable || !log.consumers.is_empty() || !self.has_generation(QUOTA_GENERATION) {
+            return Ok(limit);
+        }
+
+        self.load_usage(bucket)?;
+        let for_listeners = self.listened_events_max(bucket);
+        Ok(for_listeners.map_or(limit, |events| events.min(limit)))
     }
 
     fn drop_oldest(&mut self, bucket: &str, count: u64) -> Result<()> {
@@ -169,7 +185,6 @@ impl<R: Reader> Transaction<'_, R> {
         for sequence in first..first + count {
             self.rows.delete(key::event(bucket, sequence));
         }
-        self.count_in_tenant(bucket, -Usage::of_events(count));
         Ok(())
     }
 

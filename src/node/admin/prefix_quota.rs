@@ -76,7 +76,7 @@ pub struct PrefixReport {
     /// The size of the metadata, bytes. Its first MiB does not count towards the quota.
     #[prost(uint64, tag = "8")]
     pub metadata_bytes: u64,
-    /// The size of the history, and for a tenant also of its change logs, bytes.
+    /// The size of the history, bytes.
     #[prost(uint64, tag = "9")]
     pub history_bytes: u64,
     /// A tenant's buckets; absent for a folder.

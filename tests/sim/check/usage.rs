@@ -115,10 +115,6 @@ fn check_prefixes(kv: &MemoryKv) -> Result<(), String> {
 
 /// Returns `BUCKET/KEY` for a row of a key, and `BUCKET` for a row of a whole bucket.
 fn path_of(row: &[u8]) -> raft::Result<Option<String>> {
-    if let Some(bucket) = row.strip_prefix(key::CHANGE_LOGS) {
-        return Ok(Some(String::from_utf8_lossy(bucket).into_owned()));
-    }
-
     Ok(match decode(row)? {
         RowKey::Bucket(bucket) => Some(bucket.to_owned()),
         other => other

@@ -340,15 +340,16 @@ fn a_full_history_stops_the_writes_of_its_folder_before_its_deletes() {
     assert!(rounds > 0);
 }
 
+/// Regression: the events counted towards the tenant's history, so one listener with a read-only key stopped its writes.
 #[test]
-fn a_tenant_pays_for_the_events_that_it_listens_to() {
+fn the_events_of_a_listener_stay_within_the_quota_and_stop_no_write() {
     let mut world = with_versioned_bucket(GENERATION);
-    world.run(change_prefix(TENANT, |it| it.bytes = Some(8 << 10)));
-    world.run_all(vec![watch(), put("k", 1, None), tag("k"), tag("k")]);
-    assert!(is_refused(&mut world, tag("k")));
-
-    world.run(trim());
-    assert!(!is_refused(&mut world, tag("k")));
+    world.run(change_prefix(TENANT, |it| it.bytes = Some(12 << 10)));
+    world.run_all(vec![watch(), put("k", 1, None)]);
+    for _ in 0..20 {
+        written(&world.run(tag("k")));
+    }
+    assert_eq!(world.rows(key::TAG_EVENT), 6);
 }
 
 #[test]

@@ -245,7 +245,7 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(refusal);
         }
-        if !makes_private && !self.has_room_for_history(name, &bucket) {
+        if kind.changes_views() && !makes_private && !self.has_room_for_history(name, &bucket) {
             return Ok(Outcome::QuotaExceeded);
         }
 

@@ -15,6 +15,10 @@ use crate::state::record::{BucketRecord, Caller, HistoryRecord, Record, VersionR
 /// A delete marker that hides an object is refused only at this multiple of the limit of a prefix's history. Without any
 /// limit, a client could fill the disk by adding and removing the same marker.
 const HISTORY_MULTIPLE_FOR_DELETES: u64 = 2;
+/// The size of an event with the longest key, bytes.
+const EVENT_BYTES: u64 = 2 << 10;
+/// Listeners get this many events under any quota. That is enough for one DeleteObjects.
+const LISTENED_EVENTS_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
 
 /// A usage record in memory.
 struct CachedUsage {
@@ -201,8 +205,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     fn is_history_beyond(&self, name: Name<'_>, bucket: &BucketRecord, multiple: u64) -> bool {
-        let records_writes = bucket.keeps_history() || bucket.logs_changes();
-        if !records_writes || self.is_rewinding() {
+        if !bucket.keeps_history() || self.is_rewinding() {
             return false;
         }
 
@@ -217,6 +220,23 @@ impl<R: Reader> Transaction<'_, R> {
         };
         let change = Usage::of_bucket(new) - old.map(Usage::of_bucket).unwrap_or_default();
         tenant.quota.allows(tenant.usage, change)
+    }
+
+    /// Returns how many events a bucket's log may keep for listeners; `None` if no quota limits its bytes. The buckets of a
+    /// tenant share its limit equally.
+    pub(crate) fn listened_events_max(&self, bucket: &str) -> Option<u64> {
+        let cached = self.applier.usages.by_bucket.get(bucket);
+        let own_bytes = cached.map(|cached| cached.record.quota.bytes);
+        let tenant = self.applier.prefixes.tenant_of(bucket);
+        let share_bytes = tenant.filter(|tenant| tenant.quota.bytes > 0).map(|it| {
+            it.quota
+                .bytes
+                .div_ceil(it.usage.at_least_zero().buckets.max(1))
+        });
+
+        let limits = own_bytes.into_iter().chain(share_bytes);
+        let limit_bytes = limits.filter(|bytes| *bytes > 0).min()?;
+        Some((limit_bytes / EVENT_BYTES).max(LISTENED_EVENTS_MIN))
     }
 
     /// Whether any quota can apply to a key. Most writes have none, and need not compute their charge twice.

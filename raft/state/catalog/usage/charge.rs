@@ -10,15 +10,13 @@ use super::Usage;
 use crate::Result;
 use crate::state::key::{self, Name, RowKey};
 use crate::state::record::{
-    BucketRecord, ChangeLog, PartRecord, Record, RetainedBlob, UploadRecord, VersionRecord,
+    BucketRecord, PartRecord, Record, RetainedBlob, UploadRecord, VersionRecord,
 };
 
 /// The fields of a row that no client chooses, such as ids, times and digests, bytes.
 const ROW_BYTES: u64 = 128;
 /// The least charge for a bucket, bytes. Ordinary settings fit into it, so a tenant can change them above its quota.
 const BUCKET_BYTES_MIN: u64 = 32 << 10;
-/// An event in a change log, bytes. Events are trimmed without being read, so each counts as if it had the longest key.
-const EVENT_BYTES: u64 = 2 << 10;
 
 impl Usage {
     /// Returns the charge for a version or a delete marker, with the rows of its blobs.
@@ -74,11 +72,6 @@ impl Usage {
         }
     }
 
-    /// Returns what this many events of a change log count towards their tenant.
-    pub fn of_events(count: u64) -> Usage {
-        Usage::of_history(count.wrapping_mul(EVENT_BYTES))
-    }
-
     /// Returns the charge for this many bytes of a bucket's history.
     pub fn of_history(history_bytes: u64) -> Usage {
         Usage {
@@ -92,11 +85,6 @@ impl Usage {
     /// # Errors
     /// The row is corrupt.
     pub fn of_row(row: &[u8], value: &[u8]) -> Result<Usage> {
-        if row.starts_with(key::CHANGE_LOGS) {
-            let log = ChangeLog::from_row(value)?;
-            return Ok(Usage::of_events(log.last - log.trimmed));
-        }
-
         Ok(match key::decode(row)? {
             RowKey::Bucket(_) => Usage::of_bucket(&BucketRecord::from_row(value)?),
             RowKey::Newest(name) | RowKey::Version(name, _) => {

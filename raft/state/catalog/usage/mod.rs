@@ -43,7 +43,7 @@ pub struct Usage {
     /// The charge for the rows of versions, delete markers, uploads and parts, and for a tenant also of its buckets, bytes.
     #[prost(uint64, tag = "6")]
     pub metadata_bytes: u64,
-    /// The size of the history, and for a tenant also of its change logs, bytes. It is 0 in a bucket's record, which has a
+    /// The size of the history, bytes. It is 0 in a bucket's record, which has a
     /// [`HistoryRecord`] instead.
     #[prost(uint64, tag = "7")]
     pub history_bytes: u64,

@@ -66,7 +66,7 @@ impl QuotaPrefix {
         ];
         let suffix = match self {
             QuotaPrefix::Tenant(prefix) => {
-                tables.extend([&[key::TAG_BUCKET], key::CHANGE_LOGS]);
+                tables.push(&[key::TAG_BUCKET]);
                 prefix.clone()
             }
             QuotaPrefix::Folder { bucket, folder } => format!("{bucket}\0{folder}"),

@@ -93,7 +93,7 @@ pub(super) fn prefixes(out: &mut Families, prefixes: &[PrefixRecord]) {
     );
     gauge(
         "hamster_prefix_history_bytes",
-        "Size of the prefix's history, and of a tenant's change logs",
+        "Size of the prefix's history",
         |record| Some(record.usage.history_bytes),
     );
 
