@@ -15,8 +15,8 @@ use super::person::{self, Person};
 use super::policy::{Holder, Policy, PolicySource, S3_ARN};
 use crate::http::time::iso8601_string;
 
-/// The name of the root credential, which no access key may have.
-pub const ROOT_NAME: &str = "root";
+pub use raft::state::record::ROOT_NAME;
+
 /// The name of a caller without a valid signature, which no access key may have either.
 pub const ANONYMOUS_NAME: &str = "anonymous";
 

@@ -15,7 +15,7 @@ use crate::state::generation::{
 };
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{BlobRecord, Bytes16, Caller, Requester};
+use crate::state::record::{BlobRecord, Bytes16, Caller, CallerKind, ROOT_NAME, Requester};
 use crate::{Error, Result};
 
 impl Authorised {
@@ -132,9 +132,14 @@ impl<R: Reader> Transaction<'_, R> {
         else {
             return Err(Error::later_version());
         };
+
+        // Loading the bucket's record is part of the work. Jobs and operators pace their own commands.
+        let is_charged = kind.is_s3_write();
+        let free_until_bytes = self.rows.work_bytes() + FREE_WORK_BYTES;
         if !self.is_current(&authority, &kind)? {
             return Ok(Outcome::Stale(Box::new(kind)));
         }
+
         // As for a retention, a quorum of clocks must have passed the expiry.
         if authority
             .expires_ms
@@ -148,15 +153,16 @@ impl<R: Reader> Transaction<'_, R> {
         }
         self.requester = authority.requester.map(|requester| *requester);
         self.caller = authority.caller;
-
-        // Jobs and operators pace their own commands.
-        let is_charged = kind.is_s3_write();
-        let free_until_bytes = self.rows.work_bytes() + FREE_WORK_BYTES;
+        let caller_kind = self.caller.as_deref().map(Caller::kind);
         let outcome = kind.apply(self, changes);
 
         let excess_bytes = self.rows.work_bytes().saturating_sub(free_until_bytes);
         if is_charged && excess_bytes > 0 {
-            let key = authority.keys.into_iter().next().map(|key| key.name);
+            let key = match authority.keys.into_iter().next() {
+                Some(key) => Some(key.name),
+                None if caller_kind == Some(CallerKind::Anonymous) => None,
+                None => Some(ROOT_NAME.to_owned()),
+            };
             self.applier.work.excess_bytes.push((key, excess_bytes));
         }
         outcome

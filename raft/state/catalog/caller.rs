@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// The name of the root credential, which no access key may have.
+pub const ROOT_NAME: &str = "root";
+
 /// What kind of caller has made a change. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]

@@ -20,7 +20,7 @@ pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::setting_change::{SettingChange, SettingKind};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use super::catalog::bucket::website::{Redirect, RoutingRule, Website};
-pub use super::catalog::caller::{Caller, CallerKind};
+pub use super::catalog::caller::{Caller, CallerKind, ROOT_NAME};
 pub use super::catalog::encryption::{EncryptionRecord, WrappedKey};
 pub use super::catalog::history::record::{
     DroppedSpan, HeldView, HistoryRecord, RetainedBlob, RewindRecord, RewindState,
