@@ -21,6 +21,7 @@ mod mirror;
 mod publisher;
 mod renewal;
 mod selection;
+mod source;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -38,20 +39,19 @@ use engine::placement::layout::{DriveClass, Layout, Role};
 use futures_lite::future;
 use mirror::{Mirror, copy_entries};
 use publisher::Publisher;
-use renewal::Protection;
 use selection::{Candidate, Demand, Selection, select};
+use source::Source;
 
-use super::checkpoint::{Checkpoint, Checkpoints};
+use super::checkpoint::Checkpoints;
 use super::encryption::decrypt_entries;
 use super::manifest::{self, MirrorManifest};
-use super::timeline::{LogTip, TimelineHistory};
+use super::timeline::TimelineHistory;
 use super::{DurabilityStats, Provenance, RaftStatus, log_error};
 use crate::consensus::feed::Progress;
 use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::{DURABILITY_INTERVAL, MIRROR_STALL_TIMEOUT};
 use crate::state::cluster::topology::layout;
-use crate::state::generation::ENCRYPTED_MIRRORS_GENERATION;
 use crate::state::record::{Member, SettingsRecord};
 use crate::{Error, Result};
 
@@ -78,17 +78,6 @@ pub struct Mirrors {
     publishing: Semaphore,
     cleanup: Cleanup,
     wakeups: Wakeups,
-}
-
-/// What the mirrors copy.
-struct Source {
-    /// The log of the data directory.
-    log: Wal,
-    history: RefCell<TimelineHistory>,
-    /// The index at which the log ended before Raft started.
-    index_at_startup: Cell<u64>,
-    checkpoints: Checkpoints,
-    progress: Arc<Progress>,
 }
 
 /// How the manager, the mirrors' tasks and the waiting commits wake each other.
@@ -643,93 +632,6 @@ impl Mirrors {
         mirror.stop();
         self.wakeups.advanced.wake_all();
         self.wakeups.manager.notify();
-    }
-}
-
-impl Source {
-    fn settings(&self) -> SettingsRecord {
-        self.progress.durability.lock().settings.clone()
-    }
-
-    /// Returns the protection with which the mirrors must be written.
-    fn protection(&self) -> Protection {
-        let shared = self.progress.durability.lock();
-        let mut protection = Protection {
-            master_key: None,
-            erasures: shared.settings.erasures,
-        };
-
-        // Until then, the node may be rolled back to a version that reads only plain mirrors.
-        if shared.settings.generation() >= ENCRYPTED_MIRRORS_GENERATION {
-            protection.master_key = shared.encryption.map(|encryption| encryption.master);
-        }
-        protection
-    }
-
-    /// Asks for a checkpoint at this log index or later.
-    fn request_checkpoint(&self, index: u64) {
-        self.progress.durability.lock().wanted_checkpoint = index;
-    }
-
-    fn last_index(&self) -> u64 {
-        self.log.last().map_or(0, |last| last.index)
-    }
-
-    fn tip_at(&self, index: u64) -> LogTip {
-        LogTip::new(self.history.borrow().clone(), index, index)
-    }
-
-    /// Returns the index of the last entry that is both applied and durable in the log.
-    fn durably_applied(&self) -> u64 {
-        let durable = self.log.last_durable().map_or(0, |last| last.index);
-        self.progress.applied().min(durable)
-    }
-
-    fn lists_branch_of(&self, other: &TimelineHistory) -> bool {
-        self.history.borrow().lists_branch_of(other)
-    }
-
-    fn newest_checkpoint(&self) -> Option<Checkpoint> {
-        let newest = self.checkpoints.borrow().last().cloned()?;
-        let last = Some(newest.last);
-        (self.log.continues(last) && last <= self.log.last_durable()).then_some(newest)
-    }
-
-    /// Records what the node has learned about its past while it caught up.
-    fn complete_history(&self, is_only_voter: bool) {
-        let mut history = self.history.borrow_mut();
-        history.complete_resync(self.last_index());
-        if history.has_ancestors() {
-            return;
-        }
-
-        // A readmitted member learns only from the rows how much of the earlier timeline the cluster has kept.
-        history.unlisted_index = history.unlisted_index.max(self.settings().recovered_index);
-        if !is_only_voter {
-            history.stand_in_for_unknown_branches(self.last_index());
-        }
-    }
-
-    /// Records in the data directory that the entries of this process form a new branch.
-    async fn begin_branch(&self, nonce: u64, absent_drives: u32) {
-        let directory = &self.log.config().directory;
-        let mut history = self.history.borrow().clone();
-        history.begin_branch(nonce, self.index_at_startup.get(), absent_drives);
-
-        if let Err(error) = history.write(directory).await {
-            tracing::warn!(%error, "cannot record this startup in {}", directory.display());
-            // The drives must not name a branch that the data directory may not know, so fall back to the nonce 0.
-            history = self.history.borrow().clone();
-            history.begin_branch(0, self.index_at_startup.get(), absent_drives);
-        }
-        self.history.replace(history);
-    }
-
-    /// Asks for a new checkpoint after an error that may lie in the data directory's files.
-    fn request_check(&self, error: &io::Error) {
-        if error.kind() != io::ErrorKind::StorageFull {
-            self.progress.durability.lock().wants_check = true;
-        }
     }
 }
 
