@@ -632,8 +632,9 @@ fn only_an_expensive_command_is_charged_to_its_key() {
     );
 
     let work = &world.applier.work;
-    let [(None, excess_bytes)] = work.excess_bytes[..] else {
+    let [(Some(debtor), excess_bytes)] = &work.excess_bytes[..] else {
         panic!("{work:?}");
     };
-    assert!((work.total_bytes / 2..work.total_bytes).contains(&excess_bytes));
+    assert_eq!(debtor, "root");
+    assert!((work.total_bytes / 2..work.total_bytes).contains(excess_bytes));
 }
