@@ -90,6 +90,8 @@ pub struct DurabilityStats {
     pub master_key: Option<u64>,
     /// The number of mirrors that still have files from before that key, or earlier ciphertexts of secrets.
     pub outdated_mirrors: usize,
+    /// The drives of those outdated mirrors that have stopped, and so are not being renewed.
+    pub stranded_mirrors: Vec<u16>,
 }
 
 /// What the rebuilder and the mirrors need to know about the Raft instance, which is itself built on them.

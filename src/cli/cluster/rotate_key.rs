@@ -4,13 +4,15 @@ use std::thread::park_timeout;
 use std::time::Duration;
 
 use hamster_node::admin::api;
-use hamster_node::error::Result;
+use hamster_node::error::{Error, Result};
 
 use crate::cli::remote::Connection;
 use crate::cli::{Out, print_line};
 
 /// The interval at which the rotation's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The command gives up once this many polls have found an obstacle. A copy that moves to another drive takes fewer.
+const OBSTRUCTED_POLLS_MAX: u32 = 15;
 
 /// Starts the rotation and waits for it to finish. The rotation continues without this command; run
 /// it again to resume waiting.
@@ -57,21 +59,41 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     )
 }
 
-/// Waits until a recovery from the drives of the running nodes needs only this master key.
+/// Waits until a recovery from the drives of the running nodes needs only this master key. Fails if a node cannot renew its copies.
 fn wait_for_copies(connection: &Connection, master_key: &str, out: Out<'_>) -> Result<()> {
-    let must_wait = || -> Result<bool> {
-        let status = connection.call::<api::GetStatus>(&api::StatusRequest::default())?;
-        Ok(status.has_copies_without_key(master_key))
-    };
+    let mut has_announced_wait = false;
+    let mut obstructed_polls = 0;
 
-    if must_wait()? {
-        print_line(
-            out,
-            format_args!("encrypting the copies of the metadata on the drives with the new key"),
-        )?;
-        while must_wait()? {
-            park_timeout(POLL_INTERVAL);
+    loop {
+        let status = connection.call::<api::GetStatus>(&api::StatusRequest::default())?;
+        let waiting = status.copies_without_key(master_key);
+        if waiting.is_empty() {
+            return Ok(());
         }
+
+        let obstacle = waiting
+            .iter()
+            .find_map(|(name, metadata)| Some((name, metadata.renewal_obstacle()?)));
+        match obstacle {
+            Some((name, obstacle)) if obstructed_polls >= OBSTRUCTED_POLLS_MAX => {
+                return Err(Error::failed(format!(
+                    "{name} cannot encrypt its copies of the metadata with the new key, because {obstacle}. A recovery from \
+                     its drives still needs the old master key, so keep that key. Make room on the drives or replace \
+                     them, and then run `hamster rotate-key` again"
+                )));
+            }
+            Some(_) => obstructed_polls += 1,
+            None => {}
+        }
+
+        if !std::mem::replace(&mut has_announced_wait, true) {
+            print_line(
+                out,
+                format_args!(
+                    "encrypting the copies of the metadata on the drives with the new key"
+                ),
+            )?;
+        }
+        park_timeout(POLL_INTERVAL);
     }
-    Ok(())
 }

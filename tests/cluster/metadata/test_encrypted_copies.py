@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from support.faults import disk
 from support.faults.discarded_drives import files_with
 from support.faults.mounts import holders, refusal, serve
 from support.nodes.lab import until
@@ -103,6 +104,37 @@ def test_a_node_that_runs_without_its_master_key_leaves_the_copies_as_they_are(l
 def test_the_drives_need_only_the_new_master_key_once_its_rotation_has_finished(lab, keys):
     node, objects = encrypted_server(lab, key_flags(*keys))
     node.does("rotate-key")
+    node.kill()
+
+    shutil.rmtree(node.data_dir)
+    node.serve_args = key_flags(keys[1])
+    serve(node)
+    node.check(objects)
+
+
+@pytest.mark.root
+def test_a_rotation_fails_while_full_drives_keep_copies_with_the_old_master_key(lab, keys):
+    """Regression: the copies stopped, and `rotate-key` said that the old key was no longer needed."""
+    points = [disk.mounted(300) for _ in range(2)]
+    node = lab.node(drives=0, serve_args=key_flags(*keys))
+    node.drives = [point / "drive" for point in points]
+    for drive in node.drives:
+        drive.mkdir()
+    node.start()
+    node.set_up()
+    node.does("encrypt")
+    wait_for_renewal(node)
+    objects = node.fill(NAME, 3, 100)
+
+    ballasts = [disk.fill(point, 200_000) for point in points]
+    assert "keep that key" in node.refuses("rotate-key")
+    node.restart()
+    until(lambda: "cannot renew" in node.run_command("status")[1])
+    assert node.status()["metadata"]["outdated_copies"] == 2
+
+    for ballast in ballasts:
+        ballast.unlink()
+    until(lambda: node.run_command("rotate-key")[0] == 0, 120)
     node.kill()
 
     shutil.rmtree(node.data_dir)

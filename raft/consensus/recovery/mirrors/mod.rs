@@ -17,6 +17,7 @@
 //! - A node without the master key that the mirrors need leaves them as they are, and lists none in its manifest.
 
 mod cleanup;
+mod leftovers;
 mod mirror;
 mod publisher;
 mod renewal;
@@ -37,8 +38,10 @@ use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn_urgent, timeou
 use engine::limits::DISK_TIMEOUT;
 use engine::placement::layout::{DriveClass, Layout, Role};
 use futures_lite::future;
+use leftovers::Leftovers;
 use mirror::{Mirror, copy_entries};
 use publisher::Publisher;
+use renewal::Protection;
 use selection::{Candidate, Demand, Selection, select};
 use source::Source;
 
@@ -77,6 +80,7 @@ pub struct Mirrors {
     /// A mutex that is held from choosing the contents of a manifest until the manifest is written.
     publishing: Semaphore,
     cleanup: Cleanup,
+    leftovers: Leftovers,
     wakeups: Wakeups,
 }
 
@@ -129,6 +133,7 @@ impl Mirrors {
             damaged: Cell::new(0),
             publishing: Semaphore::new(1),
             cleanup: Cleanup::default(),
+            leftovers: Leftovers::default(),
             wakeups: Wakeups::default(),
         })
     }
@@ -253,7 +258,7 @@ impl Mirrors {
         stats.master_key = protection.master_key;
 
         for mirror in self.mirrors.borrow().iter() {
-            if !mirror.is_stopped.get() && !mirror.has_protection(protection) {
+            if !mirror.has_protection(protection) {
                 stats.outdated_mirrors += 1;
             }
 
@@ -269,10 +274,39 @@ impl Mirrors {
             }
         }
 
+        // A drive that has not been inspected yet may hold outdated files too.
+        for drive in self.drives_to_inspect() {
+            let number = drive.id.number();
+            let complies = self.leftovers.complies_with(number, protection);
+            if complies != Some(true) {
+                stats.outdated_mirrors += 1;
+            }
+            if complies == Some(false) {
+                stats.stranded_mirrors.push(number);
+            }
+        }
+
         stats.copies.sort_unstable();
         stats.disks = disks.len();
         stats.damaged_mirrors = self.damaged.get();
         stats.wanted_copies = self.selection.borrow().wanted;
+    }
+
+    /// Returns the working drives without a mirror, on which an earlier mirror may have left outdated files.
+    fn drives_to_inspect(&self) -> impl Iterator<Item = &NodeDrive> {
+        let needs_protection = self.source.protection() != Protection::default();
+        working_drives(&self.drives)
+            .filter(move |drive| needs_protection && self.mirror_on(drive.id.number()).is_none())
+    }
+
+    fn inspect_leftovers(&self) {
+        let directory_of = |drive: &NodeDrive| {
+            let directory = manifest::mirror_directory(drive.disk.path(), self.provenance.timeline);
+            (drive.id.number(), directory)
+        };
+        let directories = self.drives_to_inspect().map(directory_of).collect();
+        self.leftovers
+            .inspect(directories, self.source.protection());
     }
 
     /// Whether this node has the master key with which the mirrors must be written, or they need none.
@@ -370,6 +404,7 @@ impl Mirrors {
             }
         }
         self.selection.replace(selection);
+        self.inspect_leftovers();
     }
 
     /// Forgets the mirrors that have ended, and stops those whose drive has failed or is full.

@@ -8,6 +8,7 @@
 //! 4. The old segments are removed, and a file records the protection. After a crash before that, the renewal begins again.
 
 use std::io;
+use std::path::Path;
 
 use engine::io::sync_dir;
 
@@ -29,6 +30,14 @@ pub struct Protection {
     /// [`SettingsRecord::erasures`](crate::state::record::SettingsRecord::erasures).
     #[prost(uint64, tag = "2")]
     pub erasures: u64,
+}
+
+impl Protection {
+    /// Returns the protection of the mirror in a directory. A mirror whose renewal has not ended has the default one.
+    pub async fn read(directory: &Path) -> Protection {
+        let stored = twin_page::read(&directory.join(FILE_NAME)).await;
+        stored.unwrap_or_default()
+    }
 }
 
 impl TwinPageRecord for Protection {
@@ -58,8 +67,7 @@ impl Renewal {
     /// The drive fails.
     pub async fn load(source: &Source, log: &Wal) -> io::Result<Renewal> {
         let directory = &log.config().directory;
-        let stored = twin_page::read(&directory.join(FILE_NAME)).await;
-        let mut goal: Protection = stored.unwrap_or_default();
+        let mut goal = Protection::read(directory).await;
 
         // An empty mirror needs no renewal, if the checkpoint at which it begins has nothing to erase.
         let wanted = source.protection();

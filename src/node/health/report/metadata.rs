@@ -43,6 +43,9 @@ pub struct MetadataStatus {
     /// How many copies still have files from before that key, or earlier ciphertexts of secrets. The node renews them.
     #[prost(uint32, tag = "11")]
     pub outdated_copies: u32,
+    /// The numbers of the drives whose outdated copy cannot be renewed at present, usually because the drive is full.
+    #[prost(uint32, repeated, tag = "12")]
+    pub stranded_copies: Vec<u32>,
 }
 
 impl MetadataStatus {
@@ -60,7 +63,38 @@ impl MetadataStatus {
             damaged_copies: stats.damaged_mirrors,
             master_key: stats.master_key.map(format_fingerprint),
             outdated_copies: stats.outdated_mirrors as u32,
+            stranded_copies: stats
+                .stranded_mirrors
+                .iter()
+                .copied()
+                .map(u32::from)
+                .collect(),
             scrub_request: stats.scrub_request,
         }
+    }
+
+    /// Whether a restore from the node's drives may need another master key than the one with this fingerprint.
+    pub fn needs_other_key_than(&self, master_key: &str) -> bool {
+        let Some(key) = &self.master_key else {
+            return false;
+        };
+
+        // If all drives have failed, nobody knows what their copies need.
+        let has_no_copy = self.copies.is_empty() && self.wanted_copies > 0;
+        key != master_key || self.outdated_copies > 0 || has_no_copy
+    }
+
+    /// Says what keeps the node from renewing its copies, if anything does.
+    pub fn renewal_obstacle(&self) -> Option<String> {
+        if let Some(error) = &self.checkpoint_error {
+            return Some(format!("it cannot write a checkpoint: {error}"));
+        }
+        if let Some(drive) = self.stranded_copies.first() {
+            return Some(format!("its drive {drive} is full or cannot be written"));
+        }
+        if self.copies.is_empty() && self.wanted_copies > 0 {
+            return Some("none of its drives holds a current copy".to_owned());
+        }
+        None
     }
 }

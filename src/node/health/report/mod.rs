@@ -472,17 +472,18 @@ impl Status {
             .unwrap_or(0)
     }
 
-    /// Whether the drives of a node that has answered hold copies of the metadata that need another master key than the
-    /// one with this fingerprint.
-    pub fn has_copies_without_key(&self, master_key: &str) -> bool {
-        let mut reports = self.all().filter_map(|status| status.metadata.as_ref());
-        reports.any(|report| {
-            let is_behind = report
-                .master_key
-                .as_ref()
-                .is_some_and(|key| key != master_key);
-            is_behind || report.outdated_copies > 0
-        })
+    /// Returns the name and the report of each member that has answered, and whose drives may hold copies of the metadata
+    /// that need another master key than the one with this fingerprint.
+    pub fn copies_without_key(&self, master_key: &str) -> Vec<(&str, &MetadataStatus)> {
+        let mut found = Vec::new();
+        for member in &self.members {
+            if let Some(metadata) = self.of(member).and_then(|it| it.metadata.as_ref())
+                && metadata.needs_other_key_than(master_key)
+            {
+                found.push((member.name.as_str(), metadata));
+            }
+        }
+        found
     }
 
     /// Sets what the reporting node waits for.

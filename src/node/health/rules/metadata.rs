@@ -45,6 +45,16 @@ pub(super) fn check(
             next_step,
         );
     }
+    if let Some(drive) = metadata.stranded_copies.first() {
+        found.add(
+            CheckKind::MetadataCopies,
+            format!(
+                "{name} cannot renew the copy of its metadata on drive {drive}, which may be unencrypted, or need the \
+                 previous master key"
+            ),
+            "make room on that drive, and keep the previous master key until then",
+        );
+    }
     if metadata.rebuilds > 0 {
         found.add(
             CheckKind::MetadataRebuilt,
