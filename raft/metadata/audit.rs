@@ -19,7 +19,7 @@ use crate::{Error, Result};
 
 /// The `tracing` target of the audit log. The field `key` of an event names the [account](Actor::account) that has caused it.
 pub const AUDIT: &str = "hamster::audit";
-/// The name of the events that record a change. They have no rate limit.
+/// The name of the events that record a change. They have no rate limit, unless they have the field `routine`.
 pub const CHANGE: &str = "change";
 /// The name of the events that report a refused request. The event log summarises them by their fields `port`, `caller` and
 /// `reason`.
@@ -98,12 +98,13 @@ pub(super) fn log_change(record: &AuditRecord, result: &str) {
         target: AUDIT,
         id = is_stored.then_some(record.id),
         at_ms = is_stored.then_some(record.at_ms),
-        key = record.actor.account(),
+        key = &*record.actor.account(),
         caller = %record.actor,
         route = record.actor.route().name(),
         node = record.node,
         details = has_details.then(|| tracing::field::display(&record.details)),
         result,
+        routine = record.is_routine.then_some(true),
         "{}",
         record.action
     );

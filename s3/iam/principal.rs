@@ -337,7 +337,7 @@ impl Principal {
     pub fn actor(&self, route: Route, client: Option<SocketAddr>) -> Actor {
         let person = match (self.session(), self.person_name()) {
             (Some(session), Some(name)) => format!("{name} (subject {})", session.caller),
-            (Some(session), None) => session.caller.clone(),
+            (Some(session), None) => format!("{} (session {})", session.caller, session.name),
             (None, _) => String::new(),
         };
         let address = client.map(|client| client.ip().to_canonical().to_string());
@@ -347,6 +347,7 @@ impl Principal {
             key: self.name().unwrap_or_default().to_owned(),
             person,
             address: address.unwrap_or_default(),
+            is_session: self.session().is_some(),
         }
     }
 

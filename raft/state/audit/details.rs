@@ -3,6 +3,8 @@
 //! Read-only administrators and the readers of a node's log see these values, so they must not include a secret, not even an
 //! encrypted one.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::RecordOperation;
@@ -143,7 +145,8 @@ impl Details for ChangeBucket {
                         "suffix": rule.suffix,
                     })
                 });
-                list("rules", &rules.collect::<Vec<_>>())
+                let targets = notifications.rules.iter().map(|rule| rule.target.clone());
+                rules_with_destinations(&rules.collect::<Vec<_>>(), targets.collect())
             }
             Setting::Replication(replication) => {
                 let rules = replication.rules.iter().map(|rule| {
@@ -157,7 +160,9 @@ impl Details for ChangeBucket {
                         "deletes_versions": rule.deletes_versions,
                     })
                 });
-                list("rules", &rules.collect::<Vec<_>>())
+                let buckets = replication.rules.iter();
+                let buckets = buckets.map(|rule| format!("{}/{}", rule.target, rule.bucket));
+                rules_with_destinations(&rules.collect::<Vec<_>>(), buckets.collect())
             }
             Setting::LegacyTags(tags) => list("tags", &tags.all),
             Setting::LegacyCors(cors) => list("rules", &cors.rules),
@@ -185,6 +190,13 @@ fn list(name: &str, items: &[impl serde::Serialize]) -> Value {
         return removed();
     }
     json!({ "count": items.len(), name: items })
+}
+
+/// Long rules may not fit into a record, so the places to which they send data are stated separately.
+fn rules_with_destinations(rules: &[Value], destinations: BTreeSet<String>) -> Value {
+    let mut details = list("rules", rules);
+    details["destinations"] = json!(destinations);
+    details
 }
 
 fn object_lock(lock: BucketLock) -> Value {

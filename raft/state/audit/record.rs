@@ -1,5 +1,6 @@
 //! The record of one change, and of who has made it. Field numbers are frozen.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use crate::state::command::CommandKind;
@@ -62,17 +63,23 @@ pub struct Actor {
     /// The client's IP address; empty if it is not known.
     #[prost(string, tag = "4")]
     pub address: String,
+    /// Whether the request has temporary credentials.
+    #[prost(bool, tag = "5")]
+    pub is_session: bool,
 }
 
 impl Actor {
     /// The name under which the actor's records and log lines are limited. No key's name has parentheses. Apply depends on
     /// these names, so they are frozen.
-    pub fn account(&self) -> &str {
+    ///
+    /// Sessions are handed to others, so they must not use up the account of their key.
+    pub fn account(&self) -> Cow<'_, str> {
         match self.route() {
-            Route::Cluster => "(cluster)",
-            Route::Node | Route::Join => "(node)",
-            _ if self.key.is_empty() => "(anonymous)",
-            _ => &self.key,
+            Route::Cluster => "(cluster)".into(),
+            Route::Node | Route::Join => "(node)".into(),
+            _ if self.key.is_empty() => "(anonymous)".into(),
+            _ if self.is_session => format!("{} (sessions)", self.key).into(),
+            _ => self.key.as_str().into(),
         }
     }
 
@@ -128,6 +135,9 @@ pub struct AuditRecord {
     /// Whether the change revokes or disables a key. The audit log never refuses such a change.
     #[prost(bool, tag = "8")]
     pub is_revocation: bool,
+    /// Whether the change only creates a private bucket or deletes a new one, which a key may do at any rate. Set by apply.
+    #[prost(bool, tag = "9")]
+    pub is_routine: bool,
 }
 
 impl AuditRecord {
@@ -159,6 +169,7 @@ impl AuditRecord {
             details: cut_off(details, DETAILS_BYTES_MAX),
             error: cut_off(error, TEXT_BYTES_MAX),
             is_revocation,
+            is_routine: false,
         })
     }
 

@@ -8,8 +8,9 @@
 //!   older than [`RETENTION_MS`], and otherwise the oldest record of the largest account.
 //! - A key may add half a share at once, and then half a share a day. Further changes are refused, so a key cannot push out
 //!   its own record within a day. Revocations are never refused: beyond that rate they go to an account of their own.
-//! - The creation and deletion of buckets is never refused either, so that test suites and cleanups can do any number. Each key
-//!   has a second account for those records, in which they push out only each other.
+//! - *Routine* changes are never refused either, so that test suites can make any number. Those are the creation of a private
+//!   bucket without tags, and the deletion of a bucket within a day of its creation. Each key has a second account for those
+//!   records, in which they push out only each other.
 //!
 //! Apply depends on the numbers in this file, so a change of one needs a new generation.
 
@@ -159,26 +160,24 @@ impl<R: Reader> Transaction<'_, R> {
         if !record.is_storable() {
             return Ok(Outcome::InvalidRecord);
         }
-        let mut totals: AuditTotals = self.record(key::AUDIT_TOTALS)?.unwrap_or_default();
-        record.id = first_id_at(self.now_ms).max(totals.last_id.wrapping_add(1));
+        record.id = first_id_at(self.now_ms);
         record.at_ms = self.now_ms;
+        record.is_routine = self.is_routine(command.operation())?;
 
         // Choose the account, or refuse a key that has exceeded its rate.
         let limit_bytes = read::settings(&self.rows)?.audit_limit();
         let bytes_per_day = limit_bytes / SHARES / 2;
-        let is_routine = is_routine(command.operation());
-        let routine_name = format!("{} (buckets)", record.actor.account());
-        let mut name = if is_routine {
-            &routine_name
-        } else {
-            record.actor.account()
-        };
+        let mut own_name = record.actor.account().into_owned();
+        if record.is_routine {
+            own_name.push_str(" (buckets)");
+        }
+        let mut name = own_name.as_str();
 
         let account = self.audit_account(name)?.unwrap_or_default();
         let mut recent_bytes = account
             .recent_bytes_at(self.now_ms, bytes_per_day)
             .saturating_add(size_bytes(&record, name));
-        if is_routine || record.actor.is_trusted() {
+        if record.is_routine || record.actor.is_trusted() {
             recent_bytes = 0;
         } else if recent_bytes > bytes_per_day {
             if !record.is_revocation {
@@ -203,11 +202,54 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(outcome);
         }
 
+        self.store_audit_record(record, name, recent_bytes, changes)?;
+        Ok(outcome)
+    }
+
+    /// Records a change that apply has decided itself. The text is part of the rows, so it is frozen.
+    pub(crate) fn audit_own_change(
+        &mut self,
+        action: &str,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let record = AuditRecord {
+            at_ms: self.now_ms,
+            action: action.to_owned(),
+            ..AuditRecord::default()
+        };
+        let name = record.actor.account().into_owned();
+        self.store_audit_record(record, &name, 0, changes)
+    }
+
+    /// Gives a record its id, and adds it to the account with this name.
+    fn store_audit_record(
+        &mut self,
+        mut record: AuditRecord,
+        name: &str,
+        recent_bytes: u64,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let limit_bytes = read::settings(&self.rows)?.audit_limit();
+        let mut totals: AuditTotals = self.record(key::AUDIT_TOTALS)?.unwrap_or_default();
+        record.id = first_id_at(self.now_ms).max(totals.last_id.wrapping_add(1));
+
         self.make_audit_room(&mut totals, name, size_bytes(&record, name), limit_bytes)?;
         self.add_audit_record(&mut totals, name, &record, recent_bytes)?;
         self.rows.put(key::AUDIT_TOTALS.to_vec(), totals.to_row());
         changes.push(Change::Audited(Arc::new(record)));
-        Ok(outcome)
+        Ok(())
+    }
+
+    fn is_routine(&mut self, command: &CommandKind) -> Result<bool> {
+        Ok(match command {
+            CommandKind::CreateBucket(create) => create.grants == 0 && create.tags.is_none(),
+            CommandKind::DeleteBucket(delete) => {
+                let yesterday_ms = self.now_ms.saturating_sub(DAY_MS);
+                let bucket = self.bucket_record(&delete.name)?;
+                bucket.is_none_or(|bucket| bucket.created_ms >= yesterday_ms)
+            }
+            _ => false,
+        })
     }
 
     /// Removes records until an account can add one of this size.
@@ -322,15 +364,6 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(index) = &mut self.applier.audit_accounts {
             index.replace(name, old, new);
         }
-    }
-}
-
-/// Whether a command only creates a private bucket, or deletes an empty one.
-fn is_routine(command: &CommandKind) -> bool {
-    match command {
-        CommandKind::CreateBucket(create) => create.grants == 0,
-        CommandKind::DeleteBucket(_) => true,
-        _ => false,
     }
 }
 

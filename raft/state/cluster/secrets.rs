@@ -67,7 +67,7 @@ impl<R: Reader> Transaction<'_, R> {
         }
 
         // Members that had the same credential in different forms agree only now.
-        self.agree_on_signing(&members);
+        self.agree_on_signing(&members, changes)?;
         changes.push(Change::Members(Arc::new(members)));
         Ok(Outcome::Done)
     }

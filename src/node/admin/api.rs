@@ -536,7 +536,7 @@ async fn run<O: Operation>(
     if is_poll || (error.is_none() && admin.has_logged_change.get()) {
         tracing::debug!(target: AUDIT, operation, %caller, result, "admin operation");
     } else {
-        let key = caller.account();
+        let key = &*caller.account();
         let route = caller.route().name();
         tracing::info!(target: AUDIT, operation, key, %caller, route, %arguments, result, "admin operation");
     }

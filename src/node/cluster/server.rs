@@ -260,6 +260,7 @@ fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> Acto
 
     Actor {
         route: Route::Node.into(),
+        is_session: false,
         key: String::new(),
         person: format!("{user} with the certificate of {node}"),
         address: address_of(stream.peer_addr().ok()),

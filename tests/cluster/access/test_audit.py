@@ -9,7 +9,7 @@ import socket
 
 import pytest
 
-from support.clients.access import fetch, new_key, outcome, policy, statement
+from support.clients.access import fetch, new_key, outcome, policy, session, statement
 from support.clients.admin import bearer, call, remote, send
 from support.nodes.lab import BUCKET, until
 
@@ -107,6 +107,33 @@ def test_a_key_that_floods_changes_slows_only_itself(lab):
     s3.put_object(Bucket=BUCKET, Key="k")
     node.s3().delete_bucket_policy(Bucket=BUCKET)
     assert call(node, "revoke-key", name=tenant.key_name)[0] == 200
+
+
+@pytest.mark.ci
+def test_a_session_that_floods_changes_does_not_slow_the_key_that_has_issued_it(lab):
+    node = lab.add()
+    node.does("tune", "--audit-limit", "1MiB")
+    assumed = node.boto3("sts").assume_role(RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="guest")
+    s3 = session(node, assumed).boto3()
+
+    policies = [public(BUCKET, f"{number:0900}") for number in range(80)]
+    results = [outcome(s3.put_bucket_policy, Bucket=BUCKET, Policy=text) for text in policies]
+    assert results[-1] == "SlowDown"
+    assert "(session guest)" in records(node)[-1]["caller"]
+    node.boto3().put_bucket_policy(Bucket=BUCKET, Policy=policies[-1])
+
+
+def test_a_key_that_creates_and_deletes_buckets_in_a_loop_does_not_flood_the_event_log(lab):
+    node = lab.add()
+    s3 = node.s3()
+    for _ in range(400):
+        s3.create_bucket(Bucket="churn")
+        s3.delete_bucket(Bucket="churn")
+    s3.put_bucket_policy(Bucket=BUCKET, Policy=public(BUCKET))
+
+    until(lambda: audit_lines(node, "change the policy"))
+    assert 500 < len(audit_lines(node, "churn")) <= 600
+    assert len(records(node, "--about", "churn", "--limit", "1000")) == 800
 
 
 @pytest.mark.ci

@@ -3,7 +3,7 @@
 use super::*;
 use crate::state::audit::{Actor, AuditTotals, LIMIT_BYTES_MIN, Route};
 use crate::state::generation::AUDIT_GENERATION;
-use crate::state::record::{KeyPair, Lifecycle, LifecycleRule};
+use crate::state::record::{KeyPair, Lifecycle, LifecycleRule, Replication, ReplicationRule};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const SHARE_BYTES: u64 = LIMIT_BYTES_MIN / 16;
@@ -176,6 +176,14 @@ fn any_number_of_buckets_can_be_created_and_deleted_without_pushing_out_another_
     let key = by_key("suite");
     assert_eq!(world.run_as(&key, create_admin("backdoor")), Outcome::Done);
 
+    // The deletion of a bucket that is older than a day is not routine.
+    world.at_ms += 2 * DAY_MS;
+    let delete_old = CommandKind::DeleteBucket(DeleteBucket {
+        name: "b".into(),
+        ..DeleteBucket::default()
+    });
+    assert_eq!(world.run_as(&key, delete_old), Outcome::Done);
+
     let create = CommandKind::CreateBucket(CreateBucket {
         name: "n".repeat(255),
         ..CreateBucket::default()
@@ -191,6 +199,7 @@ fn any_number_of_buckets_can_be_created_and_deleted_without_pushing_out_another_
     let records = world.audit_records("suite");
     assert!(records.len() < 300, "the share has overflowed");
     assert!(records[0].action.contains("backdoor"));
+    assert!(records[1].action.contains("the bucket b"));
 }
 
 #[test]
@@ -286,6 +295,26 @@ fn padding_does_not_hide_an_expiry() {
 }
 
 #[test]
+fn padding_does_not_hide_where_replicas_go() {
+    let rule = |bucket: &str| ReplicationRule {
+        prefix: "x".repeat(1000),
+        target: "site".into(),
+        bucket: bucket.into(),
+        ..ReplicationRule::default()
+    };
+    let mut rules = vec![rule("backup"); 30];
+    rules.push(rule("thief"));
+
+    let replication = Replication {
+        rules,
+        ..Replication::default()
+    };
+    let change = change_setting(Setting::Replication(replication));
+    let details = record_of(&change).unwrap().details;
+    assert!(details.contains("site/thief") && details.ends_with("..."));
+}
+
+#[test]
 fn a_command_with_a_record_waits_for_the_upgrade() {
     let kind = create_admin("app");
     let mut command = Command::new([0; 16], kind.clone());
@@ -305,12 +334,14 @@ fn the_bytes_of_an_audited_command_are_frozen() {
             key: "k".into(),
             person: "p".into(),
             address: "a".into(),
+            is_session: false,
         },
         node: "n".into(),
         action: "x".into(),
         details: "d".into(),
         error: "e".into(),
         is_revocation: true,
+        is_routine: false,
     };
     let command = Command {
         audit: Some(Box::new(record)),

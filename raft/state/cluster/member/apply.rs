@@ -15,11 +15,13 @@ use crate::state::command::{
     ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
 };
 use crate::state::generation::{
-    BUCKET_LIMIT_GENERATION, DRIVE_CLASS_GENERATION, STRETCHED_ROOT_GENERATION, is_legacy,
+    AUDIT_GENERATION, BUCKET_LIMIT_GENERATION, DRIVE_CLASS_GENERATION, STRETCHED_ROOT_GENERATION,
+    is_legacy,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{
-    DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord, TokenRecord,
+    DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord,
+    SigningRecord, TokenRecord,
 };
 use crate::state::{key, read};
 
@@ -363,7 +365,7 @@ impl<R: Reader> Transaction<'_, R> {
     ) -> Result<()> {
         self.rows.put(key::member(number), record.to_row());
         let members = read::members(&self.rows)?;
-        self.agree_on_signing(&members);
+        self.agree_on_signing(&members, changes)?;
         self.raise_generation(&members, changes)?;
         if record.state() == MemberState::Removed {
             self.expose_ca()?;
@@ -413,16 +415,37 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Adopts a root credential and region for the cluster once every member that serves S3, and is not out, has
     /// started with them.
-    pub(crate) fn agree_on_signing(&mut self, members: &[Member]) {
+    pub(crate) fn agree_on_signing(
+        &mut self,
+        members: &[Member],
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
         let records = members.iter().map(|member| &member.record);
         let serving =
             records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
         let mut signings = serving.filter_map(|record| record.signing.as_ref());
-        if let Some(first) = signings.next()
-            && signings.all(|other| other == first)
-        {
-            self.rows.put(key::SIGNING.to_vec(), first.to_row());
+        let Some(new) = signings.next() else {
+            return Ok(());
+        };
+        if signings.any(|other| other != new) {
+            return Ok(());
         }
+
+        let old = self.record::<SigningRecord>(key::SIGNING)?;
+        self.rows.put(key::SIGNING.to_vec(), new.to_row());
+
+        if let Some(old) = old
+            && read::settings(&self.rows)?.generation() >= AUDIT_GENERATION
+        {
+            // The fingerprints of different derivations cannot be compared.
+            if old.is_stretched == new.is_stretched && old.credential != new.credential {
+                self.audit_own_change("adopt the new root credential of its members", changes)?;
+            }
+            if old.region != new.region {
+                self.audit_own_change("adopt the new region of its members", changes)?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether a node is a member that was not removed, or the founding node before its first command.

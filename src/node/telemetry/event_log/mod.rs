@@ -6,7 +6,7 @@
 //! line says how many were suppressed. Every event that passes the filter is counted, whether or
 //! not it is written.
 //!
-//! The audit log's events have rules of their own. A change has no rate limit, and other lines are limited for each key. No
+//! The audit log's events have rules of their own. A change has no rate limit unless it is routine, and other lines are limited for each key. No
 //! line can displace those of another key (`backlog.rs`), and a line reports any that were dropped. Refused requests are
 //! summarised (`refusals.rs`).
 
@@ -376,6 +376,11 @@ impl EventLog {
         let mut state = self.state();
         state.counts.add(level, AUDIT);
         let (lane, admitted) = match name {
+            // Apply slows down a key that makes too many of the other changes.
+            CHANGE if fields.contains_key("routine") => {
+                let admitted = state.admit_activity(&format!("{key} (buckets)"), now());
+                (Lane::Activity(key), admitted)
+            }
             CHANGE => (Lane::Changes(key), Some(0)),
             REFUSAL => {
                 let is_example = state.refusals.count(level, &message, &fields, now());
