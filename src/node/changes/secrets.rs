@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raft::Metadata;
-use raft::state::command::{ChangeTarget, CommandKind};
+use raft::state::command::{ChangeTarget, CommandKind, EraseOldSecrets};
 use raft::state::record::{Member, TargetRecord};
 
 use super::destination::{Target, TargetSecrets};
@@ -35,6 +35,8 @@ impl TargetSecretsUpdater {
         let Some(writer) = self.roots.agreed().await? else {
             return Ok(unusable);
         };
+
+        let mut has_replaced_secrets = false;
         for record in targets {
             if TargetSecrets::is_up_to_date(&writer, &record) {
                 continue;
@@ -57,6 +59,17 @@ impl TargetSecretsUpdater {
             // If the target has changed meanwhile, nothing happens, and the next step looks again.
             self.metadata
                 .commit(CommandKind::ChangeTarget(Box::new(change)))
+                .await?;
+            has_replaced_secrets = true;
+        }
+
+        // After an upgrade, the job of the access keys asks for the erasure once everything is converted.
+        if has_replaced_secrets
+            && writer.is_stretching()
+            && !self.metadata.settings().is_converting_secrets
+        {
+            self.metadata
+                .commit(CommandKind::EraseOldSecrets(EraseOldSecrets {}))
                 .await?;
         }
         Ok(unusable)

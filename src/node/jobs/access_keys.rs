@@ -84,6 +84,8 @@ pub struct KeySecrets {
     node: u16,
     /// Whether this job has replaced a value that may still be on the drives.
     owes_erasure: bool,
+    /// Whether the operator may be waiting for the line which says that the previous root credential can be removed.
+    owes_confirmation: bool,
     /// The version of the keys and the members at which no work was left. The agreed credential changes only with the members.
     idle_at: Option<(u64, Arc<Vec<Member>>)>,
 }
@@ -100,6 +102,7 @@ impl KeySecrets {
     /// Creates the job of the node with this number.
     pub fn new(metadata: Metadata, roots: Roots, node: u16) -> KeySecrets {
         KeySecrets {
+            owes_confirmation: roots.table().root_keys().0.len() > 1,
             metadata,
             roots,
             node,
@@ -161,6 +164,22 @@ impl KeySecrets {
         Ok(pass)
     }
 
+    /// Whether the agreed credential is this node's current one, and all targets' secrets are encrypted for it.
+    async fn needs_only_current_root(&self, writer: &SecretWriter) -> raft::Result<bool> {
+        let table = self.roots.table();
+        let roots = table.root_keys();
+        let signing = self.roots.group.signing().await?;
+        let agreed = signing.and_then(|signing| roots.find(&signing));
+        if agreed.is_none_or(|agreed| !std::ptr::eq(agreed, &roots.0[0])) {
+            return Ok(false);
+        }
+
+        let targets = self.metadata.targets().await?;
+        Ok(targets
+            .iter()
+            .all(|target| TargetSecrets::is_up_to_date(writer, target)))
+    }
+
     /// Whether a fingerprint or a target's secrets are yet to be converted, by another node or another job.
     async fn awaits_others(&self, writer: &SecretWriter, members: &[Member]) -> raft::Result<bool> {
         let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
@@ -197,7 +216,7 @@ impl Job for KeySecrets {
         self.convert_fingerprint(&members).await?;
         let must_erase = self.owes_erasure || self.metadata.settings().is_converting_secrets;
         let mut writer = None;
-        if must_erase || !self.metadata.keys().all().is_empty() {
+        if must_erase || self.owes_confirmation || !self.metadata.keys().all().is_empty() {
             writer = self.roots.agreed().await?;
         }
         let Some(writer) = writer else {
@@ -220,7 +239,6 @@ impl Job for KeySecrets {
                     .commit(CommandKind::EraseOldSecrets(EraseOldSecrets {}))
                     .await?;
                 self.owes_erasure = false;
-                tracing::info!("the secrets of all access keys and targets were encrypted again");
             }
         }
 
@@ -234,6 +252,13 @@ impl Job for KeySecrets {
             )
             .into());
         }
+
+        if self.owes_confirmation && self.needs_only_current_root(&writer).await? {
+            self.owes_confirmation = false;
+            tracing::info!("the secrets of all access keys and targets were encrypted again");
+        }
+
+        is_done &= !self.owes_confirmation;
         self.idle_at = is_done.then_some((version, members));
         Ok(Next::Idle)
     }

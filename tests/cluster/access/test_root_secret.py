@@ -66,6 +66,8 @@ def test_a_server_with_a_new_root_password_waits_for_the_previous_one_and_then_k
 def test_a_server_whose_previous_root_password_is_lost_is_ready_once_its_keys_are_rotated_or_revoked(lab):
     node = lab.add()
     kept = new_key(node, "--read", BUCKET)
+    dormant = new_key(node, "--read", BUCKET).key_name
+    node.does("key", "disable", dormant)
 
     respawn_with_new_secret(node)
     node.wait_unready("hamster key rotate")
@@ -76,6 +78,33 @@ def test_a_server_whose_previous_root_password_is_lost_is_ready_once_its_keys_ar
     [unusable] = [key["name"] for key in key_command(node, "list")["keys"] if key["state"] == "unusable"]
     node.does("key", "revoke", unusable)
     until(node.is_ready)
+
+    # Regression: enabling this key made every node unready.
+    assert f"key rotate {dormant}" in node.refuses("key", "enable", dormant)
+    node.does("key", "rotate", dormant)
+    node.does("key", "enable", dormant)
+    assert node.is_ready()
+
+
+@pytest.mark.ci
+def test_a_new_root_password_is_on_record_and_the_previous_one_is_released_only_when_all_secrets_work(lab):
+    node = lab.add()
+    node.does("key", "revoke", "user")
+    node.does("target", "add", "hook", "--webhook", "http://127.0.0.1:1/token")
+    previous = as_previous(node)
+
+    # A wrong previous password decrypts nothing.
+    node.extra_env = previous | {"HAMSTER_OLD_SECRET_ACCESS_KEY": "not-the-previous-one"}
+    respawn_with_new_secret(node)
+    node.wait_logged("cannot decrypt the secrets of the target hook")
+    assert "were encrypted again" not in node.log()
+    actions = [record["action"] for record in node.report("audit")["records"]]
+    assert sum("new root credential" in action for action in actions) == 1
+
+    node.extra_env = previous
+    node.restart()
+    node.wait_logged("were encrypted again")
+    node.wait_logged("renewed the copy of the metadata")
 
 
 def test_no_member_with_a_new_root_password_is_ready_before_the_keys_work(lab):

@@ -195,6 +195,15 @@ async fn change_key(
     old: Option<&KeyRecord>,
     new: Option<&KeyRecord>,
 ) -> RpcResult<()> {
+    // No node is ready while a key that is in use cannot be decrypted.
+    let is_unusable = |key| key_state(admin, key) == KeyState::Unusable;
+    if new.is_some_and(is_unusable) && old.is_some_and(|old| !is_unusable(old)) {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "cannot put the key {name} back into use, because its secret was encrypted for an earlier root credential: \
+             run `hamster key rotate {name}` first"
+        )));
+    }
+
     let change = ChangeKey {
         name: name.to_owned(),
         old: old.cloned(),
