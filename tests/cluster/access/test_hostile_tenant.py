@@ -29,6 +29,8 @@ MEMORY_BYTES = 256 * MIB
 # fixed size besides, which docs/how-to/hardware.md states.
 DISK_FACTOR = 4
 LOG_BYTES = 640 * MIB
+# What a delete marker with the longest names is charged.
+MARKER_BYTES = 256 + 3 * (63 + 1024)
 
 
 def memory_bound(connections):
@@ -126,6 +128,15 @@ def test_a_key_that_sends_every_operation_in_its_most_expensive_form_harms_no_ot
         if (reply := tenant.raw.exchange(large_put.message)).status == 403:
             break
     assert reply.code == "QuotaExceeded"
+
+    # The margin of docs/reference/quotas.md. The bound on the disk above includes the logs, and so would miss a small breach.
+    usage = node.report("quota", PATTERN)
+    assert (
+        usage["bytes"] + usage["upload_bytes"] + usage["metadata_bytes"]
+        <= quota_bytes + MIB + MARKER_BYTES * usage["delete_markers"]
+    )
+    assert usage["objects"] + usage["uploads"] + usage["delete_markers"] <= 2 * usage["quota_objects"]
+    assert usage["bytes"] + usage["upload_bytes"] <= quota_bytes
 
 
 @pytest.mark.ci

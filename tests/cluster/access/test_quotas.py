@@ -96,6 +96,20 @@ def test_a_tenant_shares_one_quota_among_its_buckets_and_cannot_shed_it(lab):
     assert node.report("quota")["prefixes"] == []
 
 
+def test_a_full_history_does_not_prevent_a_legal_hold(lab):
+    """Regression: a thief could fill the history, and so keep even root from changing a lock."""
+    node = lab.add()
+    s3 = node.s3()
+    s3.create_bucket(Bucket="alice-a", ObjectLockEnabledForBucket=True)
+    node.does("history", "alice-a", "--window", "1d")
+    s3.put_object(Bucket="alice-a", Key="evidence")
+    node.does("quota", "alice-*", "--history", "1")
+
+    assert outcome(s3.put_object, Bucket="alice-a", Key="more") == REFUSED
+    for status in ("ON", "OFF"):
+        s3.put_object_legal_hold(Bucket="alice-a", Key="evidence", LegalHold={"Status": status})
+
+
 @pytest.mark.ci
 def test_a_folder_is_tracked_without_a_limit_and_mistakes_are_explained(lab):
     node = lab.add()

@@ -74,6 +74,19 @@ def test_a_cluster_writes_round_one_full_member_and_refuses_when_most_are_full(l
         assert_reads_and_deletes(node, objects)
 
 
+def test_the_metadata_is_full_when_most_voters_are_although_most_nodes_have_room(lab):
+    points = [add_on_own_disk(lab, cores=1, drives=0)[1] for _ in range(3)]
+    lab.nodes[0].set_up()
+    lab.settle()
+    roomy = [lab.add(cores=1, drives=0) for _ in range(4)]
+    lab.settle()
+    assert all(roomy[0].member(node)["role"] != "learner" for node in lab.nodes[:3])
+
+    for point in points:
+        disk.fill(point, 100 * MIB)
+    until(lambda: outcome(roomy[0].boto3().create_multipart_upload, Bucket=BUCKET, Key="k") == "InsufficientStorage")
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_deletes_that_outrun_the_purge_of_a_full_log_wait_for_it(lab, count):
     """Regression: they filled the last segment, so that the purge could not write its record, and the log hung for good."""

@@ -479,7 +479,10 @@ proptest! {
             }
 
             prop_assert_eq!(bucket_record(&world).usage, recount_bucket(&world));
-            for prefix in [TENANT, FOLDER].into_iter().filter(|_| step >= counted_at) {
+            if step < counted_at {
+                continue;
+            }
+            for prefix in [TENANT, FOLDER] {
                 let usage = record(&world, prefix).unwrap().usage;
                 prop_assert_eq!(usage, recount_prefix(&world, prefix), "{}", prefix);
             }
