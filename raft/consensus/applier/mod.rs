@@ -366,7 +366,7 @@ impl<K: Kv> ApplyThread<K> {
                     respond(self.install(source, &state).await, reply)
                 }
                 ApplyJob::Applied(reply) => respond(Ok(self.applied.clone()), reply),
-                ApplyJob::Rows(reply) => respond(Ok(self.long_snapshot()), reply),
+                ApplyJob::Rows(reply) => respond(Ok(self.boxed_snapshot()), reply),
                 ApplyJob::Close(cause, reply) => {
                     self.kv.close(cause);
                     self.progress.durability.lock().pinned = None;
@@ -390,8 +390,8 @@ impl<K: Kv> ApplyThread<K> {
         self.kv.damage().is_none().then(|| error.clone())
     }
 
-    fn long_snapshot(&self) -> Snapshot {
-        Box::new(self.kv.long_snapshot())
+    fn boxed_snapshot(&self) -> Snapshot {
+        Box::new(self.kv.snapshot())
     }
 
     async fn publish_keys(&mut self) -> crate::Result<()> {
@@ -499,7 +499,7 @@ impl<K: Kv> ApplyThread<K> {
         self.recent_writes.record(&batch, self.kv.sequence() + 1);
         self.kv.stage(batch);
         if check_after.is_some() {
-            let rows = self.long_snapshot();
+            let rows = self.boxed_snapshot();
             self.progress.durability.lock().pinned = Some(rows);
         }
         if self.kv.is_write_due() {

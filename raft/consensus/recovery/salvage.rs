@@ -195,7 +195,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     }
 
     // Recount the result, and rebuild its index if the two disagree.
-    match recount::check(&target.long_snapshot()) {
+    match recount::check(&target.snapshot()) {
         Ok(_) => {}
         Err(Error::Inconsistent(why)) => {
             findings.inconsistency = Some(why);

@@ -145,13 +145,8 @@ pub trait Kv: Send + Sync + 'static {
     /// A consistent view of the store.
     type Snapshot: Reader + Send;
 
-    /// Returns a view of the rows as of the last write. Hold it briefly: it keeps replaced rows alive.
+    /// Returns a view of the rows as of the last write. It keeps its write buffers and tables alive.
     fn snapshot(&self) -> Self::Snapshot;
-
-    /// Like [`Kv::snapshot`], for a scan that may take minutes. Its point reads are slower.
-    fn long_snapshot(&self) -> Self::Snapshot {
-        self.snapshot()
-    }
 
     /// Returns the last applied state row that an earlier process wrote, if it is known. It may be newer than the rows,
     /// and reveals a log that has gone back in time.

@@ -169,12 +169,17 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Returns a view of the rows that includes all staged batches.
     pub fn snapshot(&self) -> LayeredSnapshot<K::Snapshot> {
-        self.layers_over(K::snapshot)
-    }
-
-    /// Like [`WriteBehind::snapshot`]; see [`Kv::long_snapshot`].
-    pub fn long_snapshot(&self) -> LayeredSnapshot<K::Snapshot> {
-        self.layers_over(K::long_snapshot)
+        // The lock keeps the store from getting a batch that is newer than these layers.
+        let staged = self.staged.read();
+        LayeredSnapshot {
+            rows: Layers {
+                base: self.store.snapshot(),
+                layers: staged.layers.clone(),
+            },
+            gaps: staged.gaps.clone(),
+            damage: staged.damage.clone(),
+            sequence: staged.sequence,
+        }
     }
 
     /// Returns the store itself, which may be changed only between [`WriteBehind::close`] and [`WriteBehind::reopen`].
@@ -202,20 +207,6 @@ impl<K: Kv> WriteBehind<K> {
         staged.sequence += 1;
         staged.measurement = Measurement::Idle;
         Arc::make_mut(&mut staged.gaps).clear();
-    }
-
-    fn layers_over(&self, base: impl FnOnce(&K) -> K::Snapshot) -> LayeredSnapshot<K::Snapshot> {
-        // The lock keeps the store from getting a batch that is newer than these layers.
-        let staged = self.staged.read();
-        LayeredSnapshot {
-            rows: Layers {
-                base: base(&self.store),
-                layers: staged.layers.clone(),
-            },
-            gaps: staged.gaps.clone(),
-            damage: staged.damage.clone(),
-            sequence: staged.sequence,
-        }
     }
 
     /// Returns a number that grows by one with each staged batch, and with each replacement of the rows.

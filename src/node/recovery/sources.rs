@@ -394,13 +394,13 @@ fn if_not_empty(store: PathBuf) -> Option<PathBuf> {
 /// `converted`, and adds that as well.
 fn add_store(path: &Path, converted: &Path, sources: &mut Sources) -> raft::Result<()> {
     let kv = DiskKv::open(path)?;
-    sources.stores.push(Box::new(kv.long_snapshot()));
+    sources.stores.push(Box::new(kv.snapshot()));
     sources.applied = offline::once_applied(&kv)?;
 
     if legacy::exists(path) {
         let kv = DiskKv::open(converted)?;
         legacy::convert(path, &kv)?;
-        sources.stores.push(Box::new(kv.long_snapshot()));
+        sources.stores.push(Box::new(kv.snapshot()));
     }
     Ok(())
 }

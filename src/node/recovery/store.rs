@@ -355,7 +355,7 @@ fn open_and_prepare(
 /// Fills the store from that of version 0.3.
 fn convert(path: &Path, kv: &DiskKv) -> raft::Result<()> {
     tracing::info!("converting the metadata store of version 0.3");
-    let converted = legacy::convert(path, kv).and_then(|()| recount::check(&kv.long_snapshot()));
+    let converted = legacy::convert(path, kv).and_then(|()| recount::check(&kv.snapshot()));
     match converted {
         Err(error @ (raft::Error::StoreDamaged(_) | raft::Error::Inconsistent(_))) => {
             kv.replace(&mut std::iter::empty())?;

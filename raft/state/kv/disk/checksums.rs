@@ -3,12 +3,13 @@
 //! Without `current` it would create an empty tree. A flipped bit in the manifest would hide tables, and one in a
 //! table's list of sections would make it allocate many gigabytes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use lsm_tree::{AbstractTree, AnyTree};
+use lsm_tree::Table;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
@@ -17,6 +18,9 @@ use crate::{Error, Result};
 
 /// The longest list of sections, bytes. A table has fewer than ten.
 const SECTIONS_BYTES_MAX: u64 = 4096;
+const FINGERPRINTS_FILE: &str = "fingerprints";
+/// A fingerprint covers this many bytes at the end of a table. Its description, with two of the longest keys, is shorter.
+const FINGERPRINT_BYTES: u64 = 8192;
 
 /// Verifies the files of the tree in `directory`, and removes tables that cannot be opened safely. If the tree needs
 /// one of those, opening it then fails.
@@ -33,15 +37,103 @@ pub fn verify(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads each table from the disk, and compares its XXH3 with the one in the manifest.
-pub fn verify_tables(tree: &AnyTree) -> Result<()> {
-    for table in tree.current_version().iter_tables() {
-        if hash_on_disk(&table.path).map_err(io_error)? != table.checksum().into_u128() {
-            let cause = format!("{} has a wrong checksum", table.path.display());
-            return Err(Error::StoreDamaged(cause));
-        }
+/// Reads a table from the disk, and compares its XXH3 with the one in the manifest.
+pub fn verify_table(table: &Table) -> Result<()> {
+    if hash_on_disk(&table.path).map_err(io_error)? != table.checksum().into_u128() {
+        let cause = format!("{} has a wrong checksum", table.path.display());
+        return Err(Error::StoreDamaged(cause));
     }
     Ok(())
+}
+
+/// Lets a startup recognise each table without reading all of it.
+///
+/// The manifest has only the checksum of the whole file. A table's *fingerprint* ties that checksum to the file's length and its
+/// last bytes, which include its id and its time of creation. Each block has a checksum of its own, which every read
+/// verifies. The list is only a cache: a table that is not in it is read in full.
+pub struct Fingerprints {
+    /// The file with the list, in which each fingerprint takes eight bytes.
+    path: PathBuf,
+    by_table: BTreeMap<u64, u64>,
+}
+
+impl Fingerprints {
+    /// Checks that the `tables` of the tree in `directory` are the files that its manifest means.
+    pub fn identify<'a>(
+        directory: &Path,
+        tables: impl Iterator<Item = &'a Table>,
+    ) -> Result<Fingerprints> {
+        let path = directory.join(FINGERPRINTS_FILE);
+        let stored = std::fs::read(&path).unwrap_or_default();
+        let (stored, _) = stored.as_chunks();
+        let known: BTreeSet<u64> = stored.iter().copied().map(u64::from_le_bytes).collect();
+
+        let mut by_table = BTreeMap::new();
+        for table in tables {
+            let fingerprint = fingerprint_of(table).map_err(io_error)?;
+            if !known.contains(&fingerprint) {
+                verify_table(table)?;
+            }
+            by_table.insert(table.id(), fingerprint);
+        }
+
+        let fingerprints = Fingerprints { path, by_table };
+        if !fingerprints.by_table.values().all(|it| known.contains(it)) {
+            fingerprints.save();
+        }
+        Ok(fingerprints)
+    }
+
+    /// Replaces the list with that of these tables, of which the new ones were just written.
+    pub fn update<'a>(&mut self, tables: impl Iterator<Item = &'a Table>) {
+        let mut by_table = BTreeMap::new();
+        for table in tables {
+            let known = self.by_table.get(&table.id()).copied();
+            match known.map_or_else(|| fingerprint_of(table), Ok) {
+                Ok(fingerprint) => drop(by_table.insert(table.id(), fingerprint)),
+                Err(error) => tracing::warn!(%error, "cannot read {}", table.path.display()),
+            }
+        }
+
+        self.by_table = by_table;
+        self.save();
+    }
+
+    /// Overwrites the file in place, so that a crash leaves most fingerprints. It is not synced.
+    fn save(&self) {
+        let bytes: Vec<u8> = self
+            .by_table
+            .values()
+            .flat_map(|it| it.to_le_bytes())
+            .collect();
+        let write = || {
+            let file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&self.path)?;
+            file.write_all_at(&bytes, 0)?;
+            file.set_len(bytes.len() as u64)
+        };
+
+        if let Err(error) = write() {
+            tracing::debug!(%error, "cannot write {}, so the next startup is slower", self.path.display());
+        }
+    }
+}
+
+fn fingerprint_of(table: &Table) -> io::Result<u64> {
+    let file = File::open(&*table.path)?;
+    let length = file.metadata()?.len();
+    let mut end = vec![0; length.min(FINGERPRINT_BYTES) as usize];
+    let offset = length - end.len() as u64;
+    file.read_exact_at(&mut end, offset)?;
+
+    let mut hasher = Xxh3Default::new();
+    hasher.update(&table.checksum().into_u128().to_le_bytes());
+    hasher.update(&length.to_le_bytes());
+    hasher.update(&end);
+    Ok(hasher.digest())
 }
 
 fn hash_on_disk(path: &Path) -> io::Result<u128> {

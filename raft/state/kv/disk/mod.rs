@@ -8,12 +8,16 @@
 //! |---|---|
 //! | `rows-N/` | a tree; each replacement of all rows makes the next one |
 //! | `rows-N/complete` | empty; the latest tree that has this file is the store |
+//! | `rows-N/fingerprints`, `rows-N/tombstones` | hints that save work; they may be lost |
 //! | `applied` | see [`Kv::last_written`]: CRC-32C (4 bytes), length (4), the row; overwritten with each write |
 
 mod checksums;
+mod compaction;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 mod tree;
+mod version;
 
 use std::fs::File;
 use std::io;
@@ -24,16 +28,16 @@ use std::sync::Arc;
 use engine::hash::crc32c;
 use lsm_tree::Cache;
 use parking_lot::RwLock;
-pub use tree::DiskSnapshot;
 use tree::Tree;
+pub use version::DiskSnapshot;
 
 use super::{Batch, Kv, Slice};
 use crate::state::key::APPLIED;
 use crate::{Error, Result};
 
 const MIB: u64 = 1024 * 1024;
-/// The largest write buffer. Larger ones make a start after a crash slower.
-const WRITE_BUFFER_BYTES: u64 = 16 * MIB;
+/// The largest write buffer. It holds about 400,000 objects, which a startup after a crash replays in a few seconds.
+const WRITE_BUFFER_BYTES: u64 = 128 * MIB;
 /// The number of write buffers in the memory budget: one is active, and one is being flushed.
 const WRITE_BUFFERS: u64 = 2;
 const TREE_PREFIX: &str = "rows-";
@@ -183,18 +187,27 @@ fn io_error(error: io::Error) -> Error {
     }
 }
 
+fn tree_error(error: lsm_tree::Error) -> Error {
+    match error {
+        lsm_tree::Error::Io(error) => io_error(error),
+        lsm_tree::Error::ChecksumMismatch { .. } => {
+            Error::StoreDamaged("a block has a wrong checksum".to_owned())
+        }
+        lsm_tree::Error::Unrecoverable => {
+            Error::StoreDamaged("a table is missing or incomplete".to_owned())
+        }
+        other => Error::StoreDamaged(other.to_string()),
+    }
+}
+
 impl Kv for DiskKv {
     type Snapshot = DiskSnapshot;
 
     fn snapshot(&self) -> DiskSnapshot {
         match &*self.tree.read() {
             Ok(tree) => tree.snapshot(),
-            Err(error) => DiskSnapshot::failed(error.clone()),
+            Err(error) => DiskSnapshot(Err(error.clone())),
         }
-    }
-
-    fn long_snapshot(&self) -> DiskSnapshot {
-        self.snapshot().detach()
     }
 
     fn write(&self, batch: Batch) -> Result<()> {

@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use super::*;
 use crate::state::kv::{Reader, ScanBudget};
@@ -22,6 +23,29 @@ fn fill(kv: &DiskKv, count: u8, value: &[u8]) {
     kv.write(Batch { changes }).unwrap();
 }
 
+fn wait_until(condition: impl Fn() -> bool) {
+    let began = engine::io::now();
+    while !condition() {
+        assert!(
+            began.elapsed() < Duration::from_secs(120),
+            "the condition does not come true"
+        );
+        std::thread::park_timeout(Duration::from_millis(10));
+    }
+}
+
+fn count_tombstones(kv: &DiskKv) -> usize {
+    let mut count = 0;
+    let mut visit = |_: &[u8], value: &[u8]| {
+        count += usize::from(value.is_empty());
+        Ok(ControlFlow::Continue(()))
+    };
+    kv.snapshot()
+        .scan_with_tombstones(&[0], &[0xff], &mut visit)
+        .unwrap();
+    count
+}
+
 fn files_in(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for path in engine::io::read_dir(directory).unwrap() {
@@ -35,7 +59,7 @@ fn files_in(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn a_scan_pauses_among_tombstones_until_compaction_drops_them() {
+fn a_scan_pauses_among_tombstones_until_a_merge_drops_them() {
     let directory = tempfile::tempdir().unwrap();
     let kv = DiskKv::open(directory.path()).unwrap();
     fill(&kv, 101, b"1");
@@ -48,8 +72,11 @@ fn a_scan_pauses_among_tombstones_until_compaction_drops_them() {
         budget.scan(&kv.snapshot(), b"v", b"w", &mut visit).unwrap()
     };
     assert_eq!(resume(), Some(vec![b'v', 10]));
-    kv.tree().unwrap().compact_all();
-    assert_eq!(resume(), None);
+    for _ in 0..2 {
+        fill(&kv, 1, b"");
+        kv.persist().unwrap();
+    }
+    wait_until(|| resume().is_none());
     drop(kv);
     let kv = DiskKv::open(directory.path()).unwrap();
     assert_eq!(all(&kv.snapshot()).unwrap().len(), 1);
@@ -62,10 +89,7 @@ fn snapshots_and_files_hold_whole_batches_through_flushes_and_compactions() {
     let mut snapshots = Vec::new();
     for round in 0..100 {
         fill(&kv, 50, &[round; 100]);
-        snapshots.push((round, kv.long_snapshot()));
-        if round > 70 {
-            snapshots.push((round, kv.snapshot()));
-        }
+        snapshots.push((round, kv.snapshot()));
     }
     for (round, snapshot) in snapshots {
         let values: Vec<_> = all(&snapshot).unwrap().into_values().collect();
@@ -164,4 +188,83 @@ fn a_table_with_the_contents_of_an_older_one_is_damage() {
     drop(kv);
     let kv = DiskKv::open(directory.path()).unwrap();
     assert!(matches!(all(&kv.snapshot()), Err(Error::StoreDamaged(_))));
+}
+
+/// Regression: only further writes pushed tombstones down, so a mass delete slowed every listing and enlarged the store.
+#[test]
+fn an_idle_store_drops_the_tombstones_of_a_mass_delete() {
+    let directory = tempfile::tempdir().unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
+    let key_of = |number: u16| [&b"v"[..], &number.to_be_bytes()].concat();
+    let mut rows = (0..3000).map(|number| Ok((key_of(number), b"value".to_vec())));
+    kv.replace(&mut rows).unwrap();
+
+    let mut deletes = Batch::default();
+    for number in (0..3000).filter(|number| number % 100 != 0) {
+        deletes.delete(key_of(number));
+    }
+    kv.write(deletes).unwrap();
+
+    // A scan would begin a sweep by itself in the end, so wait for the files instead.
+    let tables = directory.path().join("rows-2/tables");
+    wait_until(|| !tables.join("0").exists());
+    assert_eq!(count_tombstones(&kv), 0);
+    assert_eq!(all(&kv.snapshot()).unwrap().len(), 30);
+}
+
+#[test]
+fn a_damaged_block_does_not_delay_the_startup_and_is_found_without_a_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
+    fill(&kv, 200, &[7; 1000]);
+    kv.persist().unwrap();
+    drop(kv);
+
+    let table = File::options()
+        .write(true)
+        .open(directory.path().join("rows-1/tables/0"));
+    table.unwrap().write_all_at(&[8], 100).unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
+    let read_intact_row = || kv.snapshot().get(&[b'v', 199]);
+    assert!(read_intact_row().is_ok());
+    wait_until(|| read_intact_row().is_err());
+}
+
+#[test]
+fn random_batches_read_back_while_flushes_and_merges_run_and_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || DiskKv::open_with(directory.path(), StoreMemory::within(60_000)).unwrap();
+    let mut kv = open();
+    let mut expected = Rows::new();
+
+    for round in 0..3000_u32 {
+        let mut batch = Batch::default();
+        for step in 0..10 {
+            let hash = xxhash_rust::xxh3::xxh3_64(&(round * 10 + step).to_le_bytes());
+            let key = format!("v{:04}", hash % 5000).into_bytes();
+            let found = kv.snapshot().get(&key).unwrap();
+            if batch.changes.iter().any(|(changed, _)| *changed == key) {
+                continue;
+            }
+            assert_eq!(found.as_deref(), expected.get(&key).map(Vec::as_slice));
+
+            if hash % 3 == 0 {
+                expected.remove(&key);
+                batch.delete(key);
+            } else {
+                expected.insert(key.clone(), hash.to_le_bytes().to_vec());
+                batch.put(key, hash.to_le_bytes());
+            }
+        }
+        kv.write(batch).unwrap();
+
+        if round % 1000 == 999 {
+            kv.persist().unwrap();
+            drop(kv);
+            kv = open();
+        }
+        if round % 100 == 99 {
+            assert!(all(&kv.snapshot()).unwrap() == expected);
+        }
+    }
 }

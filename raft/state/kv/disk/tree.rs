@@ -1,126 +1,124 @@
-//! One LSM tree, with its snapshots and the threads that flush and compact it.
+//! One LSM tree, with the threads that flush, merge and verify it.
 //!
-//! A write buffer is sealed only between two batches, and a flush adds all its tables at once. On a full disk the
-//! buffers stay in memory, and the threads try again.
+//! The writer moves on to a new write buffer only between two batches, and a flush adds all its tables at once. So the files
+//! always hold whole batches. On a full disk the buffers stay in memory, and the threads try again.
 //!
-//! Index and filter blocks stay in memory only for the first level. In the lower levels, which hold nearly all rows,
-//! these blocks are partitioned and share the block cache.
+//! Neither readers nor the writer take a lock of `lsm-tree`: they use the latest [`Version`], which the threads replace.
+//!
+//! Index and filter blocks stay in memory only for level 0. In the other levels, which hold nearly all rows, these blocks are
+//! partitioned and share the block cache.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
-use std::thread::{JoinHandle, park, park_timeout};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::{JoinHandle, Thread, park, park_timeout};
 use std::time::Duration;
 
-use lsm_tree::compaction::Leveled;
-use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use lsm_tree::compaction::{CompactionStrategy, MoveDown, PullDown};
 use lsm_tree::config::{
     BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, HashRatioPolicy,
     PinningPolicy, RestartIntervalPolicy,
 };
 use lsm_tree::{
-    AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard, InternalValue,
-    Memtable, SeqNo, SequenceNumberCounter,
+    AbstractTree, Cache, CompressionType, Config, DescriptorTable, InternalValue, SeqNo,
+    SequenceNumberCounter,
 };
 use parking_lot::{Mutex, RwLock};
 
-use super::{MIB, checksums, io_error, remove_tree};
-use crate::state::kv::{Batch, Reader, Slice, Visit};
+use super::checksums::{self, Fingerprints};
+use super::compaction::{JOBS_MAX, Job, LAST_LEVEL, Planner};
+use super::tombstones::{self, Garbage, MergeFilter};
+use super::version::{DiskSnapshot, Files, Version, View};
+use super::{MIB, io_error, tree_error};
+use crate::state::kv::{Batch, Slice};
 use crate::{Error, Result};
 
-/// Size of a table. With the default of 64 MiB the first level holds 256 MiB, all of which is rewritten by each
-/// compaction of a few write buffers.
-const TABLE_BYTES: u64 = 16 * MIB;
-/// A compaction begins only if this much space is free, or as much as the whole tree takes.
-const COMPACTION_BYTES: u64 = 8 * TABLE_BYTES;
-/// Writes wait while this many buffers are not flushed, or while a read must search this many runs of the first level.
-const SEALED_BUFFERS_MAX: usize = 6;
+/// Merges may drop every replaced value, because each snapshot keeps its own tables.
+const KEEPS_NO_OLD_VALUES: SeqNo = SeqNo::MAX;
+/// Writes wait while a read must search this many runs of level 0.
 const FIRST_LEVEL_RUNS_MAX: usize = 30;
+/// A merge writes tables of 64 MB, so these hold about 450 million objects. Further tables are opened for each read.
 const OPEN_TABLES_MAX: usize = 900;
+/// A write buffer is flushed before it takes more than this fraction of the free space, so that a disk that fills up still has room for it.
+const FREE_SPACE_DIVISOR: u64 = 8;
+/// Lack of space does not make the write buffers smaller than this.
+const SMALL_BUFFER_BYTES: u64 = 16 * MIB;
+/// An idle tree flushes a buffer of this size, which a startup after a crash would have to replay.
+const IDLE_FLUSH_BYTES: u64 = 8 * MIB;
+/// The interval at which the flushing thread looks for work by itself.
+const TICK: Duration = Duration::from_secs(2);
+/// The tree is idle if fewer changes than this were written in the last [`TICK`].
+const IDLE_CHANGES_MAX: u64 = 200;
 /// Pause of a write that waits for the threads.
 const STALL_PAUSE: Duration = Duration::from_millis(5);
 /// Pause of a thread that waits for disk space, or for old snapshots to end.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The time from the startup to the verification of the tables, which leaves the disk to the startup.
+const VERIFICATION_DELAY: Duration = Duration::from_secs(5);
+/// After verifying a table, the thread rests this many times as long as that took.
+const VERIFICATION_PAUSE_FACTOR: u32 = 4;
 
 /// An open tree. Dropping it ends its threads, and loses the rows that are not flushed.
 pub struct Tree {
     state: Arc<State>,
-    write_buffer_bytes: u64,
-    /// The compacting thread, and then the flushing one.
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What the writer and the threads share.
+/// What the writer and the threads share. The locks are taken in the order of the fields.
 struct State {
-    files: Arc<Files>,
-    seqno: SequenceNumberCounter,
-    latest: RwLock<Arc<View>>,
-    /// The views that may be in use, oldest first. It is locked for the whole of a batch.
-    views: Mutex<VecDeque<Weak<View>>>,
-    /// The last references to sealed buffers. The tree would free them row by row under a lock that every read needs.
-    sealed: Mutex<Vec<Arc<Memtable>>>,
     /// Shared while tables are written, and exclusive while unfinished ones are removed.
     writing_tables: RwLock<()>,
+    planner: Mutex<Planner>,
+    /// The earlier versions that snapshots may still use. The threads free them, because that can take a long time. It is
+    /// locked from capturing a version until that version is published.
+    retired: Mutex<Vec<Arc<Version>>>,
+    /// Locked for the whole of a batch.
+    batch: Mutex<()>,
+    latest: RwLock<View>,
+    fingerprints: Mutex<Fingerprints>,
+    /// The flushing thread, and then the merging ones.
+    workers: RwLock<Vec<Thread>>,
+    seqno: SequenceNumberCounter,
+    /// The size of a write buffer on a disk with enough room, bytes.
+    buffer_bytes_max: u64,
+    /// The size at which the active buffer is flushed, bytes.
+    buffer_bytes: AtomicU64,
+    /// The number of changes that were written since the tree was opened.
+    changes: AtomicU64,
+    /// See [`Garbage::written`].
+    tombstones: AtomicU64,
+    filter: MergeFilter,
     is_stopping: AtomicBool,
-}
-
-/// What snapshots keep alive.
-struct Files {
-    tree: AnyTree,
-    /// The first error, after which nothing is written.
-    damage: OnceLock<Error>,
-    /// Dropped after the tree.
-    directory: Directory,
-}
-
-struct Directory {
-    path: PathBuf,
-    is_obsolete: AtomicBool,
-}
-
-impl Drop for Directory {
-    fn drop(&mut self) {
-        if *self.is_obsolete.get_mut() {
-            remove_tree(&self.path);
-        }
-    }
-}
-
-/// The rows with sequence numbers below `seqno`.
-struct View {
     files: Arc<Files>,
-    seqno: SeqNo,
 }
 
-fn tree_error(error: lsm_tree::Error) -> Error {
-    match error {
-        lsm_tree::Error::Io(error) => io_error(error),
-        lsm_tree::Error::ChecksumMismatch { .. } => {
-            Error::StoreDamaged("a block has a wrong checksum".to_owned())
-        }
-        lsm_tree::Error::Unrecoverable => {
-            Error::StoreDamaged("a table is missing or incomplete".to_owned())
-        }
-        other => Error::StoreDamaged(other.to_string()),
-    }
+/// What the flushing thread remembers between its rounds.
+struct Activity {
+    measured_at: engine::io::Instant,
+    changes: u64,
+    /// The number of tombstones that the running sweep drops.
+    swept_tombstones: Option<u64>,
+    saved_tombstones: u64,
 }
 
-fn config(path: &Path, seqno: SequenceNumberCounter, cache: Arc<Cache>) -> Config {
-    // In each list, the first value is for the first level, and the last for all remaining levels.
+fn config(
+    path: &Path,
+    seqno: SequenceNumberCounter,
+    cache: Arc<Cache>,
+    filter: MergeFilter,
+) -> Config {
+    // In each list, the first value is for level 0, and the last for all remaining levels.
     let filters = [
         FilterPolicyEntry::Bloom(BloomConstructionPolicy::FalsePositiveRate(0.0001)),
         FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(10.0)),
     ];
-    let compression = [
-        CompressionType::None,
-        CompressionType::None,
-        CompressionType::Lz4,
-    ];
+    let compression = [CompressionType::None, CompressionType::Lz4];
+
     Config::new(path, seqno, SequenceNumberCounter::default())
         .use_cache(cache)
         .use_descriptor_table(Some(Arc::new(DescriptorTable::new(OPEN_TABLES_MAX))))
-        .with_compaction_filter_factory(Some(Arc::new(DropTombstones)))
+        .with_compaction_filter_factory(Some(Arc::new(filter)))
         .filter_policy(FilterPolicy::new(filters))
         .data_block_compression_policy(CompressionPolicy::new(compression))
         // A point read then needs no search of its block, for four more bytes per row.
@@ -136,125 +134,121 @@ impl Tree {
     /// Opens the tree in a directory, or creates both.
     pub fn open(path: &Path, cache: Arc<Cache>, write_buffer_bytes: u64) -> Result<Tree> {
         let seqno = SequenceNumberCounter::default();
-        let config = config(path, seqno.clone(), cache);
-        let tree = config.open().map_err(tree_error)?;
+        let filter = MergeFilter::default();
+        let opened = config(path, seqno.clone(), cache, filter.clone()).open();
+        let files = Arc::new(Files::new(opened.map_err(tree_error)?, path));
+        seqno.set(files.tree.get_highest_seqno().unwrap_or(0) + 1);
+
         // The checksums of its blocks do not show that a table is the right one.
-        checksums::verify_tables(&tree)?;
-        seqno.set(tree.get_highest_seqno().unwrap_or(0) + 1);
-        let files = Arc::new(Files {
-            tree,
-            damage: OnceLock::new(),
-            directory: Directory {
-                path: path.to_owned(),
-                is_obsolete: AtomicBool::new(false),
-            },
-        });
-        let view = Arc::new(View {
-            files: files.clone(),
-            seqno: seqno.get(),
-        });
-        let state = Arc::new(State {
-            files,
-            seqno,
-            views: Mutex::new(VecDeque::from([Arc::downgrade(&view)])),
-            latest: RwLock::new(view),
-            sealed: Mutex::default(),
+        let version = Arc::new(Version::capture(&files, &[]));
+        let fingerprints = Fingerprints::identify(path, version.tables())?;
+        let old_tables: Vec<u64> = version.tables().map(lsm_tree::Table::id).collect();
+
+        let state = State {
             writing_tables: RwLock::default(),
+            planner: Mutex::default(),
+            retired: Mutex::default(),
+            batch: Mutex::default(),
+            latest: RwLock::new(View {
+                version,
+                seqno: seqno.get(),
+            }),
+            fingerprints: Mutex::new(fingerprints),
+            workers: RwLock::default(),
+            seqno,
+            buffer_bytes_max: write_buffer_bytes,
+            buffer_bytes: AtomicU64::new(write_buffer_bytes),
+            changes: AtomicU64::new(0),
+            tombstones: AtomicU64::new(tombstones::load_count(path)),
+            filter,
             is_stopping: AtomicBool::new(false),
-        });
+            files,
+        };
         let mut tree = Tree {
-            state,
-            write_buffer_bytes,
+            state: Arc::new(state),
             threads: Vec::new(),
         };
-        tree.start_thread("store-compact", State::compact)?;
-        let compactor = tree.threads[0].thread().clone();
-        tree.start_thread("store-flush", move |state| {
-            state.flush()?;
-            compactor.unpark();
-            Ok(())
-        })?;
+
+        tree.start_thread("store-flush", State::keep_flushing)?;
+        for _ in 0..JOBS_MAX {
+            tree.start_thread("store-compact", State::keep_merging)?;
+        }
+        let workers = tree.threads.iter().map(|thread| thread.thread().clone());
+        *tree.state.workers.write() = workers.collect();
+        tree.state.wake_workers();
+
+        if !old_tables.is_empty() {
+            tree.start_thread("store-verify", move |state| {
+                state.verify_slowly(&old_tables)
+            })?;
+        }
         Ok(tree)
     }
 
-    /// Starts a thread that does `work` whenever it is woken.
     fn start_thread(
         &mut self,
         name: &str,
-        work: impl Fn(&State) -> Result<()> + Send + 'static,
+        work: impl FnOnce(&State) + Send + 'static,
     ) -> Result<()> {
         let state = self.state.clone();
-        let thread = engine::io::spawn_thread(name, move || {
-            // The next read or write reports damage, and the node's monitor reports a full disk.
-            while !state.is_stopping.load(Ordering::Acquire) && state.files.check().is_ok() {
-                let result = work(&state).and(state.release_unused());
-                if result.is_err() || state.files.tree.version_free_list_len() > 0 {
-                    park_timeout(RETRY_PAUSE);
-                } else {
-                    park();
-                }
-            }
-        });
-        let thread = thread.map_err(|error| Error::thread(name, error))?;
-        self.threads.push(thread);
+        let thread = engine::io::spawn_thread(name, move || work(&state));
+        self.threads
+            .push(thread.map_err(|error| Error::thread(name, error))?);
         Ok(())
     }
 
-    fn wake_threads(&self) {
-        for thread in &self.threads {
-            thread.thread().unpark();
-        }
-    }
-
     pub fn snapshot(&self) -> DiskSnapshot {
-        if let Err(error) = self.state.files.check() {
-            return DiskSnapshot::failed(error);
-        }
-        let view = self.state.latest.read().clone();
-        DiskSnapshot(Rows::Attached(view))
+        let state = &self.state;
+        DiskSnapshot(state.files.check().map(|()| state.latest.read().clone()))
     }
 
     pub fn write(&self, batch: Batch) -> Result<()> {
         let state = &self.state;
-        let tree = &state.files.tree;
         state.files.check()?;
-        let mut views = state.views.lock();
+        state
+            .changes
+            .fetch_add(batch.changes.len() as u64, Ordering::Relaxed);
+
+        let between_batches = state.batch.lock();
+        let version = state.version();
+        let buffer = &version.buffers[0];
         let seqno = state.seqno.next();
-        let buffer = tree.active_memtable();
+        let mut tombstones = 0;
         for (key, value) in batch.changes {
             let value = value.unwrap_or_else(Slice::empty);
+            tombstones += u64::from(value.is_empty());
             let kind = lsm_tree::ValueType::Value;
             buffer.insert(InternalValue::from_components(key, value, seqno, kind));
         }
-        state.publish(&mut views);
-        drop(views);
-        if buffer.size() > self.write_buffer_bytes {
-            state.seal();
-            self.wake_threads();
-            // The disk's monitor reports a wait that does not end, and requests have their own deadlines.
-            while tree.sealed_memtable_count() >= SEALED_BUFFERS_MAX
-                || tree.l0_run_count() >= FIRST_LEVEL_RUNS_MAX
-            {
-                state.files.check()?;
-                park_timeout(STALL_PAUSE);
-            }
+        state.latest.write().seqno = seqno + 1;
+        drop(between_batches);
+        state.tombstones.fetch_add(tombstones, Ordering::Relaxed);
+
+        if buffer.size() <= state.buffer_bytes.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        drop(version);
+        state.workers.read()[0].unpark();
+
+        // The disk's monitor reports a wait that does not end, and requests have their own deadlines.
+        while state.must_stall() {
+            state.files.check()?;
+            park_timeout(STALL_PAUSE);
         }
         Ok(())
     }
 
     pub fn persist(&self) -> Result<()> {
-        let files = &self.state.files;
-        files.check()?;
-        // Sealed buffers that cannot be flushed would soon stall the writes.
-        files.require_space(files.tree.active_memtable().size())?;
-        self.state.seal();
-        let flushed = self.state.flush();
-        self.wake_threads();
-        flushed
+        self.state.files.check()?;
+        self.state.flush()
     }
 
+    /// Reads all tables from the disk, and verifies their checksums.
     pub fn scrub(&self) -> Result<()> {
-        checksums::verify_tables(&self.state.files.tree)
+        self.state
+            .version()
+            .tables()
+            .try_for_each(checksums::verify_table)
     }
 
     /// Durably fills an empty tree with rows whose keys ascend.
@@ -263,37 +257,37 @@ impl Tree {
         if rows.peek().is_none() {
             return Ok(());
         }
-        let mut ingestion = self.state.files.tree.ingestion().map_err(tree_error)?;
+
+        let tree = &self.state.files.tree;
+        let mut ingestion = tree.ingestion().map_err(tree_error)?;
         for row in rows {
             let (key, value) = row?;
             ingestion.write(key, value).map_err(tree_error)?;
         }
         ingestion.finish().map_err(tree_error)?;
-        self.state.publish(&mut self.state.views.lock());
-        self.wake_threads();
+
+        // The rows are in level 0, from where the first merge would write them all again.
+        let to_last_level = Arc::new(MoveDown(0, LAST_LEVEL as u8));
+        tree.compact(to_last_level, KEEPS_NO_OLD_VALUES)
+            .map_err(tree_error)?;
+        self.state.publish(Buffers::Keep);
+        self.state.record_tables();
         Ok(())
     }
 
     /// Removes the directory once the tree and its last snapshot are dropped.
     pub fn remove_when_unused(&self) {
-        let directory = &self.state.files.directory;
-        directory.is_obsolete.store(true, Ordering::Release);
-    }
-
-    #[cfg(test)]
-    pub fn compact_all(&self) {
-        let watermark = self.state.watermark();
-        let tree = &self.state.files.tree;
-        tree.major_compact(TABLE_BYTES, watermark).unwrap();
-        self.state.release_unused().unwrap();
+        self.state.files.remove_when_unused();
     }
 }
 
 impl Drop for Tree {
     fn drop(&mut self) {
-        self.state.is_stopping.store(true, Ordering::Release);
-        self.wake_threads();
+        self.state.is_stopping.store(true, Ordering::SeqCst);
+        self.state.filter.is_cancelled.store(true, Ordering::SeqCst);
+
         for thread in self.threads.drain(..) {
+            thread.thread().unpark();
             if thread.join().is_err() {
                 tracing::error!("a thread of the metadata store has panicked");
             }
@@ -301,214 +295,281 @@ impl Drop for Tree {
     }
 }
 
+/// What a new version does with the sealed buffers of the previous one.
+#[derive(Clone, Copy)]
+enum Buffers {
+    Keep,
+    AreFlushed,
+}
+
 impl State {
-    /// Makes all batches, flushes and compactions so far visible to new snapshots.
-    fn publish(&self, views: &mut VecDeque<Weak<View>>) {
-        let view = Arc::new(View {
-            files: self.files.clone(),
-            seqno: self.seqno.get(),
-        });
-        views.push_back(Arc::downgrade(&view));
-        *self.latest.write() = view;
-        views.retain(|view| view.strong_count() > 0);
+    fn version(&self) -> Arc<Version> {
+        self.latest.read().version.clone()
     }
 
-    /// Returns the sequence number of the oldest view in use.
-    fn watermark(&self) -> SeqNo {
-        let mut views = self.views.lock();
-        self.publish(&mut views);
-        let oldest = views.iter().find_map(Weak::upgrade);
-        oldest.map_or(0, |view| view.seqno)
+    /// Whether the threads go on. The next read or write reports damage.
+    fn is_running(&self) -> bool {
+        !self.is_stopping.load(Ordering::SeqCst) && self.files.check().is_ok()
     }
 
-    fn seal(&self) {
-        let _between_batches = self.views.lock();
-        self.sealed.lock().extend(self.files.tree.rotate_memtable());
+    fn wake_workers(&self) {
+        self.workers.read().iter().for_each(Thread::unpark);
     }
 
+    fn must_stall(&self) -> bool {
+        // Small buffers get more slack, so that deletes go on for a while on a full disk.
+        let buffer_bytes = self.buffer_bytes_max;
+        let buffered_bytes_max =
+            (buffer_bytes * 5 / 2).max(6 * buffer_bytes.min(SMALL_BUFFER_BYTES));
+
+        let version = self.version();
+        version.buffered_bytes() >= buffered_bytes_max
+            || version.levels[0].runs >= FIRST_LEVEL_RUNS_MAX
+    }
+
+    /// Makes the tree's latest buffers and tables those of the writer and of new snapshots.
+    fn publish(&self, buffers: Buffers) {
+        let mut retired = self.retired.lock();
+        let old = self.version();
+        let unflushed = match buffers {
+            Buffers::Keep => &old.buffers[..],
+            Buffers::AreFlushed => &[],
+        };
+        let version = Arc::new(Version::capture(&self.files, unflushed));
+
+        let _between_batches = self.batch.lock();
+        let seqno = self.seqno.get();
+        *self.latest.write() = View { version, seqno };
+        retired.push(old);
+    }
+
+    fn record_tables(&self) {
+        let mut fingerprints = self.fingerprints.lock();
+        fingerprints.update(self.version().tables());
+    }
+
+    /// Frees the tables and buffers that no snapshot needs. Returns whether others are left.
+    fn release_unused(&self) -> bool {
+        let mut retired = self.retired.lock();
+        let is_unused = |version: &mut Arc<Version>| Arc::strong_count(version) == 1;
+        let unused: Vec<_> = retired.extract_if(.., is_unused).collect();
+        let has_more = !retired.is_empty();
+
+        drop(retired);
+        drop(unused);
+        has_more
+    }
+
+    /// Writes all rows so far to tables.
     fn flush(&self) -> Result<()> {
         let tree = &self.files.tree;
         let flushing = tree.get_flush_lock();
-        if tree.sealed_memtable_count() == 0 {
+        if self.files.free_bytes()? < self.version().buffered_bytes() {
+            return Err(Error::StoreFull);
+        }
+
+        // The writer goes on filling the sealed buffer until the new one is published.
+        if tree.rotate_memtable().is_some() {
+            self.publish(Buffers::Keep);
+        }
+        if self.version().buffers.len() == 1 {
             return Ok(());
         }
-        let bytes = self.sealed.lock().iter().map(|buffer| buffer.size()).sum();
-        self.write_tables(bytes, || tree.flush(&flushing, self.watermark()).map(drop))
-    }
 
-    fn compact(&self) -> Result<()> {
-        let tree = &self.files.tree;
-        let strategy = Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES));
-        while tree.table_count() > 0 && !self.is_stopping.load(Ordering::Acquire) {
-            let version = tree.current_version().id();
-            let bytes = tree.disk_space().min(COMPACTION_BYTES);
-            self.write_tables(bytes, || tree.compact(strategy.clone(), self.watermark()))?;
-            if tree.current_version().id() == version {
-                break;
-            }
-        }
+        let flush = || tree.flush(&flushing, KEEPS_NO_OLD_VALUES).map(drop);
+        self.write_tables(flush, Buffers::AreFlushed)?;
+        self.wake_workers();
         Ok(())
     }
 
-    /// Runs a flush or a compaction that needs about `bytes`. If the disk fills up, removes what it has written.
-    fn write_tables(&self, bytes: u64, write: impl FnOnce() -> lsm_tree::Result<()>) -> Result<()> {
-        let files = &self.files;
-        files.require_space(bytes)?;
-        let first_id = files.tree.next_table_id();
-        let shared = self.writing_tables.read();
-        let result = write().map_err(|error| files.failed(error));
-        drop(shared);
-        if result == Err(Error::StoreFull) {
-            let _exclusive = self.writing_tables.write();
-            let version = files.tree.current_version();
-            let in_use: BTreeSet<u64> = version.iter_tables().map(|table| table.id()).collect();
-            for id in first_id..files.tree.next_table_id() {
-                let path = files.directory.path.join("tables").join(id.to_string());
-                if !in_use.contains(&id) && path.exists() {
-                    std::fs::remove_file(path).map_err(|error| files.failed(error.into()))?;
-                }
+    /// The loop of the flushing thread, which also begins the sweeps and frees old versions.
+    fn keep_flushing(&self) {
+        let mut activity = Activity {
+            measured_at: engine::io::now(),
+            changes: 0,
+            swept_tombstones: None,
+            saved_tombstones: self.tombstones.load(Ordering::Relaxed),
+        };
+
+        while self.is_running() {
+            // The node's monitor reports a full disk.
+            let is_done = self.flush_if_due(&mut activity).is_ok();
+            let has_old_versions = self.release_unused();
+            park_timeout(if is_done && !has_old_versions {
+                TICK
+            } else {
+                RETRY_PAUSE
+            });
+        }
+    }
+
+    fn flush_if_due(&self, activity: &mut Activity) -> Result<()> {
+        let mut is_idle = false;
+        if activity.measured_at.elapsed() >= TICK {
+            let changes = self.changes.load(Ordering::Relaxed);
+            is_idle = changes - activity.changes < IDLE_CHANGES_MAX;
+            activity.changes = changes;
+            activity.measured_at = engine::io::now();
+        }
+
+        let room_bytes = (self.files.free_bytes()? / FREE_SPACE_DIVISOR).max(SMALL_BUFFER_BYTES);
+        let buffer_bytes = self.buffer_bytes_max.min(room_bytes);
+        self.buffer_bytes.store(buffer_bytes, Ordering::Relaxed);
+
+        if !self.planner.lock().is_sweeping()
+            && let Some(swept) = activity.swept_tombstones.take()
+        {
+            self.tombstones.fetch_sub(swept, Ordering::Relaxed);
+            self.files.scanned_tombstones.store(0, Ordering::Relaxed);
+        }
+
+        let version = self.version();
+        let buffered_bytes = version.buffered_bytes();
+        let garbage = Garbage {
+            values: version.stored_values(),
+            written: self.tombstones.load(Ordering::Relaxed),
+            scanned: self.files.scanned_tombstones.load(Ordering::Relaxed),
+        };
+        drop(version);
+
+        let begins_sweep = activity.swept_tombstones.is_none() && garbage.is_worth_a_sweep(is_idle);
+        let is_flush_due = begins_sweep
+            || buffered_bytes > buffer_bytes
+            || (is_idle && buffered_bytes >= IDLE_FLUSH_BYTES);
+        if is_flush_due {
+            self.flush()?;
+        }
+        if begins_sweep {
+            activity.swept_tombstones = Some(garbage.written);
+            self.planner.lock().begin_sweep();
+        }
+
+        // A startup writes the unflushed tombstones again, and so counts them twice. That only brings a sweep forward.
+        if garbage.written.abs_diff(activity.saved_tombstones) > garbage.written / 16 {
+            activity.saved_tombstones = garbage.written;
+            tombstones::save_count(self.files.path(), garbage.written);
+        }
+
+        // A merge may have been waiting for space.
+        self.workers
+            .read()
+            .iter()
+            .skip(1)
+            .take(1)
+            .for_each(Thread::unpark);
+        Ok(())
+    }
+
+    /// The loop of each merging thread.
+    fn keep_merging(&self) {
+        while self.is_running() {
+            let Ok(free_bytes) = self.files.free_bytes() else {
+                return;
+            };
+
+            // A job publishes its version before it finishes, so this version has the results of all finished jobs.
+            let mut planner = self.planner.lock();
+            let job = planner.start(&self.version().levels, free_bytes);
+            drop(planner);
+            let Some(job) = job else {
+                park();
+                continue;
+            };
+
+            let result = self.run(job);
+            if result.is_err() && self.is_running() {
+                park_timeout(RETRY_PAUSE);
             }
+            self.planner.lock().finish(job, result.is_ok());
+            self.wake_workers();
+        }
+    }
+
+    fn run(&self, job: Job) -> Result<()> {
+        let from = job.from as u8;
+        let to = job.to as u8;
+        let strategy: Arc<dyn CompactionStrategy> = if job.is_move {
+            Arc::new(MoveDown(from, to))
+        } else {
+            Arc::new(PullDown(from, to))
+        };
+
+        let merge = || self.files.tree.compact(strategy, KEEPS_NO_OLD_VALUES);
+        self.write_tables(merge, Buffers::Keep)
+    }
+
+    /// Runs a flush or a merge, and publishes its result. If the disk fills up, removes what it has written.
+    fn write_tables(
+        &self,
+        write: impl FnOnce() -> lsm_tree::Result<()>,
+        buffers: Buffers,
+    ) -> Result<()> {
+        let shared = self.writing_tables.read();
+        let result = write().map_err(|error| self.files.failed(tree_error(error)));
+        if result.is_ok() {
+            self.publish(buffers);
+            self.record_tables();
+        }
+        drop(shared);
+
+        if result == Err(Error::StoreFull) && self.is_running() {
+            self.remove_unfinished_tables()?;
         }
         result
     }
 
-    /// Frees the tables and buffers that no snapshot needs.
-    fn release_unused(&self) -> Result<()> {
-        let files = &self.files;
-        let watermark = self.watermark();
-        let mut versions = files.tree.get_version_history_lock();
-        let released = versions.maintenance(&files.directory.path, watermark);
-        drop(versions);
-        let unused: Vec<_> = self
-            .sealed
-            .lock()
-            .extract_if(.., |buffer| Arc::strong_count(buffer) == 1)
-            .collect();
-        drop(unused);
-        released.map_err(|error| files.failed(error))
-    }
-}
+    /// Cancels the running merges, which compete for the space, and removes every table that no version has.
+    fn remove_unfinished_tables(&self) -> Result<()> {
+        let is_cancelled = &self.filter.is_cancelled;
+        let _exclusive = loop {
+            is_cancelled.store(true, Ordering::SeqCst);
+            if let Some(guard) = self.writing_tables.try_write_for(RETRY_PAUSE) {
+                break guard;
+            }
+        };
+        is_cancelled.store(false, Ordering::SeqCst);
+        is_cancelled.fetch_or(self.is_stopping.load(Ordering::SeqCst), Ordering::SeqCst);
 
-impl Files {
-    fn check(&self) -> Result<()> {
-        self.damage.get().cloned().map_or(Ok(()), Err)
-    }
+        // The tree may have installed tables although its job has failed afterwards.
+        self.publish(Buffers::Keep);
+        let mut versions = self.retired.lock().clone();
+        versions.push(self.version());
+        let tables = versions.iter().flat_map(|version| version.tables());
+        let in_use: BTreeSet<&Path> = tables.map(|table| table.path.as_path()).collect();
 
-    /// Converts an error, and records it unless it is lack of space.
-    fn failed(&self, error: lsm_tree::Error) -> Error {
-        match tree_error(error) {
-            Error::StoreFull => Error::StoreFull,
-            damage => self.damage.get_or_init(|| damage).clone(),
-        }
-    }
-
-    fn require_space(&self, bytes: u64) -> Result<()> {
-        let free = engine::io::free_bytes(&self.directory.path);
-        if free.map_err(|error| self.failed(error.into()))? < bytes {
-            return Err(Error::StoreFull);
+        let failed = |error| self.files.failed(io_error(error));
+        let directory = self.files.tree.tree_config().path.join("tables");
+        for path in engine::io::read_dir(&directory).map_err(failed)? {
+            if !in_use.contains(path.as_path())
+                && let Err(error) = std::fs::remove_file(&path)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                return Err(failed(error));
+            }
         }
         Ok(())
     }
-}
 
-/// Drops our empty-value tombstones when they reach the last level. The tree's own tombstones would make scans
-/// unbounded: its iterators skip any number of them in a single step.
-struct DropTombstones;
+    /// Verifies those of the tables with these ids that are still in use, and rests after each.
+    fn verify_slowly(&self, ids: &[u64]) {
+        park_timeout(VERIFICATION_DELAY);
 
-impl Factory for DropTombstones {
-    fn name(&self) -> &str {
-        "drop tombstones"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(DropTombstones)
-    }
-}
-
-impl CompactionFilter for DropTombstones {
-    fn filter_item(
-        &mut self,
-        item: ItemAccessor<'_>,
-        context: &Context,
-    ) -> lsm_tree::Result<Verdict> {
-        if context.is_last_level && item.value()?.is_empty() {
-            Ok(Verdict::Remove)
-        } else {
-            Ok(Verdict::Keep)
-        }
-    }
-}
-
-/// The rows at one point in time.
-pub struct DiskSnapshot(Rows);
-
-type Scan = dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<()> + Send;
-
-enum Rows {
-    /// Keeps all later buffers and tables alive too.
-    Attached(Arc<View>),
-    /// Keeps only its own alive. It is a closure, because `lsm-tree` does not export their type.
-    Detached(Box<Scan>),
-}
-
-impl DiskSnapshot {
-    pub(super) fn failed(error: Error) -> DiskSnapshot {
-        DiskSnapshot(Rows::Detached(Box::new(move |_, _, _| Err(error.clone()))))
-    }
-
-    /// See [`crate::state::kv::Kv::long_snapshot`].
-    pub(super) fn detach(self) -> DiskSnapshot {
-        let Rows::Attached(view) = &self.0 else {
-            return self;
-        };
-        let files = view.files.clone();
-        let seqno = view.seqno;
-        let versions = view.files.tree.get_version_history_lock();
-        let version = versions.get_version_for_snapshot(seqno);
-        DiskSnapshot(Rows::Detached(Box::new(move |start, end, visit| {
-            let range = start..end;
-            let rows = lsm_tree::Tree::create_internal_range(version.clone(), &range, seqno, None);
-            for row in rows {
-                let row = row.map_err(|error| files.failed(error))?;
-                if visit(&row.key.user_key, &row.value)?.is_break() {
-                    break;
-                }
+        for id in ids {
+            if !self.is_running() {
+                return;
             }
-            Ok(())
-        })))
-    }
-}
-
-impl Reader for DiskSnapshot {
-    fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        let mut found = None;
-        match &self.0 {
-            Rows::Attached(view) => {
-                let read = view.files.tree.get(key, view.seqno);
-                found = read.map_err(|error| view.files.failed(error))?;
+            let began = engine::io::now();
+            let table = self
+                .version()
+                .tables()
+                .find(|table| table.id() == *id)
+                .cloned();
+            if let Some(Err(error)) = table.as_ref().map(checksums::verify_table) {
+                self.files.failed(error);
             }
-            Rows::Detached(scan) => scan(key, &[key, &[0]].concat(), &mut |_, value| {
-                found = Some(value.into());
-                Ok(std::ops::ControlFlow::Break(()))
-            })?,
-        }
-        Ok(found.filter(|value| !value.is_empty()))
-    }
 
-    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
-        if start >= end {
-            return Ok(());
+            drop(table);
+            park_timeout(began.elapsed() * VERIFICATION_PAUSE_FACTOR);
         }
-        let view = match &self.0 {
-            Rows::Attached(view) => view,
-            Rows::Detached(scan) => return scan(start, end, visit),
-        };
-        for row in view.files.tree.range(start..end, view.seqno, None) {
-            let (key, value) = row.into_inner().map_err(|error| view.files.failed(error))?;
-            if visit(&key, &value)?.is_break() {
-                break;
-            }
-        }
-        Ok(())
     }
 }

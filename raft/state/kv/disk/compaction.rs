@@ -1,0 +1,288 @@
+//! Decides which levels of the tree to merge. It does no I/O.
+//!
+//! Level 0 collects the flushed write buffers. Each other level holds one sorted run, and a deeper run has older rows. A merge
+//! always takes two whole levels that have no run between them, and leaves its result in the deeper one. That writes about half
+//! as much as the leveled strategy of `lsm-tree`, whose choice also takes time quadratic in the number of tables. In return, a
+//! merge needs free space for both of its levels.
+//!
+//! Invariants:
+//! - The ranges of levels of the running jobs do not overlap, so the jobs cannot change the order of the runs.
+//! - Tombstones are dropped only by a merge into the last level. A *sweep* carries all rows there, one merge after another.
+
+/// The number of levels in a tree of `lsm-tree`.
+pub const LEVELS: usize = 7;
+pub const LAST_LEVEL: usize = LEVELS - 1;
+/// Each job takes two levels, so no more can run at a time.
+pub const JOBS_MAX: usize = LEVELS / 2;
+
+/// Level 0 is merged once it has this many runs.
+const FLUSHES_PER_MERGE: usize = 4;
+/// A run is merged into the next one unless that is more than this many times as large. With 2, a row of a store of 400 write
+/// buffers is written about eight times, and a read searches about three runs besides those of level 0.
+const SIZE_RATIO: u64 = 2;
+/// A merge leaves this much space free for the flushes and the Raft log, or as much as it takes itself, bytes.
+const SPARE_BYTES: u64 = 128 << 20;
+
+/// The contents of one level.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Level {
+    pub runs: usize,
+    pub size_bytes: u64,
+}
+
+/// A step that empties the level `from` into the level `to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Job {
+    pub from: usize,
+    pub to: usize,
+    /// Whether the job changes only the manifest.
+    pub is_move: bool,
+    /// The most space that the job's new tables can take, bytes.
+    pub size_bytes: u64,
+    is_part_of_sweep: bool,
+}
+
+/// The running jobs, and the progress of a sweep.
+#[derive(Default)]
+pub struct Planner {
+    running: Vec<Job>,
+    /// During a sweep, no level above this one has rows from before the sweep.
+    sweep_level: Option<usize>,
+}
+
+impl Planner {
+    /// Begins to carry all flushed rows to the last level.
+    pub fn begin_sweep(&mut self) {
+        assert!(!self.is_sweeping(), "sweeps follow each other");
+        self.sweep_level = Some(0);
+    }
+
+    pub fn is_sweeping(&self) -> bool {
+        self.sweep_level.is_some()
+    }
+
+    /// Chooses the next job that can run beside the others and fits into `free_bytes`. The caller must [finish](Self::finish) it.
+    pub fn start(&mut self, levels: &[Level; LEVELS], free_bytes: u64) -> Option<Job> {
+        // A sweep has nothing to take from an empty level, unless a job is still filling that level.
+        while let Some(level) = self.sweep_level
+            && levels[level].runs == 0
+            && !self.is_busy(level, level)
+        {
+            self.sweep_level = (level < LAST_LEVEL).then_some(level + 1);
+        }
+
+        let claimed_bytes: u64 = self.running.iter().map(|job| job.size_bytes).sum();
+        let fits = |job: &Job| {
+            claimed_bytes + job.size_bytes + job.size_bytes.min(SPARE_BYTES) <= free_bytes
+        };
+
+        let mut wanted = self.wanted_jobs(levels).into_iter();
+        let job =
+            wanted.find(|job| !self.is_busy(job.from, job.to) && (job.is_move || fits(job)))?;
+        self.running.push(job);
+        Some(job)
+    }
+
+    /// Notes that a job has ended.
+    pub fn finish(&mut self, job: Job, has_succeeded: bool) {
+        self.running.retain(|running| *running != job);
+
+        if has_succeeded && job.is_part_of_sweep {
+            let has_dropped_tombstones = job.to == LAST_LEVEL && !job.is_move;
+            self.sweep_level = (!has_dropped_tombstones).then_some(job.to);
+        }
+    }
+
+    fn is_busy(&self, from: usize, to: usize) -> bool {
+        self.running
+            .iter()
+            .any(|job| job.from <= to && from <= job.to)
+    }
+
+    /// Returns the jobs that are due, the most urgent first.
+    fn wanted_jobs(&self, levels: &[Level; LEVELS]) -> Vec<Job> {
+        let is_used = |level: &usize| levels[*level].runs > 0 || self.is_busy(*level, *level);
+        let used: Vec<usize> = (1..LEVELS).filter(is_used).collect();
+        let is_comparable = |upper: usize, lower: usize| {
+            levels[upper].size_bytes * SIZE_RATIO >= levels[lower].size_bytes
+        };
+        let job = |from: usize, to: usize| {
+            // Level 0 may get another run at any moment, and a move would mix the two.
+            let is_move = from != 0 && levels[from].runs == 1 && levels[to].runs == 0;
+            Job {
+                from,
+                to,
+                is_move,
+                size_bytes: if is_move {
+                    0
+                } else {
+                    levels[from].size_bytes + levels[to].size_bytes
+                },
+                is_part_of_sweep: self.sweep_level == Some(from),
+            }
+        };
+        let mut jobs = Vec::new();
+
+        // Writes stall if level 0 grows, so it comes first. It begins a new run if it should not, or cannot, join the newest one.
+        if levels[0].runs >= FLUSHES_PER_MERGE || self.sweep_level == Some(0) {
+            match used.first() {
+                None => jobs.push(job(0, LAST_LEVEL)),
+                Some(&newest) => {
+                    if newest == 1 || is_comparable(0, newest) {
+                        jobs.push(job(0, newest));
+                    }
+                    if newest > 1 {
+                        jobs.push(job(0, newest - 1));
+                    }
+                }
+            }
+        }
+
+        // Close the gaps that merges leave, so that the empty levels are at the top.
+        for (position, &level) in used.iter().enumerate() {
+            let next_used = used.get(position + 1).copied().unwrap_or(LEVELS);
+            if level + 1 < next_used {
+                jobs.push(job(level, next_used - 1));
+            }
+        }
+
+        for pair in used.windows(2) {
+            if is_comparable(pair[0], pair[1]) || self.sweep_level == Some(pair[0]) {
+                jobs.push(job(pair[0], pair[1]));
+            }
+        }
+        if self.sweep_level == Some(LAST_LEVEL) {
+            jobs.push(job(LAST_LEVEL, LAST_LEVEL));
+        }
+        jobs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// A tree whose levels hold the numbers of flushes, newest first. Each flush has one byte.
+    #[derive(Default)]
+    struct Model {
+        planner: Planner,
+        levels: [Vec<u64>; LEVELS],
+        flushes: u64,
+        /// The jobs, with the number of flushes that each has taken from its upper level.
+        running: Vec<(Job, usize)>,
+        written_bytes: u64,
+        /// The flushes up to this one have been through a merge into the last level.
+        swept: u64,
+    }
+
+    impl Model {
+        fn flush(&mut self) {
+            self.flushes += 1;
+            self.written_bytes += 1;
+            self.levels[0].insert(0, self.flushes);
+        }
+
+        fn start(&mut self, free_bytes: u64) -> bool {
+            let levels = std::array::from_fn(|level| {
+                let flushes = self.levels[level].len();
+                Level {
+                    runs: if level == 0 { flushes } else { flushes.min(1) },
+                    size_bytes: flushes as u64,
+                }
+            });
+            let job = self.planner.start(&levels, free_bytes);
+            self.running
+                .extend(job.map(|job| (job, self.levels[job.from].len())));
+            job.is_some()
+        }
+
+        fn finish(&mut self, position: usize, has_succeeded: bool) {
+            let (job, count) = self.running.remove(position);
+            self.planner.finish(job, has_succeeded);
+            if !has_succeeded {
+                return;
+            }
+
+            let kept = self.levels[job.from].len() - count;
+            let taken = self.levels[job.from].split_off(kept);
+            self.levels[job.to].splice(..0, taken);
+            self.written_bytes += job.size_bytes;
+            if job.to == LAST_LEVEL && !job.is_move {
+                self.swept = self.levels[LAST_LEVEL][0];
+            }
+        }
+
+        fn settle(&mut self) {
+            while self.start(u64::MAX) || !self.running.is_empty() {
+                self.finish(0, true);
+            }
+        }
+    }
+
+    #[test]
+    fn a_row_is_written_a_few_times_also_in_a_large_store() {
+        for (flushes, writes_max) in [(400, 8), (2000, 10)] {
+            let mut model = Model::default();
+            for _ in 0..flushes {
+                model.flush();
+                model.settle();
+            }
+            assert!(
+                model.written_bytes <= writes_max * flushes,
+                "{}",
+                model.written_bytes
+            );
+        }
+    }
+
+    #[test]
+    fn level_0_is_merged_while_the_largest_runs_are_busy_or_do_not_fit() {
+        for free_bytes in [100, u64::MAX] {
+            let mut model = Model::default();
+            model.levels[5] = vec![0; 1000];
+            model.levels[6] = vec![0; 1000];
+            let long_jobs = usize::from(model.start(free_bytes));
+
+            for _ in 0..40 {
+                model.flush();
+                while model.start(free_bytes) {
+                    model.finish(long_jobs, true);
+                }
+                assert!(model.levels[0].len() < FLUSHES_PER_MERGE);
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn jobs_keep_the_order_of_the_rows_and_a_sweep_reaches_all_earlier_ones(
+            steps in prop::collection::vec((0..20_u8, any::<u8>()), 0..600),
+        ) {
+            let mut model = Model::default();
+            let mut sweep_goal = 0;
+            for (kind, number) in steps {
+                match kind {
+                    0..8 => model.flush(),
+                    8..14 => drop(model.start(number.into())),
+                    14..19 if !model.running.is_empty() => {
+                        model.finish(usize::from(number) % model.running.len(), kind != 14);
+                    }
+                    19 if !model.planner.is_sweeping() => {
+                        model.planner.begin_sweep();
+                        sweep_goal = model.flushes;
+                    }
+                    _ => {}
+                }
+
+                prop_assert!(model.levels.concat().into_iter().eq((1..=model.flushes).rev()));
+                prop_assert!(model.running.len() <= JOBS_MAX + 1);
+                prop_assert!(model.planner.is_sweeping() || model.swept >= sweep_goal);
+            }
+
+            model.settle();
+            prop_assert!(!model.planner.is_sweeping() && model.swept >= sweep_goal);
+        }
+    }
+}
