@@ -162,7 +162,7 @@ codes! {
         InvalidBucketState 409 "The request is not valid for the current state of the bucket.",
         NotModified 304 "Not Modified",
         PreconditionFailed 412 "At least one of the preconditions that you specified did not hold.",
-        QuotaExceeded 403 "The bucket, its tenant or the folder has reached its quota. Delete objects or abort uploads, or ask an operator to raise it.",
+        QuotaExceeded 403 "The bucket, its tenant or the folder has reached its quota. Delete objects or their versions, abort uploads, or ask an operator to raise it.",
     }
     Unsupported {
         HttpVersionNotSupported 505 "The HTTP version that you used is not supported: use HTTP/1.1.",

@@ -203,6 +203,9 @@ impl fmt::Display for Outcome {
             Outcome::InvalidRecord => "the command's record is inconsistent",
             Outcome::HistoryRefused(refusal) => match refusal {
                 HistoryRefusal::Full => "the bucket's history has reached its limit",
+                HistoryRefusal::QuotaFull => {
+                    "the history of the tenant or folder has reached its quota"
+                }
                 HistoryRefusal::NoWindow => "the bucket keeps no history",
                 HistoryRefusal::NoView => "the time is not in the bucket's window",
                 HistoryRefusal::WouldShorten => "the window would become shorter",
@@ -233,6 +236,8 @@ impl fmt::Display for Outcome {
 pub enum HistoryRefusal {
     /// The command would add an object to a history that has reached its limit.
     Full,
+    /// The history of the key's tenant or folder has reached the limit of its quota.
+    QuotaFull,
     /// The bucket has no window.
     NoWindow,
     /// The second is not in the window.

@@ -87,6 +87,10 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
             "The bucket's history has reached its limit, so objects cannot be replaced, changed or \
              deleted. Wait until some of it expires, or raise the limit with `hamster history` on a node.",
         ),
+        HistoryRefusal::QuotaFull => Code::QuotaExceeded.with(
+            "The history of the tenant or folder has reached its quota. Deleting objects does not help, because the history \
+             keeps them. Wait until some of it expires, or ask an operator to raise `hamster quota NAME --history`.",
+        ),
         HistoryRefusal::HasHistory => Code::BucketNotEmpty.with(
             "The bucket has a history. Run `hamster history BUCKET --window off` on a node, and \
              wait until the history is gone.",

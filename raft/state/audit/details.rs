@@ -380,7 +380,12 @@ impl Details for ChangeSettings {
 
 impl Details for ChangeEncryption {
     fn values(&self) -> Value {
-        json!({ "was_on": self.from.is_some(), "is_rotating": self.to.retiring.is_some() })
+        let fingerprint = |key: u64| format!("{key:016x}");
+        json!({
+            "is_on": true,
+            "master_key": fingerprint(self.to.master),
+            "retiring_key": self.to.retiring.map(fingerprint),
+        })
     }
 }
 

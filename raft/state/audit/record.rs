@@ -143,8 +143,18 @@ pub struct AuditRecord {
 impl AuditRecord {
     /// Describes a command. Returns `None` if its kind is not audited, or if it is only housekeeping.
     pub(crate) fn of(command: &CommandKind, mut actor: Actor, node: String) -> Option<AuditRecord> {
-        let action = command.describe()?;
-        let details = command.audit_details()?;
+        let mut action = command.describe()?;
+        let mut details = command.audit_details()?;
+
+        // The cluster never chooses a secret, so its change of a ciphertext must not read like a rotation.
+        if let CommandKind::ChangeKey(change) = command.operation()
+            && let (Some(old), Some(new)) = (&change.old, &change.new)
+            && actor.route() == Route::Cluster
+            && old.pairs != new.pairs
+        {
+            action = format!("encrypt again the secret of the access key {}", change.name);
+            details.clear();
+        }
 
         let error = match command.operation() {
             CommandKind::RecordOperation(operation) => operation.error.clone(),

@@ -15,10 +15,10 @@ use crate::cli::values::parse_time;
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// List only the changes by the access key or the role with this name
+    /// List only the changes by the access key or the role with this name or access key id
     #[arg(long, value_name = "NAME")]
     key: Option<String>,
-    /// List only the changes of the bucket, access key or target with this name
+    /// List only the changes of the bucket, access key or target with this name, or of a tenant ('alice-*')
     #[arg(long, value_name = "NAME")]
     about: Option<String>,
     /// List only the changes from this time on, such as 2027-01-02T14:00:00Z or "12h ago"
@@ -61,6 +61,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     if omitted > 0 {
         let records = counted(omitted, "earlier record");
         lines.push(format!("--limit has left out {records}"));
+    } else if records.is_empty() && request.key.is_some() {
+        let advice =
+            "a key that was revoked or rotated is found only by its name, not by its earlier id";
+        lines.push(format!("no record was found: {advice}"));
     } else if records.is_empty() {
         lines.push("no record was found".to_owned());
     }

@@ -161,7 +161,10 @@ fn run_for_prefix(flags: &Flags, prefix: String, out: Out<'_>) -> Result<()> {
     };
     if flags.remove {
         remote.call::<RemovePrefixQuota>(&name)?;
-        let text = format!("removed the quota of {prefix}, whose usage is no longer tracked");
+        let text = format!(
+            "removed the quota of {prefix}, whose usage is no longer tracked. Whoever may write there, also through a \
+             bucket's policy, now has no such limit"
+        );
         return remote.print(out, &serde_json::json!({ "removed": prefix }), &text);
     }
 
@@ -173,14 +176,32 @@ fn run_for_prefix(flags: &Flags, prefix: String, out: Out<'_>) -> Result<()> {
         history_bytes: flags.history,
     };
     let limits = [flags.bytes, flags.objects, flags.buckets, flags.history];
+    let mut notes = Vec::new();
     let report = if limits.iter().any(Option::is_some) {
         remote.call::<ChangePrefixQuota>(&request)?
+    } else if let Ok(report) = remote.call::<ShowPrefixQuota>(&name) {
+        report
     } else {
-        // Showing fails if the prefix is not tracked yet. Any other cause of a failure makes the second call fail too.
-        let shown = remote.call::<ShowPrefixQuota>(&name);
-        shown.or_else(|_| remote.call::<ChangePrefixQuota>(&request))?
+        // Showing fails if the prefix is not tracked yet. Any other cause of a failure makes this call fail too.
+        notes.push("Its usage is tracked from now on. --remove ends that.".to_owned());
+        remote.call::<ChangePrefixQuota>(&request)?
     };
-    remote.print(out, &report, &prefix_table(std::slice::from_ref(&report)))
+
+    if let Some((bucket, _)) = report.prefix.split_once('/')
+        && report.objects == 0
+    {
+        let buckets = all_usage(remote)?.buckets;
+        if !buckets
+            .iter()
+            .any(|it| it.bucket == bucket && !it.is_absent)
+        {
+            notes.push(format!("There is no bucket {bucket} now. The quota applies to the next bucket of that name."));
+        }
+    }
+
+    let table = prefix_table(std::slice::from_ref(&report));
+    notes.insert(0, table.trim_end().to_owned());
+    remote.print(out, &report, &notes.join("\n"))
 }
 
 fn row(report: &UsageReport) -> [String; 6] {

@@ -28,10 +28,10 @@ pub struct AuditRequest {
     /// Only the records up to and including this second.
     #[prost(uint64, optional, tag = "2")]
     pub until_s: Option<u64>,
-    /// Only the changes by the key or the role with this name.
+    /// Only the changes by the key or the role with this name, or by the existing key with this access key id.
     #[prost(string, optional, tag = "3")]
     pub key: Option<String>,
-    /// Only the changes of the bucket, key or target with this name.
+    /// Only the changes of the bucket, key or target with this name. A final `*` stands for any ending.
     #[prost(string, optional, tag = "4")]
     pub about: Option<String>,
     /// Only the records with at least this id: `next_id` of the previous page, or 0 for the first.
@@ -43,12 +43,16 @@ impl AuditRequest {
     fn matches(&self, record: &AuditRecord) -> bool {
         let second = record.at_ms / 1000;
         // An action ends with the name of what it has changed.
-        let subject = record.action.rsplit(' ').next();
+        let subject = record.action.rsplit(' ').next().unwrap_or_default();
+        let is_about = |name: &str| match name.strip_suffix('*') {
+            Some(start) => subject.starts_with(start),
+            None => subject == name,
+        };
 
         self.since_s.is_none_or(|since_s| since_s <= second)
             && self.until_s.is_none_or(|until_s| second <= until_s)
             && self.key.as_ref().is_none_or(|key| *key == record.actor.key)
-            && (self.about.is_none() || self.about.as_deref() == subject)
+            && self.about.as_deref().is_none_or(is_about)
     }
 }
 
@@ -122,7 +126,7 @@ pub struct AuditPage {
     pub removed: u64,
 }
 
-pub(super) async fn list(admin: &Admin, request: AuditRequest) -> RpcResult<AuditPage> {
+pub(super) async fn list(admin: &Admin, mut request: AuditRequest) -> RpcResult<AuditPage> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     if admin.metadata.generation() < AUDIT_GENERATION {
@@ -130,6 +134,16 @@ pub(super) async fn list(admin: &Admin, request: AuditRequest) -> RpcResult<Audi
             "cannot list the audit log, because the cluster stores none until all its nodes are \
              upgraded: look for `hamster::audit` in the log of each node",
         ));
+    }
+
+    // After a leak, the operator knows the access key id, but the records have the key's name.
+    let keys = admin.metadata.keys();
+    for name in [&mut request.key, &mut request.about].into_iter().flatten() {
+        if keys.named(name).is_none()
+            && let Some(key) = keys.with_id(name)
+        {
+            name.clone_from(&key.name);
+        }
     }
 
     let since_ms = request.since_s.unwrap_or(0).saturating_mul(1000);

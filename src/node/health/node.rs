@@ -138,7 +138,8 @@ impl fmt::Display for Need {
             Need::PreviousRootCredential(key) => write!(
                 out,
                 "{subject} (it decrypts the secrets of access keys such as {key}: restart this node \
-                 with it in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY; if it is lost, \
+                 with it in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or correct those if they \
+                 are set; if it is lost, \
                  run `hamster key rotate` or `hamster key revoke` for each key that `hamster key list` \
                  shows as unusable)"
             ),

@@ -245,9 +245,9 @@ impl Job for KeySecrets {
         if let Some(name) = pass.unusable.first() {
             return Err(format!(
                 "cannot decrypt the secret of the access key {name} (keys affected: {}), because \
-                 the root credential has changed: restart a node with the previous credential in \
-                 HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key \
-                 rotate`",
+                 the root credential has changed. If `hamster key list` still shows the key as unusable or disabled, \
+                 restart a node with the previous credential in HAMSTER_OLD_ACCESS_KEY_ID and \
+                 HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key rotate`",
                 pass.unusable.len()
             )
             .into());

@@ -102,6 +102,7 @@ def test_a_key_that_floods_changes_slows_only_itself(lab):
     results = [outcome(s3.put_bucket_policy, Bucket=BUCKET, Policy=text) for text in policies]
     assert set(results) == {"ok", "SlowDown"} and results[-1] == "SlowDown"
     kept = records(node, "--key", tenant.key_name)
+    assert records(node, "--key", tenant.access_key, "--about", f"{BUCKET[:2]}*") == kept
     assert len(kept) == 1 + results.count("ok") and f"{BUCKET}/*" in kept[0]["details"]
 
     s3.put_object(Bucket=BUCKET, Key="k")

@@ -105,7 +105,8 @@ def test_a_full_history_does_not_prevent_a_legal_hold(lab):
     s3.put_object(Bucket="alice-a", Key="evidence")
     node.does("quota", "alice-*", "--history", "1")
 
-    assert outcome(s3.put_object, Bucket="alice-a", Key="more") == REFUSED
+    with pytest.raises(ClientError, match="QuotaExceeded.*Deleting objects does not help"):
+        s3.put_object(Bucket="alice-a", Key="more")
     for status in ("ON", "OFF"):
         s3.put_object_legal_hold(Bucket="alice-a", Key="evidence", LegalHold={"Status": status})
 
@@ -121,6 +122,9 @@ def test_a_folder_is_tracked_without_a_limit_and_mistakes_are_explained(lab):
     s3.put_object(Bucket=BUCKET, Key="alice/c", Body=bytes(10))
     assert node.report("quota", folder)["bytes"] == 30
     assert folder in node.does("quota")
+    said = node.does("quota", "misspelt/alice/")
+    assert "no bucket misspelt" in said and "tracked from now on" in said
+    node.does("quota", "misspelt/alice/", "--remove")
 
     node.does("quota", folder, "--objects", "3")
     source = {"Bucket": BUCKET, "Key": "alice"}

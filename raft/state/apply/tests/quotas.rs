@@ -174,7 +174,8 @@ fn count(world: &World, prefix: &str) -> CommandKind {
 }
 
 fn is_refused(world: &mut World, command: CommandKind) -> bool {
-    world.run(command) == Outcome::QuotaExceeded
+    let history_refusal = Outcome::HistoryRefused(HistoryRefusal::QuotaFull);
+    [Outcome::QuotaExceeded, history_refusal].contains(&world.run(command))
 }
 
 /// Regression: neither counted, so a key with a small quota could fill the disk of the metadata.

@@ -225,8 +225,8 @@ impl<R: Reader> Transaction<'_, R> {
             freed = freed + Usage::of_part(name, part.size);
         }
         let growth = Usage::of_version(name, &version) - freed;
-        if !self.fits_quota(name, growth) || !self.has_room_for_history(name, &bucket) {
-            return Ok(Outcome::QuotaExceeded);
+        if let Some(refusal) = self.refuse_write_over_quota(name, &bucket, growth) {
+            return Ok(refusal);
         }
         self.count_usage(name, -upload_usage);
 

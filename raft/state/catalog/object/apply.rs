@@ -85,10 +85,8 @@ impl<R: Reader> Transaction<'_, R> {
             Some(Outcome::NoObjectLock)
         } else if object.grants != 0 && !bucket.has_acls() {
             Some(Outcome::AclsDisabled)
-        } else if !self.version_fits_quota(name, bucket, object, state) {
-            Some(Outcome::QuotaExceeded)
         } else {
-            None
+            self.refuse_version_over_quota(name, bucket, object, state)
         }
     }
 
@@ -178,8 +176,8 @@ impl<R: Reader> Transaction<'_, R> {
         }
 
         let marker = delete_marker(command.marker_version_id);
-        if !self.version_fits_quota(name, bucket, &marker, &state) {
-            return Ok(Outcome::QuotaExceeded);
+        if let Some(refusal) = self.refuse_version_over_quota(name, bucket, &marker, &state) {
+            return Ok(refusal);
         }
 
         let existed = state.target().is_some();
@@ -245,8 +243,11 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(refusal);
         }
-        if kind.changes_views() && !makes_private && !self.has_room_for_history(name, &bucket) {
-            return Ok(Outcome::QuotaExceeded);
+        if kind.changes_views()
+            && !makes_private
+            && let Some(refusal) = self.refuse_history_over_quota(name, &bucket)
+        {
+            return Ok(refusal);
         }
 
         let old_usage = Usage::of_version(name, &version);

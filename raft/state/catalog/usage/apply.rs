@@ -171,22 +171,22 @@ impl<R: Reader> Transaction<'_, R> {
         fits
     }
 
-    /// Whether the quotas allow a new version or delete marker.
+    /// Returns the refusal of a new version or delete marker that the quotas do not allow.
     #[inline]
-    pub(crate) fn version_fits_quota(
+    pub(crate) fn refuse_version_over_quota(
         &self,
         name: Name<'_>,
         bucket: &BucketRecord,
         version: &VersionRecord,
         state: &KeyState,
-    ) -> bool {
+    ) -> Option<Outcome> {
         if !self.may_have_quota(name) {
-            return true;
+            return None;
         }
 
         // Deleting an object must stay possible. There is at most one such marker for each object.
         if version.is_delete_marker() && state.hides_object() {
-            return !self.is_history_beyond(name, bucket, HISTORY_MULTIPLE_FOR_DELETES);
+            return self.refuse_history_beyond(name, bucket, HISTORY_MULTIPLE_FOR_DELETES);
         }
 
         // An object above a delete marker needs room of its own, even if it replaces a null version. Otherwise a client could
@@ -196,21 +196,44 @@ impl<R: Reader> Transaction<'_, R> {
         if !uncovers_key || !self.has_generation(QUOTA_GENERATION) || self.is_rewinding() {
             change = change - state.replaced_usage(name);
         }
-        self.fits_quota(name, change) && self.has_room_for_history(name, bucket)
+        self.refuse_write_over_quota(name, bucket, change)
     }
 
-    /// Whether a key's tenant and folder have room for what the bucket records of a further write.
-    pub(crate) fn has_room_for_history(&self, name: Name<'_>, bucket: &BucketRecord) -> bool {
-        !self.is_history_beyond(name, bucket, 1)
+    /// Returns the refusal of a write whose `change` of the usage, or whose history, does not fit the quotas.
+    pub(crate) fn refuse_write_over_quota(
+        &self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        change: Usage,
+    ) -> Option<Outcome> {
+        if !self.fits_quota(name, change) {
+            return Some(Outcome::QuotaExceeded);
+        }
+        self.refuse_history_over_quota(name, bucket)
     }
 
-    fn is_history_beyond(&self, name: Name<'_>, bucket: &BucketRecord, multiple: u64) -> bool {
+    /// Returns a refusal if a key's tenant or folder has no room for what the bucket records of a further write.
+    pub(crate) fn refuse_history_over_quota(
+        &self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+    ) -> Option<Outcome> {
+        self.refuse_history_beyond(name, bucket, 1)
+    }
+
+    fn refuse_history_beyond(
+        &self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        multiple: u64,
+    ) -> Option<Outcome> {
         if !bucket.keeps_history() || self.is_rewinding() {
-            return false;
+            return None;
         }
 
         let mut prefixes = self.applier.prefixes.containing(name);
-        prefixes.any(|prefix| prefix.is_history_beyond(multiple))
+        let is_beyond = prefixes.any(|prefix| prefix.is_history_beyond(multiple));
+        is_beyond.then_some(Outcome::HistoryRefused(HistoryRefusal::QuotaFull))
     }
 
     /// Whether the quota of a bucket's tenant allows the bucket's record to become `new`. `old` is `None` for a new bucket.
