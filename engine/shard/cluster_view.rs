@@ -111,7 +111,8 @@ impl ClusterView {
     }
 
     /// Finds out whether the metadata is full, and records that for all cores. It is full once a voter lacks space for it,
-    /// unless the reachable `voters` that have space are a majority. More metadata would then cost the cluster its quorum.
+    /// unless the reachable `voters` that have space are a majority. More metadata would then cost the cluster its quorum. The
+    /// same holds for all nodes together, because a node that cannot store the metadata cannot serve.
     pub fn check_metadata_space(&self, voters: &[u64]) {
         let drives = self.0.local.node_drives();
 
@@ -123,11 +124,14 @@ impl ClusterView {
             *of_node = status.map(|it| it.lacks_metadata_space).max(*of_node);
         }
         lacks_space.insert(self.number(), Some(drives.system.lacks_metadata_space()));
-        lacks_space.retain(|node, _| voters.contains(&u64::from(*node)));
 
-        let count = |state| lacks_space.values().filter(|it| **it == state).count();
-        let has_majority = 2 * count(Some(false)) > lacks_space.len();
-        drives.set_metadata_full(count(Some(true)) > 0 && !has_majority);
+        let is_full_among = |is_counted: &dyn Fn(u16) -> bool| {
+            let states = || lacks_space.iter().filter(|(node, _)| is_counted(**node));
+            let count = |state| states().filter(|(_, it)| **it == state).count();
+            count(Some(true)) > 0 && 2 * count(Some(false)) <= states().count()
+        };
+        let is_voter = |node| voters.contains(&u64::from(node));
+        drives.set_metadata_full(is_full_among(&is_voter) || is_full_among(&|_| true));
     }
 
     /// Returns the persistent fault of the links to a node, if they have one.

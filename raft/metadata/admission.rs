@@ -52,7 +52,8 @@ impl Metadata {
     /// The root credential and the operators on a node have no keys in their authority.
     fn is_administrator(&self, authority: &Authority) -> bool {
         let caller = authority.caller.as_deref();
-        if caller.is_some_and(|caller| caller.kind() == CallerKind::Anonymous) {
+        let is_anonymous = caller.is_some_and(|caller| caller.kind() == CallerKind::Anonymous);
+        if is_anonymous || authority.has_session_policy {
             return false;
         }
 

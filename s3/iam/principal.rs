@@ -311,6 +311,9 @@ impl Principal {
                 .map(|identity| identity.records.clone())
                 .unwrap_or_default(),
             expires_ms: identity.and_then(|identity| identity.expires_ms),
+            has_session_policy: self
+                .session()
+                .is_some_and(|session| session.policy.is_some()),
             ..Authority::default()
         }
     }

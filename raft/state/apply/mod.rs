@@ -165,6 +165,7 @@ impl Applier {
             dirty_incarnations: Vec::new(),
             requester: None,
             caller: None,
+            work_bytes_before_command: 0,
             begins_check: false,
             change_logs: BTreeMap::new(),
         }
@@ -193,6 +194,8 @@ pub struct Transaction<'a, R> {
     pub(super) requester: Option<Requester>,
     /// Who has made the command, if that may have to be recorded.
     pub(super) caller: Option<Box<Caller>>,
+    /// The work of this transaction before the current command. All that follows is charged, also the loading of its bucket.
+    pub(super) work_bytes_before_command: u64,
     /// Whether a command has asked for a check of the rows, so that the batch must end with its entry.
     pub(crate) begins_check: bool,
     /// The change logs that this transaction has changed, by bucket.
@@ -215,6 +218,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.command_id = command.command_id;
         self.requester = None;
         self.caller = None;
+        self.work_bytes_before_command = self.rows.work_bytes();
         let kind = command.kind.ok_or_else(Error::later_version)?;
         let outcome = match command.audit {
             Some(record) if kind.is_audited() => self.execute_audited(kind, *record, changes)?,

@@ -135,7 +135,7 @@ pub struct AuditRecord {
     /// Whether the change revokes or disables a key. The audit log never refuses such a change.
     #[prost(bool, tag = "8")]
     pub is_revocation: bool,
-    /// Whether the change only creates a private bucket or deletes a new one, which a key may do at any rate. Set by apply.
+    /// Whether the change is one that a key may make at any rate, such as creating a private bucket. Set by apply.
     #[prost(bool, tag = "9")]
     pub is_routine: bool,
 }

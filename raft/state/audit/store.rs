@@ -9,8 +9,8 @@
 //! - A key may add half a share at once, and then half a share a day. Further changes are refused, so a key cannot push out
 //!   its own record within a day. Revocations are never refused: beyond that rate they go to an account of their own.
 //! - *Routine* changes are never refused either, so that test suites can make any number. Those are the creation of a private
-//!   bucket without tags, and the deletion of a bucket within a day of its creation. Each key has a second account for those
-//!   records, in which they push out only each other.
+//!   bucket without tags, and the deletion of such a bucket by its creator. Each key has a second account for those records, in
+//!   which they push out only each other. Beyond the rate, a change that ends public access is routine too.
 //!
 //! Apply depends on the numbers in this file, so a change of one needs a new generation.
 
@@ -22,7 +22,7 @@ use super::AuditRecord;
 use crate::Result;
 use crate::error::corrupt;
 use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandKind, Outcome};
+use crate::state::command::{CommandKind, Outcome, Setting};
 use crate::state::kv::Reader;
 use crate::state::record::Record;
 use crate::state::{key, read};
@@ -39,6 +39,8 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const RETENTION_MS: u64 = 90 * DAY_MS;
 /// The maximum number of records that one command removes. That many of the shortest make room for the longest.
 const REMOVALS_MAX: usize = 512;
+/// The number of records of one millisecond among which a deletion looks for the creation of its bucket.
+const CREATIONS_SEARCHED_MAX: usize = 64;
 /// The most that an account's row takes besides its name, bytes.
 const ACCOUNT_ROW_BYTES: u64 = 48;
 /// The account of the revocations by keys that have exceeded their rate.
@@ -162,30 +164,11 @@ impl<R: Reader> Transaction<'_, R> {
         }
         record.id = first_id_at(self.now_ms);
         record.at_ms = self.now_ms;
-        record.is_routine = self.is_routine(command.operation())?;
 
-        // Choose the account, or refuse a key that has exceeded its rate.
-        let limit_bytes = read::settings(&self.rows)?.audit_limit();
-        let bytes_per_day = limit_bytes / SHARES / 2;
-        let mut own_name = record.actor.account().into_owned();
-        if record.is_routine {
-            own_name.push_str(" (buckets)");
-        }
-        let mut name = own_name.as_str();
-
-        let account = self.audit_account(name)?.unwrap_or_default();
-        let mut recent_bytes = account
-            .recent_bytes_at(self.now_ms, bytes_per_day)
-            .saturating_add(size_bytes(&record, name));
-        if record.is_routine || record.actor.is_trusted() {
-            recent_bytes = 0;
-        } else if recent_bytes > bytes_per_day {
-            if !record.is_revocation {
-                return Ok(Outcome::TooManyChanges);
-            }
-            name = REVOCATIONS;
-            recent_bytes = 0;
-        }
+        let Some((name, recent_bytes)) = self.choose_account(command.operation(), &mut record)?
+        else {
+            return Ok(Outcome::TooManyChanges);
+        };
 
         // Tools that enforce a configuration set the same values again and again. That is not a change.
         let bucket_before = match command.operation() {
@@ -202,7 +185,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(outcome);
         }
 
-        self.store_audit_record(record, name, recent_bytes, changes)?;
+        self.store_audit_record(record, &name, recent_bytes, changes)?;
         Ok(outcome)
     }
 
@@ -240,16 +223,74 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    fn is_routine(&mut self, command: &CommandKind) -> Result<bool> {
-        Ok(match command {
-            CommandKind::CreateBucket(create) => create.grants == 0 && create.tags.is_none(),
-            CommandKind::DeleteBucket(delete) => {
-                let yesterday_ms = self.now_ms.saturating_sub(DAY_MS);
-                let bucket = self.bucket_record(&delete.name)?;
-                bucket.is_none_or(|bucket| bucket.created_ms >= yesterday_ms)
-            }
-            _ => false,
+    /// Returns the account for a record, and the new level of its leaky bucket; `None` if the actor has exceeded its rate.
+    fn choose_account(
+        &mut self,
+        command: &CommandKind,
+        record: &mut AuditRecord,
+    ) -> Result<Option<(String, u64)>> {
+        let own_name = record.actor.account().into_owned();
+        let routine_name = format!("{own_name} (buckets)");
+        if self.is_routine(command, &routine_name)? {
+            record.is_routine = true;
+            return Ok(Some((routine_name, 0)));
+        }
+        if record.actor.is_trusted() {
+            return Ok(Some((own_name, 0)));
+        }
+
+        let bytes_per_day = read::settings(&self.rows)?.audit_limit() / SHARES / 2;
+        let account = self.audit_account(&own_name)?.unwrap_or_default();
+        let recent_bytes = account
+            .recent_bytes_at(self.now_ms, bytes_per_day)
+            .saturating_add(size_bytes(record, &own_name));
+
+        Ok(if recent_bytes <= bytes_per_day {
+            Some((own_name, recent_bytes))
+        } else if record.is_revocation {
+            Some((REVOCATIONS.to_owned(), 0))
+        } else if ends_public_access(command) {
+            record.is_routine = true;
+            Some((routine_name, 0))
+        } else {
+            None
         })
+    }
+
+    fn is_routine(&mut self, command: &CommandKind, routine_name: &str) -> Result<bool> {
+        let name = match command {
+            CommandKind::CreateBucket(create) => {
+                return Ok(create.grants == 0 && create.tags.is_none());
+            }
+            CommandKind::DeleteBucket(delete) => &delete.name,
+            _ => return Ok(false),
+        };
+        let Some(bucket) = self.bucket_record(name)? else {
+            return Ok(true);
+        };
+
+        // Look for the bucket's creation among the account's records of that millisecond.
+        let start = key::audit_entry(routine_name, first_id_at(bucket.created_ms));
+        let end = key::audit_entry(routine_name, first_id_at(bucket.created_ms + 1));
+        let mut ids = Vec::new();
+        self.rows.scan(&start, &end, &mut |row, _| {
+            ids.push(key::audit_id(row)?);
+            Ok(if ids.len() < CREATIONS_SEARCHED_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
+        })?;
+
+        for id in ids {
+            let record = self.record::<AuditRecord>(&key::audit_record(id))?;
+            if record.is_some_and(|record| {
+                record.action.strip_prefix("create the bucket ") == Some(name)
+            }) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Removes records until an account can add one of this size.
@@ -364,6 +405,20 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(index) = &mut self.applier.audit_accounts {
             index.replace(name, old, new);
         }
+    }
+}
+
+/// Whether a command can only take access to a bucket away from the public.
+fn ends_public_access(command: &CommandKind) -> bool {
+    let CommandKind::ChangeBucket(change) = command else {
+        return false;
+    };
+    match &change.setting {
+        Some(Setting::PublicAccessBlock(block)) => {
+            block.block_acls && block.ignore_acls && block.block_policy && block.restrict_policy
+        }
+        Some(Setting::Grants(grants)) => *grants == 0,
+        _ => false,
     }
 }
 

@@ -84,6 +84,9 @@ pub struct Authority {
     /// client is anonymous. Since generation 10.
     #[prost(message, optional, boxed, tag = "7")]
     pub caller: Option<Box<Caller>>,
+    /// Whether a session policy limits the rights of the keys. Only the proposer reads this.
+    #[prost(bool, tag = "8")]
+    pub has_session_policy: bool,
 }
 
 /// An access key or a bucket, as a node saw it.
@@ -126,17 +129,40 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let Authorised {
-            authority,
+            mut authority,
             kind: Some(kind),
         } = command
         else {
             return Err(Error::later_version());
         };
 
-        // Loading the bucket's record is part of the work. Jobs and operators pace their own commands.
+        // Jobs and operators pace their own commands.
         let is_charged = kind.is_s3_write();
-        let free_until_bytes = self.rows.work_bytes() + FREE_WORK_BYTES;
-        if !self.is_current(&authority, &kind)? {
+        let caller_kind = authority.caller.as_deref().map(Caller::kind);
+        let outcome = self.execute_if_current(&mut authority, kind, changes);
+
+        let work_bytes = self.rows.work_bytes() - self.work_bytes_before_command;
+        if is_charged && work_bytes > FREE_WORK_BYTES {
+            let key = match authority.keys.into_iter().next() {
+                Some(key) => Some(key.name),
+                None if caller_kind == Some(CallerKind::Anonymous) => None,
+                None => Some(ROOT_NAME.to_owned()),
+            };
+            self.applier
+                .work
+                .excess_bytes
+                .push((key, work_bytes - FREE_WORK_BYTES));
+        }
+        outcome
+    }
+
+    fn execute_if_current(
+        &mut self,
+        authority: &mut Authority,
+        kind: CommandKind,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        if !self.is_current(authority, &kind)? {
             return Ok(Outcome::Stale(Box::new(kind)));
         }
 
@@ -151,21 +177,10 @@ impl<R: Reader> Transaction<'_, R> {
                 .unwrap_or_default();
             return Ok(self.refuse(Outcome::CredentialsExpired, new_blobs, changes));
         }
-        self.requester = authority.requester.map(|requester| *requester);
-        self.caller = authority.caller;
-        let caller_kind = self.caller.as_deref().map(Caller::kind);
-        let outcome = kind.apply(self, changes);
 
-        let excess_bytes = self.rows.work_bytes().saturating_sub(free_until_bytes);
-        if is_charged && excess_bytes > 0 {
-            let key = match authority.keys.into_iter().next() {
-                Some(key) => Some(key.name),
-                None if caller_kind == Some(CallerKind::Anonymous) => None,
-                None => Some(ROOT_NAME.to_owned()),
-            };
-            self.applier.work.excess_bytes.push((key, excess_bytes));
-        }
-        outcome
+        self.requester = authority.requester.take().map(|requester| *requester);
+        self.caller = authority.caller.take();
+        kind.apply(self, changes)
     }
 
     /// Returns the access version for a record that the current command changes. Returns `None`

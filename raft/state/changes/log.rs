@@ -137,13 +137,13 @@ impl<R: Reader> Transaction<'_, R> {
             requester,
             recipients,
         };
-        let sequence = self.append(&bucket.name, &event)?;
+        let limit = self.events_max(name)?;
+        let sequence = self.append(&bucket.name, &event, limit)?;
         Ok(is_followed.then_some(sequence))
     }
 
-    /// Appends an event, and returns its sequence number.
-    fn append(&mut self, bucket: &str, event: &EventRecord) -> Result<u64> {
-        let limit = self.events_max(bucket)?;
+    /// Appends an event to a log that may keep `limit` events, and returns its sequence number.
+    fn append(&mut self, bucket: &str, event: &EventRecord, limit: u64) -> Result<u64> {
         let log = self.change_log(bucket)?;
         log.last += 1;
         let sequence = log.last;
@@ -156,8 +156,9 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     /// Returns the most events that a bucket's log keeps. Any key that may read can listen, so a log that only listeners need
-    /// stays within the size of the bucket's quota. No write is refused because of them.
-    fn events_max(&mut self, bucket: &str) -> Result<u64> {
+    /// stays within the size of the quotas of the key that is written. No write is refused because of them.
+    fn events_max(&mut self, name: Name<'_>) -> Result<u64> {
+        let bucket = name.bucket();
         let limit = self.applier.derived.change_log_limit;
         let now_ms = self.now_ms;
         let log = self.change_log(bucket)?;
@@ -167,7 +168,7 @@ impl<R: Reader> Transaction<'_, R> {
         }
 
         self.load_usage(bucket)?;
-        let for_listeners = self.listened_events_max(bucket);
+        let for_listeners = self.listened_events_max(name);
         Ok(for_listeners.map_or(limit, |events| events.min(limit)))
     }
 
@@ -246,7 +247,7 @@ impl<R: Reader> Transaction<'_, R> {
                     ..EventRecord::default()
                 };
                 Watch {
-                    first: self.append(bucket, &blank)?,
+                    first: self.append(bucket, &blank, self.applier.derived.change_log_limit)?,
                     ..Watch::default()
                 }
             }

@@ -101,12 +101,14 @@ struct Pass {
 impl KeySecrets {
     /// Creates the job of the node with this number.
     pub fn new(metadata: Metadata, roots: Roots, node: u16) -> KeySecrets {
+        // An earlier process may have replaced the secrets, and stopped before the erasure.
+        let has_previous_root = roots.table().root_keys().0.len() > 1;
         KeySecrets {
-            owes_confirmation: roots.table().root_keys().0.len() > 1,
+            owes_confirmation: has_previous_root,
             metadata,
             roots,
             node,
-            owes_erasure: false,
+            owes_erasure: has_previous_root,
             idle_at: None,
         }
     }
@@ -253,7 +255,9 @@ impl Job for KeySecrets {
             .into());
         }
 
-        if self.owes_confirmation && self.needs_only_current_root(&writer).await? {
+        // Before generation 10, there is no erasure to wait for.
+        let is_erased = is_done || !writer.is_stretching();
+        if self.owes_confirmation && is_erased && self.needs_only_current_root(&writer).await? {
             self.owes_confirmation = false;
             tracing::info!("the secrets of all access keys and targets were encrypted again");
         }

@@ -68,7 +68,10 @@ impl KeyRotation {
             );
         }
         if let Some(old) = before.and_then(|before| before.retiring) {
-            tracing::info!(old_key = format_fingerprint(old), "key rotation finished");
+            tracing::info!(
+                old_key = format_fingerprint(old),
+                "no object needs the old master key any more: keep it until `hamster rotate-key` has succeeded"
+            );
         }
         if let Some(old) = record.retiring {
             tracing::info!(old_key = format_fingerprint(old), "key rotation started");

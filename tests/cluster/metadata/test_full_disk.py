@@ -5,7 +5,7 @@ import os
 import pytest
 from botocore.exceptions import ClientError
 
-from support.clients.access import new_key, outcome, policy, statement
+from support.clients.access import new_key, outcome, policy, session, statement
 from support.clients.generator import load
 from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, until
@@ -188,6 +188,10 @@ def test_a_key_without_a_quota_that_fills_the_metadata_can_be_revoked_and_cleane
         (s3.create_bucket, {"Bucket": "another"}),
     ]:
         assert outcome(call, **arguments) == "InsufficientStorage", call
+    narrow = policy(statement("DeleteObjectTagging", f"{BUCKET}/*"))
+    assumed = node.boto3("sts").assume_role(RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="guest", Policy=narrow)
+    guest = session(node, assumed).boto3(retries={"total_max_attempts": 1})
+    assert outcome(guest.delete_object_tagging, **kept) == "InsufficientStorage"
     assert "only deletions and revocations" in node.refuses("key", "create", "another", "--read", BUCKET)
 
     node.does("key", "disable", thief.key_name)

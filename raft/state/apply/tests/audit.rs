@@ -3,7 +3,9 @@
 use super::*;
 use crate::state::audit::{Actor, AuditTotals, LIMIT_BYTES_MIN, Route};
 use crate::state::generation::AUDIT_GENERATION;
-use crate::state::record::{KeyPair, Lifecycle, LifecycleRule, Replication, ReplicationRule};
+use crate::state::record::{
+    KeyPair, Lifecycle, LifecycleRule, PublicAccessBlock, Replication, ReplicationRule,
+};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const SHARE_BYTES: u64 = LIMIT_BYTES_MIN / 16;
@@ -176,8 +178,7 @@ fn any_number_of_buckets_can_be_created_and_deleted_without_pushing_out_another_
     let key = by_key("suite");
     assert_eq!(world.run_as(&key, create_admin("backdoor")), Outcome::Done);
 
-    // The deletion of a bucket that is older than a day is not routine.
-    world.at_ms += 2 * DAY_MS;
+    // The deletion of a bucket that another has created is not routine.
     let delete_old = CommandKind::DeleteBucket(DeleteBucket {
         name: "b".into(),
         ..DeleteBucket::default()
@@ -193,6 +194,7 @@ fn any_number_of_buckets_can_be_created_and_deleted_without_pushing_out_another_
         ..DeleteBucket::default()
     });
     for command in [create, delete].into_iter().cycle().take(300) {
+        world.at_ms += 1;
         assert_eq!(world.run_as(&key, command), Outcome::Done);
     }
 
@@ -221,6 +223,16 @@ fn neither_a_revocation_nor_an_operator_on_a_node_is_ever_refused() {
     let after = world.audit_records("root");
     assert_eq!(after[..after.len() - 1], before);
     assert!(after[after.len() - 1].action.starts_with("revoke"));
+
+    let block_all = PublicAccessBlock {
+        block_acls: true,
+        ignore_acls: true,
+        block_policy: true,
+        restrict_policy: true,
+    };
+    let outcome = world.run_as(&root, change_setting(Setting::PublicAccessBlock(block_all)));
+    assert_eq!(outcome, Outcome::Done);
+    let after = world.audit_records("root");
 
     let operator = Actor {
         route: Route::Node.into(),

@@ -344,13 +344,25 @@ fn a_full_history_stops_the_writes_of_its_folder_before_its_deletes() {
 /// Regression: the events counted towards the tenant's history, so one listener with a read-only key stopped its writes.
 #[test]
 fn the_events_of_a_listener_stay_within_the_quota_and_stop_no_write() {
-    let mut world = with_versioned_bucket(GENERATION);
-    world.run(change_prefix(TENANT, |it| it.bytes = Some(12 << 10)));
-    world.run_all(vec![watch(), put("k", 1, None)]);
-    for _ in 0..20 {
-        written(&world.run(tag("k")));
+    for prefix in [TENANT, FOLDER] {
+        let mut world = with_versioned_bucket(GENERATION);
+        world.run(change_prefix(prefix, |it| it.bytes = Some(12 << 10)));
+        world.run_all(vec![watch(), put("in/k", 1, None)]);
+        for _ in 0..20 {
+            written(&world.run(tag("in/k")));
+        }
+        assert_eq!(world.rows(key::TAG_EVENT), 6);
     }
-    assert_eq!(world.rows(key::TAG_EVENT), 6);
+}
+
+#[test]
+fn a_suspended_bucket_at_its_limit_can_write_a_deleted_key_again() {
+    let mut world = with_versioned_bucket(GENERATION);
+    world.run(change_versioning("b", Versioning::Suspended));
+    world.run(limit_bucket(0, 1));
+    world.put("k", 1);
+    world.run(marker("k", 2));
+    assert!(!is_refused(&mut world, put("k", 3, None)));
 }
 
 #[test]

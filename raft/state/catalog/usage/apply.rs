@@ -6,7 +6,7 @@ use super::{ChangeUsage, Quota, Usage, UsageRecord};
 use crate::Result;
 use crate::state::apply::{CACHED_BUCKETS, Transaction};
 use crate::state::catalog::version::apply::KeyState;
-use crate::state::command::Outcome;
+use crate::state::command::{HistoryRefusal, Outcome};
 use crate::state::generation::{QUOTA_GENERATION, is_legacy};
 use crate::state::key::{self, Name};
 use crate::state::kv::Reader;
@@ -189,14 +189,27 @@ impl<R: Reader> Transaction<'_, R> {
             return self.refuse_history_beyond(name, bucket, HISTORY_MULTIPLE_FOR_DELETES);
         }
 
-        // An object above a delete marker needs room of its own, even if it replaces a null version. Otherwise a client could
-        // hide the same key again and again, and earn a marker each time.
+        // Above a quota, an object over a delete marker needs room of its own, even if it replaces a null version. Otherwise a
+        // client could hide the same key again and again, and earn a marker each time.
         let mut change = Usage::of_version(name, version);
         let uncovers_key = !version.is_delete_marker() && state.target().is_none();
-        if !uncovers_key || !self.has_generation(QUOTA_GENERATION) || self.is_rewinding() {
+        if !uncovers_key
+            || !self.is_above_quota(name)
+            || !self.has_generation(QUOTA_GENERATION)
+            || self.is_rewinding()
+        {
             change = change - state.replaced_usage(name);
         }
         self.refuse_write_over_quota(name, bucket, change)
+    }
+
+    fn is_above_quota(&self, name: Name<'_>) -> bool {
+        let is_above = |quota: Quota, usage: Usage| !quota.allows(Usage::default(), usage);
+        let cached = self.applier.usages.by_bucket.get(name.bucket());
+        let mut prefixes = self.applier.prefixes.containing(name);
+
+        cached.is_some_and(|cached| is_above(cached.record.quota, cached.record.usage))
+            || prefixes.any(|prefix| is_above(prefix.quota, prefix.usage))
     }
 
     /// Returns the refusal of a write whose `change` of the usage, or whose history, does not fit the quotas.
@@ -245,16 +258,15 @@ impl<R: Reader> Transaction<'_, R> {
         tenant.quota.allows(tenant.usage, change)
     }
 
-    /// Returns how many events a bucket's log may keep for listeners; `None` if no quota limits its bytes. The buckets of a
-    /// tenant share its limit equally.
-    pub(crate) fn listened_events_max(&self, bucket: &str) -> Option<u64> {
-        let cached = self.applier.usages.by_bucket.get(bucket);
+    /// Returns how many events a bucket's log may keep for listeners when this key is written; `None` if no quota limits its
+    /// bytes. The buckets of a tenant share its limit equally.
+    pub(crate) fn listened_events_max(&self, name: Name<'_>) -> Option<u64> {
+        let cached = self.applier.usages.by_bucket.get(name.bucket());
         let own_bytes = cached.map(|cached| cached.record.quota.bytes);
-        let tenant = self.applier.prefixes.tenant_of(bucket);
-        let share_bytes = tenant.filter(|tenant| tenant.quota.bytes > 0).map(|it| {
-            it.quota
-                .bytes
-                .div_ceil(it.usage.at_least_zero().buckets.max(1))
+        let prefixes = self.applier.prefixes.containing(name);
+        let share_bytes = prefixes.map(|prefix| {
+            let buckets = prefix.usage.at_least_zero().buckets.max(1);
+            prefix.quota.bytes.div_ceil(buckets)
         });
 
         let limits = own_bytes.into_iter().chain(share_bytes);
