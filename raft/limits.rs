@@ -38,6 +38,8 @@ pub const PREFETCH_CHUNK_ROWS: usize = if cfg!(sim) { 2 } else { 64 };
 pub const DURABILITY_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a new node's first check of its metadata, and the shortest pause after a failed one.
 pub const CHECK_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 60 });
+/// Work on a checkpoint that is not urgent rests this many times as long as it runs. The simulator's threads cannot block.
+pub const CHECKPOINT_PAUSE_FACTOR: u32 = if cfg!(sim) { 0 } else { 3 };
 /// A copy of the metadata that holds up a write or a delete for this long is left out of the manifest.
 pub const MIRROR_STALL_TIMEOUT: Duration =
     Duration::from_millis(if cfg!(sim) { 500 } else { 2000 });
@@ -94,6 +96,8 @@ const _: () = assert!(COMMAND_TIMEOUT.as_millis() < OUTCOME_TIMEOUT.as_millis())
 pub const READ_INDEXES_IN_FLIGHT: u32 = if cfg!(sim) { 2 } else { 12 };
 /// Maximum number of reads in each queue of the reader pool; further reads wait for space.
 pub const READ_QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
+/// A point read that takes this long has probably waited for the disk. One from the page cache takes about 20 µs. A simulated read takes no time.
+pub const COLD_READ_TIME: Duration = Duration::from_micros(if cfg!(sim) { 0 } else { 80 });
 /// Maximum number of blobs in one `Reclaimed` command.
 pub const RECLAIM_BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
 /// One in this many cores reclaims the space of released blobs.

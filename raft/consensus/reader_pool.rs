@@ -1,20 +1,23 @@
 //! Thread pools that run blocking reads of the metadata store on behalf of the cores.
 //!
-//! Each core has a queue and a thread for its point reads, which share a snapshot if they wait together. Client scans and
+//! Each core has a queue and a thread for its point reads, which share a snapshot if they wait together. If a read has to
+//! wait for the disk, that thread hands the reads behind it to a pool, so that the disk gets many at a time. Client scans and
 //! background scans each have one queue for the node, so no class waits behind another.
 //! A long scan runs in chunks of one [`crate::state::kv::ScanBudget`] each, and goes to the back of its queue
 //! after each chunk. A read or a chunk fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use engine::io::{preemption_point, spawn_worker, timeout};
+use engine::io::{now, preemption_point, spawn_worker, timeout};
 use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::feed::Progress;
-use crate::limits::READ_QUEUE;
+use crate::limits::{COLD_READ_TIME, READ_QUEUE};
 use crate::state::kv::{Kv, Reader, Slice, Snapshot, Visit, WriteBehind};
 use crate::{Error, Result};
 
@@ -33,6 +36,9 @@ impl Reader for View<'_> {
 
 /// The most point reads that share a snapshot. It keeps replaced rows in memory for as long as they take.
 const READS_PER_SNAPSHOT: usize = 32;
+/// The limits on the threads that wait for the disk. An NVMe drive needs about a hundred reads at a time for its full speed.
+const COLD_THREADS_PER_CORE: usize = 16;
+const COLD_THREADS_MAX: usize = 128;
 
 /// A point read. It is given a view that was taken after it was queued, and the view's last applied log index.
 type PointJob = Box<dyn FnOnce(&View<'_>, Result<u64>, &Progress) + Send>;
@@ -58,13 +64,13 @@ pub(crate) fn start<K: Kv>(
 ) -> Result<Vec<Readers>> {
     let scans = Pool::start(&kv, progress, "scan", (cores / 2).clamp(2, 16))?;
     let background = Pool::start(&kv, progress, "job-scan", 1)?;
+    let cold = ColdPool::new(&kv, progress, cores);
     let mut handles = Vec::with_capacity(cores);
     for core in 0..cores {
         let (point, queue) = flume::bounded(READ_QUEUE);
-        let kv = kv.clone();
-        let progress = progress.clone();
+        let cold = cold.clone();
         let name = format!("read-{core}");
-        spawn_worker(&name, move || serve_point_reads(kv, queue, progress))
+        spawn_worker(&name, move || serve_point_reads(queue, cold))
             .map_err(|error| Error::thread(name, error))?;
         handles.push(Readers {
             point,
@@ -75,22 +81,98 @@ pub(crate) fn start<K: Kv>(
     Ok(handles)
 }
 
-async fn serve_point_reads<K: Kv>(
-    kv: Arc<WriteBehind<K>>,
-    queue: flume::Receiver<PointJob>,
-    progress: Arc<Progress>,
-) {
-    let mut jobs = Vec::new();
+async fn serve_point_reads<K: Kv>(queue: flume::Receiver<PointJob>, cold: Arc<ColdPool<K>>) {
+    let mut jobs = VecDeque::new();
     while let Ok(first) = queue.recv_async().await {
         preemption_point().await;
-        jobs.push(first);
+        jobs.push_back(first);
         jobs.extend(queue.try_iter().take(READS_PER_SNAPSHOT - 1));
-        let snapshot = kv.snapshot();
+        let snapshot = cold.kv.snapshot();
         let view = View(&snapshot);
         let index = AppliedState::read_index(&view);
-        for job in jobs.drain(..) {
-            job(&view, index.clone(), &progress);
+
+        let mut began = now();
+        while let Some(job) = jobs.pop_front() {
+            job(&view, index.clone(), &cold.progress);
+
+            let ended = now();
+            if ended - began >= COLD_READ_TIME {
+                jobs.extend(queue.try_iter().take(READ_QUEUE.saturating_sub(jobs.len())));
+                cold.take_over(&mut jobs);
+            }
+            began = ended;
         }
+    }
+}
+
+/// The threads for the point reads that wait behind a slow one. They start when they are first needed.
+struct ColdPool<K> {
+    kv: Arc<WriteBehind<K>>,
+    progress: Arc<Progress>,
+    jobs: flume::Sender<PointJob>,
+    queue: flume::Receiver<PointJob>,
+    /// The number of jobs that are queued or running.
+    unfinished: Arc<AtomicUsize>,
+    threads: AtomicUsize,
+    threads_max: usize,
+}
+
+impl<K: Kv> ColdPool<K> {
+    fn new(kv: &Arc<WriteBehind<K>>, progress: &Arc<Progress>, cores: usize) -> Arc<ColdPool<K>> {
+        let (jobs, queue) = flume::bounded(READ_QUEUE);
+        Arc::new(ColdPool {
+            kv: kv.clone(),
+            progress: progress.clone(),
+            jobs,
+            queue,
+            unfinished: Arc::default(),
+            threads: AtomicUsize::new(0),
+            threads_max: (cores * COLD_THREADS_PER_CORE).min(COLD_THREADS_MAX),
+        })
+    }
+
+    /// Takes jobs from the front of `jobs`, for as long as it has room.
+    fn take_over(&self, jobs: &mut VecDeque<PointJob>) {
+        while !jobs.is_empty() && self.has_thread_for_another_job() {
+            let Some(job) = jobs.pop_front() else { return };
+            self.unfinished.fetch_add(1, Ordering::Relaxed);
+
+            if let Err(refused) = self.jobs.try_send(job) {
+                self.unfinished.fetch_sub(1, Ordering::Relaxed);
+                jobs.push_front(refused.into_inner());
+                return;
+            }
+            engine::reach!("cold-read-handed-over");
+        }
+    }
+
+    /// Starts another thread if all are busy and the limit allows it. Returns false if the pool has no thread.
+    fn has_thread_for_another_job(&self) -> bool {
+        let threads = self.threads.load(Ordering::Relaxed);
+        if threads > self.unfinished.load(Ordering::Relaxed) || threads >= self.threads_max {
+            return true;
+        }
+
+        let kv = self.kv.clone();
+        let queue = self.queue.clone();
+        let progress = self.progress.clone();
+        let unfinished = self.unfinished.clone();
+        let started = spawn_worker("cold-read", async move || {
+            while let Ok(job) = queue.recv_async().await {
+                preemption_point().await;
+                let snapshot = kv.snapshot();
+                let view = View(&snapshot);
+                job(&view, AppliedState::read_index(&view), &progress);
+                unfinished.fetch_sub(1, Ordering::Relaxed);
+            }
+        });
+
+        if let Err(error) = started {
+            tracing::warn!(%error, "cannot start another thread to read the metadata: raise the limit on threads");
+            return threads > 0;
+        }
+        self.threads.fetch_add(1, Ordering::Relaxed);
+        true
     }
 }
 
@@ -245,6 +327,36 @@ mod tests {
 
     use super::*;
     use crate::state::kv::{Batch, MemoryKv};
+
+    /// Regression: each core read one cold row at a time.
+    #[test]
+    fn the_reads_behind_a_slow_one_wait_for_the_disk_together() {
+        let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
+        let readers = start(kv, 1, &Arc::new(Progress::new(1))).unwrap().remove(0);
+        let running = Arc::new(AtomicUsize::new(0));
+
+        let start_read = |_| {
+            let readers = readers.clone();
+            let running = running.clone();
+            let wait_for_disk = move |_: &View<'_>| {
+                let count = running.fetch_add(1, Ordering::SeqCst) + 1;
+                std::thread::park_timeout(Duration::from_millis(100));
+                running.fetch_sub(1, Ordering::SeqCst);
+                Ok(count)
+            };
+            spawn(async move { readers.read(wait_for_disk).await.unwrap().1 })
+        };
+        let test = async {
+            let mut most = 0;
+            for read in Vec::from_iter((0..64).map(start_read)) {
+                most = most.max(read.await.unwrap());
+            }
+            most
+        };
+
+        let most = block_on(test).unwrap();
+        assert!((8..=COLD_THREADS_PER_CORE + 1).contains(&most), "{most}");
+    }
 
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
