@@ -13,20 +13,23 @@
 //! | 8 | number of rows |
 //! | 4 | CRC-32C of all preceding bytes |
 //!
+//! From [`COMPRESSED_SNAPSHOT_GENERATION`] on, a stream has the magic and version 2, followed by one zstd frame that contains all
+//! of the above.
+//!
 //! The applied state is one of the rows. The whole stream is verified before any of its rows is used.
 
-use std::io::{Read, Seek, SeekFrom, Write};
-use std::ops::ControlFlow;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::ops::{ControlFlow, Range};
 
 use engine::hash::Crc32c;
 
 use crate::consensus::applied_state::AppliedState;
 use crate::state::apply::Overlay;
 use crate::state::cluster::recount::Recount;
-use crate::state::generation::{self, GENERATION};
-use crate::state::key;
+use crate::state::generation::{self, COMPRESSED_SNAPSHOT_GENERATION, GENERATION};
 use crate::state::kv::{Batch, Kv, MemoryKv, Reader};
 use crate::state::record::{BackupRecord, Record};
+use crate::state::{key, read};
 use crate::{Error, Result};
 
 /// The destination of a snapshot stream.
@@ -39,40 +42,42 @@ pub trait Stream: Read + Seek + Send {}
 impl<T: Read + Seek + Send> Stream for T {}
 
 const MAGIC: &[u8; 8] = b"HWSN\x01\0\0\0";
+const COMPRESSED_MAGIC: &[u8; 8] = b"HWSN\x02\0\0\0";
+/// This level leaves a third of the bytes, at several hundred MB a second. Higher ones gain little on random ids.
+const COMPRESSION_LEVEL: i32 = 1;
+/// The logarithm of the largest window that a frame may ask for, bytes. That level uses 19.
+const WINDOW_LOG_MAX: u32 = 23;
 /// Maximum length of a key or a value, bytes: a version of 10,000 parts takes less.
 const MAX_FIELD_BYTES: usize = 8 << 20;
 /// All keys lie in the range `FIRST_KEY..END_OF_KEYS`.
 const FIRST_KEY: &[u8] = &[0];
 const END_OF_KEYS: &[u8] = &[0xff];
-const BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 128 << 10;
 const NAME: &str = "snapshot";
 
 fn corrupt(why: &'static str) -> Error {
     Error::Corrupt { what: NAME, why }
 }
 
-fn io_error(error: &std::io::Error) -> Error {
+fn io_error(error: &io::Error) -> Error {
     Error::Store(format!("cannot read or write a snapshot: {error}"))
 }
 
-struct Writer {
-    target: std::io::BufWriter<Target>,
+/// Adds the bytes that pass to a checksum. Behind a buffer, it sees them in large pieces.
+struct Summed<W> {
+    target: W,
     crc: Crc32c,
 }
 
-impl Writer {
-    fn put(&mut self, bytes: &[u8]) -> Result<()> {
+impl<W: Write> Write for Summed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.crc.update(bytes);
-        self.target
-            .write_all(bytes)
-            .map_err(|error| io_error(&error))
+        self.target.write_all(bytes)?;
+        Ok(bytes.len())
     }
 
-    fn put_len(&mut self, len: usize) -> Result<()> {
-        if len > MAX_FIELD_BYTES {
-            return Err(corrupt("a row is too long"));
-        }
-        self.put(&(len as u32).to_le_bytes())
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -86,30 +91,63 @@ pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
 
 fn write_rows(
     reader: &impl Reader,
-    target: Target,
-    mut inspect: impl FnMut(&[u8], &[u8]),
+    mut target: Target,
+    inspect: impl FnMut(&[u8], &[u8]),
 ) -> Result<AppliedState> {
-    let mut writer = Writer {
-        target: std::io::BufWriter::with_capacity(BUFFER_BYTES, target),
+    let failed = |error| io_error(&error);
+
+    // Rows whose settings are damaged are exported too, so that their check can fail.
+    let generation = read::settings(reader).map_or(0, |settings| settings.generation());
+    if generation >= COMPRESSED_SNAPSHOT_GENERATION {
+        target.write_all(COMPRESSED_MAGIC).map_err(failed)?;
+        let mut encoder = zstd::Encoder::new(target, COMPRESSION_LEVEL).map_err(failed)?;
+        write_plain(reader, &mut encoder, inspect)?;
+        target = encoder.finish().map_err(failed)?;
+    } else {
+        write_plain(reader, &mut target, inspect)?;
+    }
+
+    target.flush().map_err(failed)?;
+    AppliedState::read(reader)
+}
+
+/// Writes a stream of version 1.
+fn write_plain(
+    reader: &impl Reader,
+    target: &mut dyn Write,
+    mut inspect: impl FnMut(&[u8], &[u8]),
+) -> Result<()> {
+    let failed = |error| io_error(&error);
+    let summed = Summed {
+        target,
         crc: Crc32c::new(),
     };
-    writer.put(MAGIC)?;
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, summed);
+    out.write_all(MAGIC).map_err(failed)?;
+
     let mut rows = 0_u64;
     reader.scan(FIRST_KEY, END_OF_KEYS, &mut |key, value| {
-        writer.put_len(key.len())?;
-        writer.put_len(value.len())?;
-        writer.put(key)?;
-        writer.put(value)?;
+        if key.len().max(value.len()) > MAX_FIELD_BYTES {
+            return Err(corrupt("a row is too long"));
+        }
+        let key_len = (key.len() as u32).to_le_bytes();
+        let value_len = (value.len() as u32).to_le_bytes();
+        for bytes in [&key_len, &value_len, key, value] {
+            out.write_all(bytes).map_err(failed)?;
+        }
+
         inspect(key, value);
         rows += 1;
         Ok(ControlFlow::Continue(()))
     })?;
-    writer.put(&[0xff; 8])?;
-    writer.put(&rows.to_le_bytes())?;
-    let crc = writer.crc.finish();
-    writer.put(&crc.to_le_bytes())?;
-    writer.target.flush().map_err(|error| io_error(&error))?;
-    AppliedState::read(reader)
+
+    out.write_all(&[0xff; 8]).map_err(failed)?;
+    out.write_all(&rows.to_le_bytes()).map_err(failed)?;
+    out.flush().map_err(failed)?;
+    let Summed { target, crc } = out.get_mut();
+    target
+        .write_all(&crc.finish().to_le_bytes())
+        .map_err(failed)
 }
 
 /// The result of [`export_and_recount`].
@@ -178,23 +216,24 @@ pub fn verify(source: &mut Source) -> Result<AppliedState> {
 pub fn summary(source: &mut Source) -> Result<MemoryKv> {
     let mut batch = Batch::default();
     let kv = MemoryKv::new();
-    for row in Rows::start(source)? {
-        let (key, value) = row?;
+    let mut rows = Rows::start(source)?;
+    while let Some((key, value)) = rows.next_row()? {
         if matches!(key[0], key::TAG_CLUSTER | key::TAG_CENSUS) {
             batch.put(key, value);
         }
     }
     kv.write(batch)?;
-    generation::require(
-        crate::state::read::settings(&kv.snapshot())?.generation(),
-        GENERATION,
-    )?;
+    generation::require(read::settings(&kv.snapshot())?.generation(), GENERATION)?;
     Ok(kv)
 }
 
 /// An iterator over a stream's rows, which validates their order and the trailer.
 struct Rows<'a> {
-    source: std::io::BufReader<&'a mut Source>,
+    /// A stream of version 1.
+    plain: Box<dyn Read + 'a>,
+    /// The bytes before `position` are used, but not yet part of `crc`.
+    buffer: Vec<u8>,
+    position: usize,
     crc: Crc32c,
     count: u64,
     last_key: Vec<u8>,
@@ -203,11 +242,27 @@ struct Rows<'a> {
 
 impl<'a> Rows<'a> {
     fn start(source: &'a mut Source) -> Result<Rows<'a>> {
+        let failed = |error| io_error(&error);
+        source.rewind().map_err(failed)?;
+        let mut magic = Vec::new();
         source
-            .seek(SeekFrom::Start(0))
-            .map_err(|error| io_error(&error))?;
+            .take(MAGIC.len() as u64)
+            .read_to_end(&mut magic)
+            .map_err(failed)?;
+
+        let plain: Box<dyn Read> = if magic == COMPRESSED_MAGIC {
+            let buffered = BufReader::with_capacity(BUFFER_BYTES, Marked(source));
+            let mut decoder = zstd::Decoder::with_buffer(buffered).map_err(failed)?;
+            decoder.window_log_max(WINDOW_LOG_MAX).map_err(failed)?;
+            Box::new(decoder.single_frame())
+        } else {
+            Box::new(io::Cursor::new(magic).chain(Marked(source)))
+        };
+
         let mut rows = Rows {
-            source: std::io::BufReader::with_capacity(BUFFER_BYTES, source),
+            plain,
+            buffer: Vec::new(),
+            position: 0,
             crc: Crc32c::new(),
             count: 0,
             last_key: Vec::new(),
@@ -219,55 +274,69 @@ impl<'a> Rows<'a> {
         Ok(rows)
     }
 
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<()> {
-        self.source
-            .read_exact(bytes)
-            .map_err(|error| match error.kind() {
-                std::io::ErrorKind::UnexpectedEof => corrupt("the stream is truncated"),
-                _ => io_error(&error),
-            })?;
-        self.crc.update(bytes);
-        Ok(())
+    /// Adds the used bytes to the checksum, and forgets them.
+    fn discard_used(&mut self) {
+        self.crc.update(&self.buffer[..self.position]);
+        self.buffer.drain(..self.position);
+        self.position = 0;
+    }
+
+    /// Uses the next `len` bytes, and returns their place in the buffer.
+    fn advance(&mut self, len: usize) -> Result<Range<usize>> {
+        if self.position + len > self.buffer.len() {
+            self.discard_used();
+            let mut more = (&mut self.plain).take(len.max(BUFFER_BYTES) as u64);
+            if let Err(error) = more.read_to_end(&mut self.buffer) {
+                return Err(match error.downcast::<SourceError>() {
+                    Ok(SourceError(error)) => io_error(&error),
+                    Err(_) => corrupt("its compressed data is damaged or truncated"),
+                });
+            }
+            if self.buffer.len() < len {
+                return Err(corrupt("the stream is truncated"));
+            }
+        }
+
+        self.position += len;
+        Ok(self.position - len..self.position)
     }
 
     fn bytes<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let place = self.advance(N)?;
         let mut bytes = [0; N];
-        self.fill(&mut bytes)?;
+        bytes.copy_from_slice(&self.buffer[place]);
         Ok(bytes)
     }
 
-    fn field(&mut self, len: u32) -> Result<Vec<u8>> {
-        let len = len as usize;
-        if len > MAX_FIELD_BYTES {
-            return Err(corrupt("a row is too long"));
-        }
-        let mut bytes = vec![0; len];
-        self.fill(&mut bytes)?;
-        Ok(bytes)
-    }
-
-    fn row(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
+    /// Returns the next key and its value; `None` after the trailer.
+    fn next_row(&mut self) -> Result<Option<(&[u8], &[u8])>> {
         let key_len = u32::from_le_bytes(self.bytes()?);
         let value_len = u32::from_le_bytes(self.bytes()?);
         if key_len == u32::MAX && value_len == u32::MAX {
             let count = u64::from_le_bytes(self.bytes()?);
+            self.discard_used();
             let crc = self.crc.finish();
             if u32::from_le_bytes(self.bytes()?) != crc || count != self.count {
                 return Err(corrupt("checksum or row count mismatch"));
             }
             return Ok(None);
         }
+
+        if key_len.max(value_len) as usize > MAX_FIELD_BYTES {
+            return Err(corrupt("a row is too long"));
+        }
         self.count += 1;
-        let key = self.field(key_len)?;
-        let value = self.field(value_len)?;
+        let place = self.advance(key_len as usize + value_len as usize)?;
+        let (key, value) = self.buffer[place].split_at(key_len as usize);
+
         // Export writes only ascending keys in this range. Any other row would be invisible or would hide another.
-        if !(FIRST_KEY..END_OF_KEYS).contains(&&key[..]) || key <= self.last_key {
+        if !(FIRST_KEY..END_OF_KEYS).contains(&key) || *key <= *self.last_key {
             return Err(corrupt("keys are out of order or range"));
         }
         if value.is_empty() {
             return Err(corrupt("a row has no value"));
         }
-        self.last_key.clone_from(&key);
+        key.clone_into(&mut self.last_key);
         Ok(Some((key, value)))
     }
 }
@@ -279,9 +348,26 @@ impl Iterator for Rows<'_> {
         if self.ended {
             return None;
         }
-        let row = self.row().transpose();
+
+        let row = self.next_row().transpose();
+        let row = row.map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())));
         self.ended = !matches!(row, Some(Ok(_)));
         row
+    }
+}
+
+/// An error of the source itself, as opposed to one of decompressing its bytes.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct SourceError(io::Error);
+
+/// A source whose errors are [`SourceError`]s.
+struct Marked<'a>(&'a mut Source);
+
+impl Read for Marked<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.read(buf);
+        read.map_err(|error| io::Error::new(error.kind(), SourceError(error)))
     }
 }
 
@@ -293,6 +379,7 @@ mod tests {
 
     use super::*;
     use crate::state::key::APPLIED;
+    use crate::state::record::SettingsRecord;
 
     #[derive(Clone, Default)]
     struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
@@ -426,6 +513,46 @@ mod tests {
         );
         assert_eq!(rows(&to), before);
         assert_eq!(install(&[b"a", b"ab", b"b"]), Ok(AppliedState::default()));
+    }
+
+    #[test]
+    fn a_stream_is_compressed_once_all_members_can_read_that_and_its_damage_is_still_found() {
+        let stream_of = |raised_generation| {
+            let settings = SettingsRecord {
+                raised_generation,
+                ..SettingsRecord::default()
+            };
+            let kv = store(&[
+                (b"vb\0k\0", &[7; 300_000]),
+                (key::SETTINGS, &settings.to_row()),
+            ]);
+            (exported(&kv), rows(&kv))
+        };
+        assert!(
+            stream_of(COMPRESSED_SNAPSHOT_GENERATION - 1)
+                .0
+                .starts_with(MAGIC)
+        );
+
+        let (bytes, expected) = stream_of(COMPRESSED_SNAPSHOT_GENERATION);
+        assert!(bytes.starts_with(COMPRESSED_MAGIC) && bytes.len() < 300);
+        let installed = |bytes: &[u8]| {
+            let to = MemoryKv::new();
+            let source = Box::new(io::Cursor::new(bytes.to_vec()));
+            install(&to, source, |_| Ok(())).map(|_| rows(&to))
+        };
+        assert!(installed(&[&bytes[..], &[0; 100]].concat()) == Ok(expected.clone()));
+
+        // Some bits of a frame do not affect its contents.
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            match installed(&changed) {
+                Ok(found) => assert!(found == expected, "byte {at}"),
+                Err(error) => assert!(matches!(error, Error::Corrupt { .. }), "{error}"),
+            }
+            assert!(installed(&bytes[..at]).is_err(), "cut at {at}");
+        }
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! A check is due when the log has outgrown the last checkpoint, when that checkpoint is too old, for a scrub, and
 //! when a mirror is renewed. The node then asks all members to check their rows at one entry. Without a quorum it checks only its own.
 //!
+//! A check is [paced](super::pace) unless it is urgent.
+//!
 //! | result | first time | after a rebuild |
 //! |---|---|---|
 //! | the recount holds, and the others agree or are silent | save the checkpoint | the same |
@@ -16,10 +18,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::crypto::KeyRing;
 use engine::drives::NodeDrives;
-use engine::io::{File, Instant, Spool, now, sleep, sync_dir, timeout, unix_ms};
+use engine::io::{File, Instant, Spool, now, sleep, spawn, sync_dir, timeout, unix_ms};
 
 use super::checkpoint::{self, Checkpoint, Checkpoints};
+use super::pace::Paced;
 use super::rebuild::{Rebuilder, find_base};
 use super::{DurabilityStats, Provenance, Signals, Trust, on_thread};
 use crate::consensus::group::{ProposalResult, RaftHandle};
@@ -43,7 +47,20 @@ const FOLLOWER_DELAY: Duration = DURABILITY_INTERVAL.saturating_mul(4);
 /// How often to poll for the beginning of a check, and for the other members' results.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// During an upgrade, this many segments of the log are kept for the store of the earlier version.
-const ROLLBACK_SEGMENTS: usize = 16;
+const ROLLBACK_SEGMENTS: usize = 32;
+/// A checkpoint is due once the entries after the last one take this many times its size, which is about that of its uncompressed rows.
+const ENTRY_BYTES_PER_CHECKPOINT_BYTE: u64 = 3;
+/// It is also due once the log takes this many times its size on the disk. A lone write takes a whole page there, and so causes less than
+/// 1 KiB of checkpoint.
+const LOG_BYTES_PER_CHECKPOINT_BYTE: u64 = 5;
+/// A check becomes urgent once the log has grown to this multiple of the length at which the check was due.
+const URGENT_GROWTH: f64 = 1.5;
+/// The time from the startup to the verification of older files, which leaves the disk to the startup.
+const VERIFICATION_DELAY: Duration = Duration::from_secs(5);
+/// A smaller checkpoint is verified without that delay, bytes.
+const SMALL_CHECKPOINT_BYTES: u64 = 4 << 20;
+/// After reading an old segment of the log, the task rests this many times as long as that took.
+const VERIFICATION_PAUSE_FACTOR: u32 = 4;
 
 /// The task that checks the rows.
 pub struct Checker {
@@ -147,6 +164,7 @@ impl Checker {
             // Only deletes can free space, and they need the log.
             _ if log.disk_full && has_failed => self.rebuilder.progress.applied(),
             [.., newest] if log.disk_full => newest.last.index,
+            [.., newest] if self.raft.wal.last_damaged_index().is_some() => newest.last.index,
             _ if may_roll_back && log.segments <= ROLLBACK_SEGMENTS => 0,
             [older, _] => older.last.index,
             _ => 0,
@@ -155,6 +173,8 @@ impl Checker {
 
     /// Runs until Raft stops.
     pub async fn run(self: Rc<Self>) {
+        spawn(self.clone().keep_urgency());
+        spawn(self.clone().verify_log());
         if let Err(error) = self.load().await {
             tracing::error!(%error, "cannot list the checkpoints of the metadata");
         }
@@ -171,6 +191,51 @@ impl Checker {
         }
     }
 
+    /// Tells the work on checkpoints whether something waits for it, until Raft stops.
+    async fn keep_urgency(self: Rc<Self>) {
+        while self.raft.is_running() {
+            let is_loaded = self.state.loaded_at.get().is_some();
+            let is_awaited = {
+                let shared = self.signals().lock();
+                let newest_index = self.newest().map_or(0, |newest| newest.last.index);
+                shared.trust != Trust::Sound
+                    || self.rebuilder.applier.damage().is_some()
+                    || newest_index < shared.wanted_checkpoint
+            };
+
+            let is_urgent = is_awaited
+                || self.raft.wal.stats().disk_full
+                || self.raft.wal.last_damaged_index().is_some()
+                || (is_loaded && self.log_growth() >= URGENT_GROWTH);
+            self.signals().urgency.set(is_urgent);
+            sleep(DURABILITY_INTERVAL).await;
+        }
+    }
+
+    /// Summarises each segment of the log once it is sealed, and reads those that the startup has skipped, until Raft stops.
+    async fn verify_log(self: Rc<Self>) {
+        let wal = &self.raft.wal;
+        let mut rested_at = now() + VERIFICATION_DELAY;
+
+        while self.raft.is_running() {
+            let began = now();
+            let mut result = wal.summarise_next().await;
+            if matches!(result, Ok(false)) && began >= rested_at {
+                result = wal.verify_next().await;
+                rested_at = now() + began.elapsed() * VERIFICATION_PAUSE_FACTOR;
+            }
+
+            match result {
+                Ok(true) => {}
+                Ok(false) => sleep(DURABILITY_INTERVAL).await,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the Raft log back");
+                    sleep(CHECK_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
     fn note_failure(&self, error: &dyn std::fmt::Display, began: Instant) {
         tracing::error!(%error, "cannot write a checkpoint of the metadata");
         self.state.stats.borrow_mut().checkpoint_error = Some(error.to_string());
@@ -180,9 +245,22 @@ impl Checker {
     /// Verifies the two newest checkpoints that earlier processes have left.
     async fn load(&self) -> io::Result<()> {
         let indexes = checkpoint::list(self.directory()).await?;
+        let urgency = &self.signals().urgency;
+
+        if let Some(&newest) = indexes.last()
+            && let Ok(file) = Spool::open(&checkpoint::path(self.directory(), newest)).await
+            && file
+                .len()
+                .await
+                .is_ok_and(|bytes| bytes > SMALL_CHECKPOINT_BYTES)
+            && !urgency.is_urgent()
+        {
+            sleep(VERIFICATION_DELAY).await;
+        }
+
         for index in indexes.into_iter().rev().take(2) {
             let path = checkpoint::path(self.directory(), index);
-            match Checkpoint::verify(&path).await {
+            match Checkpoint::verify_with(&path, &KeyRing::default(), urgency).await {
                 Ok(found)
                     if found.last.index == index && self.raft.wal.continues(Some(found.last)) =>
                 {
@@ -227,8 +305,16 @@ impl Checker {
 
         let is_doubted = shared.wants_check && now() >= self.state.rested_at.get();
         let newest_index = self.newest().map_or(0, |newest| newest.last.index);
-        let is_wanted = newest_index < shared.wanted_checkpoint
-            && shared.wanted_checkpoint <= self.rebuilder.progress.applied();
+        // A checkpoint also replaces a damaged part of the log.
+        let wanted_indexes = [
+            Some(shared.wanted_checkpoint),
+            self.raft.wal.last_damaged_index(),
+        ];
+        let applied_index = self.rebuilder.progress.applied();
+        let is_wanted = wanted_indexes
+            .into_iter()
+            .flatten()
+            .any(|index| newest_index < index && index <= applied_index);
         is_old
             || is_doubted
             || is_wanted
@@ -239,22 +325,37 @@ impl Checker {
     }
 
     fn is_outgrown(&self) -> bool {
-        let wal = &self.raft.wal;
-        let (index, bytes) = self
-            .newest()
-            .map_or((0, 0), |newest| (newest.last.index, newest.bytes));
-        let log_bytes = wal.bytes_after(index);
-        let entries = self.rebuilder.progress.applied().saturating_sub(index);
-
-        let log = wal.stats();
-        if log.disk_full && log.segments > 1 {
-            engine::reach!("early-snapshot");
-            return entries > 0;
+        let index = self.newest().map_or(0, |newest| newest.last.index);
+        if self.rebuilder.progress.applied() <= index {
+            return false;
         }
 
-        let is_long =
-            log_bytes >= wal.config().max_segment_bytes() || entries >= self.entries_between;
-        is_long && log_bytes >= bytes && entries > 0
+        let log = self.raft.wal.stats();
+        let is_full = log.disk_full && log.segments > 1;
+        engine::reach!("early-snapshot", is_full);
+        is_full || self.log_growth() >= 1.0
+    }
+
+    /// Returns the length of the log after the newest checkpoint, as a multiple of the length at which the next one is due.
+    fn log_growth(&self) -> f64 {
+        let wal = &self.raft.wal;
+        let newest = self.newest();
+        let index = newest.as_ref().map_or(0, |newest| newest.last.index);
+        let checkpoint_bytes = newest.map_or(0, |newest| newest.bytes);
+        let ratio = |amount: u64, limit: u64| amount as f64 / limit.max(1) as f64;
+
+        // A small store waits for a full segment, or for many entries.
+        let log_bytes = wal.bytes_after(index);
+        let entries = self.rebuilder.progress.applied().saturating_sub(index);
+        let of_minimum = ratio(log_bytes, wal.config().max_segment_bytes())
+            .max(ratio(entries, self.entries_between));
+
+        let of_entries = ratio(
+            wal.entry_bytes_after(index),
+            checkpoint_bytes * ENTRY_BYTES_PER_CHECKPOINT_BYTE,
+        );
+        let of_log = ratio(log_bytes, checkpoint_bytes * LOG_BYTES_PER_CHECKPOINT_BYTE);
+        of_minimum.min(of_entries.max(of_log))
     }
 
     /// Joins a check that another member has begun, or begins one if it is due.
@@ -442,10 +543,11 @@ impl Checker {
             taken_ms: unix_ms(),
         };
 
+        let urgency = self.signals().urgency.clone();
         let pass = on_thread("checkpoint", async move || {
             let written = file.and_then(|file| {
-                let exported =
-                    export_and_recount(&rows, Some(&description), Box::new(file.clone()));
+                let target = Box::new(Paced::new(file.clone(), &urgency));
+                let exported = export_and_recount(&rows, Some(&description), target);
                 Ok((exported.map_err(io::Error::other)?, file))
             });
             let (exported, file) = match written {
@@ -514,7 +616,15 @@ impl Checker {
         wal.flush().await?;
 
         let _no_rebuild = self.rebuilder.lock.acquire(1).await;
-        let new = Checkpoint::save(&file?, self.directory(), index).await?;
+        let urgency = &self.signals().urgency;
+        let new = Checkpoint::save(
+            &file?,
+            self.directory(),
+            index,
+            &KeyRing::default(),
+            urgency,
+        )
+        .await?;
         engine::reach!("checkpoint-written");
         self.drives.set_checkpoint_bytes(new.bytes);
 

@@ -10,6 +10,7 @@ use engine::io::{Spool, list_inodes, remove_file, rename, sync_dir};
 
 use super::encryption::{CheckpointHeader, encrypt_checkpoint};
 use super::on_thread;
+use super::pace::{Pace, Paced, Urgency};
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::snapshot::{self, Source};
 use crate::consensus::types::LogId;
@@ -108,16 +109,21 @@ pub async fn decrypt(file: Spool, keys: &KeyRing) -> io::Result<(Source, Option<
 }
 
 impl Checkpoint {
-    /// Reads and verifies a whole file of the data directory, which is never encrypted.
+    /// Reads and verifies a whole file of the data directory, which is never encrypted, at full speed.
     pub async fn verify(path: &Path) -> io::Result<Checkpoint> {
-        Checkpoint::verify_with(path, &KeyRing::default()).await
+        Checkpoint::verify_with(path, &KeyRing::default(), &Urgency::always()).await
     }
 
     /// Reads and verifies a whole file, which may be encrypted with one of the `keys`.
-    pub async fn verify_with(path: &Path, keys: &KeyRing) -> io::Result<Checkpoint> {
+    pub async fn verify_with(
+        path: &Path,
+        keys: &KeyRing,
+        urgency: &Urgency,
+    ) -> io::Result<Checkpoint> {
         let file = Spool::open(path).await?;
         let bytes = file.len().await?;
-        let (mut source, master_key) = decrypt(file, keys).await?;
+        let (source, master_key) = decrypt(file, keys).await?;
+        let mut source: Source = Box::new(Paced::new(source, urgency));
 
         let path = path.to_owned();
         let verified = on_thread("checkpoint", async move || {
@@ -139,22 +145,19 @@ impl Checkpoint {
     }
 
     /// Durably saves a new file of `directory` as the checkpoint at `index`, and verifies it.
-    pub async fn save(file: &Spool, directory: &Path, index: u64) -> io::Result<Checkpoint> {
-        Checkpoint::save_with(file, directory, index, &KeyRing::default()).await
-    }
-
-    async fn save_with(
+    pub async fn save(
         file: &Spool,
         directory: &Path,
         index: u64,
         keys: &KeyRing,
+        urgency: &Urgency,
     ) -> io::Result<Checkpoint> {
         let draft = directory.join(DRAFT_NAME);
         remove_if_present(&draft).await?;
         file.save(&draft).await?;
 
         // Read the draft back before it gets its name, so that every named checkpoint was once intact.
-        let verified = Checkpoint::verify_with(&draft, keys).await;
+        let verified = Checkpoint::verify_with(&draft, keys, urgency).await;
         if verified.is_err() {
             remove_if_present(&draft).await?;
         }
@@ -173,20 +176,23 @@ impl Checkpoint {
         &self,
         directory: &Path,
         master_key: Option<&WrappingKey>,
+        urgency: &Urgency,
     ) -> io::Result<Checkpoint> {
         let source = Spool::open(&self.path).await?;
         let target = Spool::create(directory).await?;
 
+        let mut pace = Pace::new(urgency);
         if let Some(master_key) = master_key {
-            encrypt_checkpoint(self, &source, &target, master_key).await?;
+            encrypt_checkpoint(self, &source, &target, master_key, &mut pace).await?;
         } else {
             for offset in (0..self.bytes).step_by(COPY_BYTES) {
                 let bytes = source.read_at(offset, COPY_BYTES).await?;
                 target.write_at(offset, bytes).await?;
+                pace.rest().await;
             }
         }
 
         let keys = KeyRing::new(Vec::from_iter(master_key.cloned()));
-        Checkpoint::save_with(&target, directory, self.last.index, &keys).await
+        Checkpoint::save(&target, directory, self.last.index, &keys, urgency).await
     }
 }

@@ -28,6 +28,7 @@ use engine::ids::DataId;
 use engine::io::{ALIGNMENT, Spool};
 
 use super::checkpoint::Checkpoint;
+use super::pace::Pace;
 use super::twin_page::{self, TwinPageRecord};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::snapshot::Source;
@@ -214,6 +215,7 @@ pub async fn encrypt_checkpoint(
     source: &Spool,
     target: &Spool,
     master_key: &WrappingKey,
+    pace: &mut Pace,
 ) -> io::Result<()> {
     let (mut encryptor, wrapped_key) = master_key.new_data_key(CONTEXT);
     let header = CheckpointHeader {
@@ -236,6 +238,7 @@ pub async fn encrypt_checkpoint(
         let tag = encryptor.encrypt(&mut bytes);
         bytes.extend_from_slice(&tag);
         target.write_at(position, bytes).await?;
+        pace.rest().await;
     }
     Ok(())
 }
@@ -305,6 +308,7 @@ mod tests {
     use engine::io::block_on;
 
     use super::*;
+    use crate::consensus::recovery::pace::Urgency;
     use crate::state::record::BackupRecord;
 
     fn key(byte: u8) -> WrappingKey {
@@ -375,7 +379,8 @@ mod tests {
                 master_key: None,
             };
             let file = Spool::create(directory.path()).await.unwrap();
-            encrypt_checkpoint(&original, &source, &file, &key(1))
+            let mut pace = Pace::new(&Urgency::always());
+            encrypt_checkpoint(&original, &source, &file, &key(1), &mut pace)
                 .await
                 .unwrap();
 

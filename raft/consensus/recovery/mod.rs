@@ -30,6 +30,7 @@ pub(crate) mod freshness;
 pub(crate) mod manifest;
 pub(crate) mod mirrors;
 pub mod offline;
+pub(crate) mod pace;
 pub(crate) mod rebuild;
 pub(crate) mod reconcile;
 pub(crate) mod salvage;
@@ -127,6 +128,8 @@ pub(crate) struct Signals {
     pub copied: Watermark,
     /// Notified when someone waits for `copied`.
     pub copy_now: Notify,
+    /// Whether something waits for a checkpoint.
+    pub urgency: pace::Urgency,
 }
 
 /// The part of [`Signals`] that is behind a lock.
@@ -187,7 +190,7 @@ pub(crate) fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + 'stat
 }
 
 /// Whether the error means that the data on the disk is damaged, as opposed to being inaccessible.
-fn is_unreadable(error: &io::Error) -> bool {
+pub(crate) fn is_unreadable(error: &io::Error) -> bool {
     /// `EIO`, and `EBADMSG` and `EUCLEAN`, with which file systems report their own corruption.
     const DAMAGE: [i32; 3] = [5, 74, 117];
     error

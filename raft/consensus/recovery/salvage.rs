@@ -17,6 +17,7 @@ use engine::io::Spool;
 use super::checkpoint::{self, Checkpoint};
 use super::encryption::{CheckpointHeader, decrypt_entries};
 use super::log_error;
+use super::pace::Urgency;
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::applier::Replayer;
 use crate::consensus::snapshot::{self, Source};
@@ -236,7 +237,7 @@ async fn epochs(
         if let Some(header) = locked_header(path, keys).await {
             epochs.push(header.epoch);
         } else {
-            let verified = Checkpoint::verify_with(path, keys).await;
+            let verified = Checkpoint::verify_with(path, keys, &Urgency::always()).await;
             epochs.extend(verified.map(|found| found.epoch));
         }
     }
@@ -280,7 +281,7 @@ async fn find_bases(
             continue;
         }
 
-        match Checkpoint::verify_with(path, keys).await {
+        match Checkpoint::verify_with(path, keys, &Urgency::always()).await {
             Ok(found) => {
                 let file = Spool::open(path).await.map_err(log_error)?;
                 let (source, _) = checkpoint::decrypt(file, keys).await.map_err(log_error)?;

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::record::LogRecord;
 use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
-use super::{MAX_BATCH_BYTES, Queued, RecordLocation, Waiter, Wal};
+use super::{MAX_BATCH_BYTES, Queued, RecordLocation, Waiter, Wal, summary};
 use crate::consensus::types::LogId;
 
 /// Pause between attempts to create a segment on a full disk.
@@ -223,6 +223,7 @@ impl Wal {
                 (LogRecord::Entry(entry), Some(active)) => {
                     state.durable = Some(entry.log_id);
                     active.max_index = active.max_index.max(entry.log_id.index);
+                    active.entry_bytes += record.encoded_len() as u64;
                 }
                 (LogRecord::Purge(upto), _) => state.durable = state.durable.max(Some(*upto)),
                 (LogRecord::Truncate(last), _) => {
@@ -298,12 +299,8 @@ impl Wal {
                     .is_none_or(|last| last.id + 1 == blank.id),
                 "recovery takes a gap between the ids for a lost segment"
             );
-            state.segments.push_back(Segment {
-                id: blank.id,
-                file: blank.file,
-                bytes: blank.bytes,
-                max_index: 0,
-            });
+            let active = Segment::new(blank.id, blank.file, blank.bytes, state.sequence);
+            state.segments.push_back(active);
             state.position = HEADER_PAGE;
         }
         self.prepare_next();
@@ -365,6 +362,7 @@ impl Wal {
             };
             let Some(surplus) = surplus else { break };
             engine::reach!("wal-spare-removed");
+            summary::remove(&config.directory, surplus.id).await?;
             remove_file(&segment::path(&config.directory, surplus.id)).await?;
             sync_dir(&config.directory).await?;
         }
@@ -410,6 +408,7 @@ impl Wal {
         let spare = spare.ok_or(io::ErrorKind::StorageFull)?;
         engine::reach!("wal-segment-recycled");
         let is_old = self.0.state.borrow().erasure.is_old(spare.id);
+        summary::remove(&config.directory, spare.id).await?;
         let blank = segment::recycle(&config.directory, spare, id).await?;
         if is_old {
             segment::zero(&blank.file, 0, blank.bytes).await?;

@@ -162,6 +162,13 @@ impl WalIndex {
         }
     }
 
+    /// Empties the cache. All entries must be durable.
+    pub fn evict_all(&mut self) {
+        self.recent.clear();
+        self.recent_bytes = 0;
+        self.assert_invariants();
+    }
+
     /// Drops the entries after `last`; all of them for `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         while self

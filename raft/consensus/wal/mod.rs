@@ -22,6 +22,7 @@ mod recovery;
 mod room;
 pub(crate) mod salvage;
 mod segment;
+mod summary;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -78,13 +79,13 @@ pub struct WalConfig {
 }
 
 impl WalConfig {
-    /// Returns the defaults: segments of up to 64 MiB, and 4 MiB of cached entries (about 10,000; apply needs the last few
+    /// Returns the defaults: segments of up to 32 MiB, which a startup reads quickly, and 4 MiB of cached entries (about 10,000; apply needs the last few
     /// hundred).
     pub fn new(directory: PathBuf, disk: Arc<Disk>) -> WalConfig {
         WalConfig {
             directory,
             disk,
-            segment_bytes: 64 << 20,
+            segment_bytes: 32 << 20,
             cache_bytes: 4 << 20,
         }
     }
@@ -359,6 +360,24 @@ impl Wal {
         end.saturating_sub(first.offset.into())
     }
 
+    /// Like [`Wal::bytes_after`], but leaves out the padding of the batches. It is an estimate.
+    pub fn entry_bytes_after(&self, index: u64) -> u64 {
+        let state = self.0.state.borrow();
+        let Some(first) = state.index.location_after(index) else {
+            return 0;
+        };
+        let later = state
+            .segments
+            .iter()
+            .filter(|segment| segment.id >= first.segment);
+        let entry_bytes: u64 = later.map(|segment| segment.entry_bytes).sum();
+
+        // The first of those segments also has earlier entries.
+        let disk_bytes = self.bytes_after(index);
+        let share = disk_bytes as f64 / (disk_bytes + u64::from(first.offset)) as f64;
+        (entry_bytes as f64 * share) as u64
+    }
+
     /// Returns the log's settings.
     pub fn config(&self) -> &WalConfig {
         &self.0.config
@@ -495,8 +514,13 @@ impl Wal {
                 let segment = segment.ok_or_else(|| entry_damaged(log_id))?;
                 (segment.file.clone(), state.salt)
             };
-            let more = read_records(&file, salt, &on_disk[entries.len()..]).await?;
-            entries.extend(more);
+            match read_records(&file, salt, &on_disk[entries.len()..]).await {
+                Ok(more) => entries.extend(more),
+                Err(error) => {
+                    self.note_damage(location.segment, &error).await;
+                    return Err(error);
+                }
+            }
         }
         entries.extend(cached);
         debug_assert!(

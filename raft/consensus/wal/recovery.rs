@@ -27,6 +27,8 @@
 //! | L21 | fewer batches than the sync marker names        | an acknowledged end was damaged or cut off        | refuse                                    |
 //! | L22 | no sync marker, or an unreadable one            | a crash before its first write, or during a write | go by the segments alone                  |
 //!
+//! A sealed segment that has a [summary](super::summary) is not read, so damage inside it (L16, L17) is found only later.
+//!
 //! L21 takes precedence over the rows that discard a torn write. Without a marker, an end that is missing is detected only by
 //! comparing the log with the store's applied state (`reconcile/mod.rs`).
 //!
@@ -34,7 +36,7 @@
 //! which was not acknowledged. Its remains are zeroed before anything is written after them.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use engine::buf::is_zero;
@@ -44,10 +46,14 @@ use engine::limits::DISK_TIMEOUT;
 use super::index::WalIndex;
 use super::marker::Marker;
 use super::record::{LogRecord, RecordError, frame, starts_as_record};
-use super::segment::{self, BlankSegment, HEADER_PAGE, Segment};
+use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment, Verification};
+use super::summary::{self, Sealed};
 use super::{MAX_BATCH_BYTES, RecordLocation, WalConfig};
 
 const READ_BYTES: usize = 1 << 20;
+/// If the log ends where the sync marker says, the search for a later batch covers only this many bytes. Such a batch was written in the
+/// last moment before a crash.
+const MARKED_SEARCH_BYTES: u64 = 2 * MAX_BATCH_BYTES;
 
 /// The log as recovery found it.
 pub struct Recovered {
@@ -75,7 +81,51 @@ fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
     )
 }
 
-/// Reads all segments of a log.
+/// A file of the log.
+struct SegmentFile {
+    id: u64,
+    path: PathBuf,
+    file: Rc<File>,
+    len: u64,
+    /// `None` if the segment is blank.
+    header: Option<Header>,
+}
+
+/// Opens the segments of a log in their order, and removes the files that a crash has left behind.
+async fn open_segments(directory: &Path) -> io::Result<Vec<SegmentFile>> {
+    let paths = list_or_create_dir(directory).await?;
+    // A killed process may have renamed a segment without a sync. If a power loss undid that after recovery has zeroed the file, the
+    // old name would return with damaged contents.
+    sync_dir(directory).await?;
+
+    let mut segments = Vec::new();
+    for path in &paths {
+        if path.extension().is_some_and(|extension| extension == "tmp") {
+            engine::reach!("wal-draft-removed");
+            remove_file(path).await?;
+        } else if let Some(id) = segment::id_of(path) {
+            let file = Rc::new(File::open_to_overwrite(path).await?);
+            let page = timeout(DISK_TIMEOUT, file.read_at(0, ALIGNMENT)).await;
+            let page = page.map_err(|_| io::ErrorKind::TimedOut)??;
+            segments.push(SegmentFile {
+                id,
+                path: path.clone(),
+                len: file.len().await?,
+                header: segment::parse_header(id, &page).map_err(|why| refused(path, why))?,
+                file,
+            });
+        }
+    }
+
+    for id in paths.iter().filter_map(|path| summary::id_of(path)) {
+        if segments.binary_search_by_key(&id, |it| it.id).is_err() {
+            summary::remove(directory, id).await?;
+        }
+    }
+    Ok(segments)
+}
+
+/// Reads the log.
 pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     let directory = &*config.directory;
     let mut recovered = Recovered {
@@ -87,79 +137,78 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         marked_sequence: 1,
         blanks: Vec::new(),
     };
-    let paths = list_or_create_dir(directory).await?;
-    // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
-    // old name would return with damaged contents.
-    sync_dir(directory).await?;
-    let mut previous_segment_end = None;
+    let files = open_segments(directory).await?;
+    let marker = Marker::read(directory).await;
+
     let mut is_dirty = false;
-    for path in paths {
-        if path.extension().is_some_and(|extension| extension == "tmp") {
-            engine::reach!("wal-draft-removed");
-            remove_file(&path).await?;
-            continue;
-        }
-        let Some(id) = segment::id_of(&path) else {
-            continue;
-        };
-        let file = Rc::new(File::open_to_overwrite(&path).await?);
-        let len = file.len().await?;
+    for (position, found) in files.iter().enumerate() {
+        let SegmentFile { id, len, .. } = *found;
         let bytes = align_up(len).max(config.min_segment_bytes());
-        let mut window = Window::new(file.clone(), len);
-        let header =
-            segment::parse_header(id, window.at(0).await?).map_err(|why| refused(&path, why))?;
-        let Some(header) = header else {
+        let mut window = Window::new(found.file.clone(), len);
+
+        let Some(header) = found.header else {
             engine::reach!("wal-blank-found");
             // The header and the first batch are one write, and only that write may have been torn.
-            is_dirty = check_no_later_batch(&path, id, &recovered, &mut window, 0).await?;
+            is_dirty = check_no_later_batch(found, &recovered, marker, &mut window, 0).await?;
             engine::reach!("wal-blank-was-used-before", is_dirty);
             if len < bytes {
-                segment::zero(&file, len - len % HEADER_PAGE, bytes).await?;
+                segment::zero(&found.file, len - len % HEADER_PAGE, bytes).await?;
             }
+            let file = found.file.clone();
             recovered.blanks.push(BlankSegment { id, file, bytes });
             continue;
         };
-        if !recovered.blanks.is_empty() {
-            return Err(refused(
-                &path,
-                "the log segment before it has lost its header",
-            ));
-        }
-        if let Some(last) = recovered.segments.last() {
-            if last.id + 1 != id {
-                return Err(refused(&path, "the log segment before it is missing"));
-            }
-            if header.first_sequence != recovered.sequence {
-                let offset = previous_segment_end.unwrap_or(HEADER_PAGE);
-                let path = segment::path(directory, last.id);
-                return Err(refused(
-                    &path,
-                    format!("the log is damaged at byte {offset}"),
-                ));
-            }
-        }
-        if recovered.salt.is_some_and(|salt| salt != header.log_salt) {
-            return Err(refused(&path, "this segment belongs to another log"));
-        }
+
+        check_succession(directory, found, header, &recovered)?;
         recovered.sequence = header.first_sequence;
         recovered.salt = Some(header.log_salt);
-        let mut used_segment = Segment {
-            id,
-            file,
-            bytes,
-            max_index: 0,
-        };
+        let mut used_segment = Segment::new(id, found.file.clone(), bytes, header.first_sequence);
+
+        // Skip a sealed segment if it has a summary.
+        if let Some(next_header) = files.get(position + 1).and_then(|next| next.header)
+            && let next_sequence = next_header.first_sequence
+            && let Some(summary) = (Sealed {
+                id,
+                header,
+                next_sequence,
+            })
+            .read_summary(directory)
+            .await
+            && summary.end <= len
+        {
+            engine::reach!("wal-segment-skipped");
+            replay_records(
+                &found.path,
+                summary.records,
+                &mut used_segment,
+                &mut recovered,
+            )?;
+            recovered.index.evict_all();
+            recovered.sequence = next_sequence;
+            recovered.position = summary.end;
+            used_segment.verification = Verification::Skipped;
+            recovered.segments.push(used_segment);
+            continue;
+        }
+
         let salt = segment::salt(header.log_salt, id);
-        let end = replay(&path, salt, &mut used_segment, &mut window, &mut recovered).await?;
-        is_dirty = check_no_later_batch(&path, id, &recovered, &mut window, end as usize).await?
-            || end > len;
+        let end = replay(
+            &found.path,
+            salt,
+            &mut used_segment,
+            &mut window,
+            &mut recovered,
+        )
+        .await?;
+        is_dirty =
+            check_no_later_batch(found, &recovered, marker, &mut window, end).await? || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
-        previous_segment_end = Some(end);
         debug_assert_eq!(end, align_up(end), "the next batch starts on a new page");
         recovered.position = end;
         recovered.segments.push(used_segment);
     }
-    read_sync_marker(directory, &mut recovered).await;
+
+    note_sync_marker(directory, marker, &mut recovered);
     if recovered.sequence < recovered.marked_sequence {
         engine::reach!("wal-end-lost");
         let lost = recovered.marked_sequence - recovered.sequence;
@@ -172,10 +221,41 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     Ok(recovered)
 }
 
+/// Refuses a used segment that does not continue those before it.
+fn check_succession(
+    directory: &Path,
+    found: &SegmentFile,
+    header: Header,
+    recovered: &Recovered,
+) -> io::Result<()> {
+    let path = &found.path;
+    if !recovered.blanks.is_empty() {
+        return Err(refused(
+            path,
+            "the log segment before it has lost its header",
+        ));
+    }
+
+    if let Some(last) = recovered.segments.last() {
+        if last.id + 1 != found.id {
+            return Err(refused(path, "the log segment before it is missing"));
+        }
+        if header.first_sequence != recovered.sequence {
+            let why = format!("the log is damaged at byte {}", recovered.position);
+            return Err(refused(&segment::path(directory, last.id), why));
+        }
+    }
+
+    if recovered.salt.is_some_and(|salt| salt != header.log_salt) {
+        return Err(refused(path, "this segment belongs to another log"));
+    }
+    Ok(())
+}
+
 /// Sets `recovered.marked_sequence` from the sync marker, if the marker is intact and belongs to
 /// this log.
-async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) {
-    match Marker::read(directory).await {
+fn note_sync_marker(directory: &Path, marker: Option<Marker>, recovered: &mut Recovered) {
+    match marker {
         Some(marker) if recovered.salt.is_none_or(|salt| salt == marker.log_salt) => {
             recovered.marked_sequence = marker.next_sequence;
         }
@@ -278,23 +358,33 @@ async fn replay(
         window.at(position).await?,
         position,
     )? {
-        for (record, location) in records {
-            if let LogRecord::Entry(entry) = &record {
-                used_segment.max_index = used_segment.max_index.max(entry.log_id.index);
-            } else if let LogRecord::Truncate(last) = &record {
-                for segment in recovered.segments.iter_mut().chain([&mut *used_segment]) {
-                    segment.truncate_after(*last);
-                }
-            }
-            recovered
-                .index
-                .replay(record, location)
-                .map_err(|why| refused(path, why))?;
-        }
+        replay_records(path, records, used_segment, recovered)?;
         recovered.sequence += 1;
         position = end;
     }
     Ok(position as u64)
+}
+
+fn replay_records(
+    path: &Path,
+    records: Vec<(LogRecord, RecordLocation)>,
+    used_segment: &mut Segment,
+    recovered: &mut Recovered,
+) -> io::Result<()> {
+    for (record, location) in records {
+        if let LogRecord::Entry(entry) = &record {
+            used_segment.max_index = used_segment.max_index.max(entry.log_id.index);
+            used_segment.entry_bytes += u64::from(location.len);
+        } else if let LogRecord::Truncate(last) = &record {
+            for segment in recovered.segments.iter_mut().chain([&mut *used_segment]) {
+                segment.truncate_after(*last);
+            }
+        }
+
+        let replayed = recovered.index.replay(record, location);
+        replayed.map_err(|why| refused(path, why))?;
+    }
+    Ok(())
 }
 
 type Batch = (Vec<(LogRecord, RecordLocation)>, usize);
@@ -346,18 +436,27 @@ pub(super) fn decode_batch(
 
 /// Refuses a segment in which another batch follows the incomplete batch at `end`. Returns whether any byte from there on is not zero.
 async fn check_no_later_batch(
-    path: &Path,
-    id: u64,
+    SegmentFile { id, path, .. }: &SegmentFile,
     recovered: &Recovered,
+    marker: Option<Marker>,
     window: &mut Window,
-    end: usize,
+    end: u64,
 ) -> io::Result<bool> {
+    let is_marked = marker.is_some_and(|marker| {
+        Some(marker.log_salt) == recovered.salt && marker.next_sequence == recovered.sequence
+    });
+    let search_end = if is_marked {
+        window.len.min(end + MARKED_SEARCH_BYTES)
+    } else {
+        window.len
+    };
+
     let mut is_dirty = false;
-    for page_start in (end..window.len as usize).step_by(ALIGNMENT) {
+    for page_start in (end as usize..search_end as usize).step_by(ALIGNMENT) {
         let bytes = window.at(page_start).await?;
         is_dirty = is_dirty || !is_zero(&bytes[..bytes.len().min(ALIGNMENT)]);
         let is_later = match recovered.salt {
-            Some(salt) => frame(segment::salt(salt, id), bytes)
+            Some(salt) => frame(segment::salt(salt, *id), bytes)
                 .is_some_and(|(sequence, _)| sequence > recovered.sequence),
             // Without a salt, this is the log's first segment. It was never recycled, and its
             // first batch fills one page, so any record after that page is from a later batch.

@@ -44,9 +44,38 @@ pub struct Segment {
     pub bytes: u64,
     /// The highest index of an entry in the segment; 0 if it holds no entries.
     pub max_index: u64,
+    /// The sequence number of its first batch.
+    pub first_sequence: u64,
+    /// The size of its entries without the padding of their batches, bytes.
+    pub entry_bytes: u64,
+    pub verification: Verification,
+}
+
+/// Whether a segment has been read back. See `summary.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verification {
+    /// It has no summary yet.
+    Due,
+    /// The startup has read only its summary.
+    Skipped,
+    Passed,
+    Failed,
 }
 
 impl Segment {
+    /// Returns a segment without records.
+    pub fn new(id: u64, file: Rc<File>, bytes: u64, first_sequence: u64) -> Segment {
+        Segment {
+            id,
+            file,
+            bytes,
+            max_index: 0,
+            first_sequence,
+            entry_bytes: 0,
+            verification: Verification::Due,
+        }
+    }
+
     /// Notes a durable truncation, so that the dropped entries do not keep the segment from being recycled.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         self.max_index = self.max_index.min(last.map_or(0, |last| last.index));

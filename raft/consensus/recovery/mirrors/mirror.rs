@@ -10,7 +10,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::crypto::KeyRing;
 use engine::drives::Disk;
 use engine::io::sleep;
 use engine::limits::FILE_CHECK_INTERVAL;
@@ -293,7 +292,7 @@ impl Mirror {
                 mirrors.catch_up().await;
                 read_back(log).await.inspect_err(|_| count_damage())?;
                 if let Some(checkpoint) = &held
-                    && !is_intact(checkpoint, &mirrors.master_keys).await?
+                    && !is_intact(checkpoint, mirrors).await?
                 {
                     count_damage();
                     self.has_base.set(false);
@@ -318,6 +317,12 @@ impl Mirror {
                 let matched_index = self.matched_index(&source.log);
                 let advanced = renewal.advance(source, log, matched_index, held.as_ref());
                 self.renewal.set(Some(advanced.await?));
+            }
+
+            while log.summarise_next().await? {}
+            if log.last_damaged_index().is_some() {
+                count_damage();
+                return Err(io::Error::other("its log is damaged"));
             }
 
             if files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
@@ -353,6 +358,7 @@ impl Mirror {
     ) -> io::Result<Checkpoint> {
         let path = checkpoint::path(directory, original.last.index);
         let keys = &mirrors.master_keys;
+        let urgency = mirrors.source.urgency();
         let wanted_key = mirrors.source.protection().master_key;
         let master_key = wanted_key.map(|key| find_key(keys, key)).transpose();
         let master_key = master_key.map_err(io::Error::other)?;
@@ -361,7 +367,7 @@ impl Mirror {
         let header = checkpoint::read_header(&path).await;
         let found_key = header.map(|header| header.map(|header| header.master_key));
         if !found_key.is_ok_and(|key| key != wanted_key) {
-            match Checkpoint::verify_with(&path, keys).await {
+            match Checkpoint::verify_with(&path, keys, urgency).await {
                 Ok(found) if found.last == original.last => return Ok(found),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 _ => {
@@ -376,7 +382,7 @@ impl Mirror {
             .claim(original.bytes, self.disk.metadata_reserve_bytes())
             .await;
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
-        let copied = original.copy_to(directory, master_key).await;
+        let copied = original.copy_to(directory, master_key, urgency).await;
         claim.settle().await;
         copied.inspect_err(|error| mirrors.source.request_check(error))
     }
@@ -384,8 +390,9 @@ impl Mirror {
 
 /// Reads a mirror's checkpoint back from its drive, and returns whether it is intact. Fails on errors that are not
 /// damage, such as a lack of file descriptors.
-async fn is_intact(checkpoint: &Checkpoint, keys: &KeyRing) -> io::Result<bool> {
-    match Checkpoint::verify_with(&checkpoint.path, keys).await {
+async fn is_intact(checkpoint: &Checkpoint, mirrors: &Mirrors) -> io::Result<bool> {
+    let urgency = mirrors.source.urgency();
+    match Checkpoint::verify_with(&checkpoint.path, &mirrors.master_keys, urgency).await {
         Ok(found) => Ok(found.last == checkpoint.last),
         Err(error) if error.raw_os_error().is_some() && !is_unreadable(&error) => Err(error),
         Err(error) => {
@@ -418,6 +425,8 @@ async fn read_back(log: &Wal) -> io::Result<()> {
     let ends = runs.filter_map(|run| run.following(base).last().map(|(id, _)| *id));
     let reached = ends.max().or(base);
     if reached < committed {
+        // The next mirror on this drive must meet the damage when it opens the log, and so replace the files.
+        log.remove_summaries().await?;
         let index = next_index(reached);
         return Err(io::Error::other(format!(
             "its log is damaged at entry {index}"

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::renewal::Protection;
 use crate::consensus::feed::Progress;
 use crate::consensus::recovery::checkpoint::{Checkpoint, Checkpoints};
+use crate::consensus::recovery::pace::Urgency;
 use crate::consensus::recovery::timeline::{LogTip, TimelineHistory};
 use crate::consensus::wal::Wal;
 use crate::state::generation::ENCRYPTED_MIRRORS_GENERATION;
@@ -41,6 +42,10 @@ impl Source {
             protection.master_key = shared.encryption.map(|encryption| encryption.master);
         }
         protection
+    }
+
+    pub fn urgency(&self) -> &Urgency {
+        &self.progress.durability.urgency
     }
 
     /// Asks for a checkpoint at this log index or later.
