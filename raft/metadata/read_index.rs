@@ -26,6 +26,12 @@ use crate::{Error, Result};
 /// A request follows an unanswered one no sooner than this, so that reads on a fast network still share their requests.
 const REQUEST_SPACING_MIN: Duration = Duration::from_micros(500);
 
+/// In a cluster with more nodes than this, the leader's time matters more than a fraction of a millisecond for each read.
+const SMALL_CLUSTER_NODES: usize = 5;
+/// There, a request for at least [`MANY_READS`] is followed by the next one no sooner than this, even if it is answered.
+const BUSY_REQUEST_SPACING: Duration = Duration::from_micros(250);
+const MANY_READS: usize = 4;
+
 /// One core's reads that are waiting for a read index.
 #[derive(Default)]
 pub(super) struct ReadIndexQueue {
@@ -176,10 +182,19 @@ impl Metadata {
             }
             engine::reach!("read-index-requests-overlap", queue.in_flight.get() > 0);
             queue.in_flight.update(|count| count + 1);
-            let request = spawn(self.clone().answer_reads(queue.reads.take()));
+
+            let began = now();
+            let reads = queue.reads.take();
+            let is_busy = reads.len() >= MANY_READS && queue.raft.get().is_some();
+            let request = spawn(self.clone().answer_reads(reads));
             let spacing = queue.round_trip.get() / READ_INDEXES_IN_FLIGHT;
             // After a timeout the request goes on by itself.
             let _ = timeout(spacing.max(REQUEST_SPACING_MIN), request).await;
+
+            let rest = BUSY_REQUEST_SPACING.saturating_sub(began.elapsed());
+            if is_busy && !rest.is_zero() && self.members().len() > SMALL_CLUSTER_NODES {
+                sleep(rest).await;
+            }
         }
         queue.is_sending.set(false);
     }

@@ -201,6 +201,7 @@ impl RaftHandle {
             .await;
         // The entry stays in the log even if the caller stops waiting, so a separate task awaits
         // the result.
+        let shared = self.shared.clone();
         let result = spawn(async move {
             let _room = room;
             let _unresolved_entry = unresolved_entry;
@@ -208,7 +209,13 @@ impl RaftHandle {
                 return ProposalResult::Unknown;
             };
             match results.next().await {
-                Some(Ok(Ok(_))) => ProposalResult::Committed,
+                Some(Ok(Ok(written))) => {
+                    // A learner gets the entry only now, together with its commit.
+                    if shared.learners.borrow().contains(&proposer) {
+                        shared.awaited_commits.raise(proposer, written.log_id.index);
+                    }
+                    ProposalResult::Committed
+                }
                 Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposalResult::NotAccepted,
                 // Another leader has replaced the entry in this node's log. It may have been committed, or may be
                 // later.

@@ -36,6 +36,16 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
     let mut term = 0;
     while raft.is_running() {
         sleep(MEMBERSHIP_INTERVAL).await;
+        let membership = raft
+            .group
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        raft.shared
+            .learners
+            .replace(membership.membership().learner_ids().collect());
+
         if raft.leader() != Some(raft.id) {
             continue;
         }

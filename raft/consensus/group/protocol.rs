@@ -1,7 +1,7 @@
 //! The state of the protocol that a member keeps beside openraft's: clocks, deadlines, confirmations and awaited commits.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -34,6 +34,8 @@ pub struct ProtocolState {
     pub(super) confirmations: Confirmations,
     /// The commits that the leader must announce at once.
     pub(super) awaited_commits: AwaitedCommits,
+    /// The members that do not vote, as of a second ago. No commit waits for them.
+    pub(super) learners: RefCell<BTreeSet<u64>>,
     /// The deadlines of commands.
     pub(super) deadlines: RefCell<Deadlines>,
     /// The nonce of this process.
@@ -57,6 +59,7 @@ impl ProtocolState {
             clocks: RefCell::default(),
             confirmations: Confirmations::default(),
             awaited_commits: AwaitedCommits::default(),
+            learners: RefCell::default(),
             deadlines: RefCell::default(),
             process,
         }

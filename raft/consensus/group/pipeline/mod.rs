@@ -6,6 +6,9 @@
 //!
 //! A request that only announces a commit is held back for up to [`COMMIT_DELAY`], and dropped if the next entry
 //! carries the news meanwhile. It is sent at once to a member that waits for it ([`AwaitedCommits`](super::protocol::AwaitedCommits)).
+//!
+//! A learner's entries are held back in the same way, because no commit waits for a learner. So the leader's messages grow with
+//! the number of learners that serve a request, and not with the number of all nodes times the number of writes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,7 +16,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use engine::io::timeout;
+use engine::io::{now, timeout};
 use engine::limits::LINK_BULK_BYTES;
 use futures_lite::future::BoxedLocal;
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
@@ -30,6 +33,8 @@ use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND
 
 /// The longest delay of a commit for which a member does not wait.
 const COMMIT_DELAY: Duration = Duration::from_millis(20);
+/// A learner whose last request had this many entries is catching up, and gets the next request at once.
+const CATCH_UP_ENTRIES: usize = 128;
 
 // Entries that do not fit one message follow in the next.
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
@@ -119,6 +124,7 @@ pub(super) fn pipeline(
         input: Some(input),
         rest: None,
         held: None,
+        learner_due: None,
         sent: None,
         in_flight: VecDeque::new(),
     };
@@ -133,6 +139,8 @@ struct Pipeline<S> {
     /// The part of the last request that did not fit one message.
     rest: Option<AppendRequest>,
     held: Option<HeldCommit>,
+    /// Completes when a learner may get its next request.
+    learner_due: Option<BoxedLocal<()>>,
     /// What the member knows once it has all requests so far; `None` before the first.
     sent: Option<Sent>,
     in_flight: VecDeque<InFlight>,
@@ -203,6 +211,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
     }
 
     fn stop(&mut self) {
+        self.learner_due = None;
         self.input = None;
         self.rest = None;
         self.held = None;
@@ -214,6 +223,13 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         if let Some(rest) = self.rest.take() {
             return Poll::Ready(Some(rest));
         }
+
+        // The input takes entries from the log only when it is polled, so they accumulate meanwhile.
+        if let Some(due) = &mut self.learner_due {
+            ready!(due.poll(cx));
+            self.learner_due = None;
+        }
+
         while let Some(input) = &mut self.input
             && let Poll::Ready(next) = input.poll_next(cx)
         {
@@ -242,15 +258,22 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
             held.request = request;
             return;
         }
+        let due = self.due_after(sent);
+        self.held = Some(HeldCommit { request, due });
+    }
+
+    /// Returns a future that completes once the member waits for a later commit than it was sent, or after [`COMMIT_DELAY`].
+    fn due_after(&self, sent: Sent) -> BoxedLocal<()> {
         let shared = self.shared.clone();
         let member = self.member;
         let sent_index = sent.committed.map_or(0, |id| id.index);
-        let due = Box::pin(async move {
+        let deadline = now() + COMMIT_DELAY;
+
+        Box::pin(async move {
             let awaited = shared.awaited_commits.exceeds(member, sent_index);
             // The request is due after a timeout too.
-            let _ = timeout(COMMIT_DELAY, awaited).await;
-        });
-        self.held = Some(HeldCommit { request, due });
+            let _ = timeout(deadline - now(), awaited).await;
+        })
     }
 
     /// Starts sending the next request. Returns `Ready` if a request was started.
@@ -280,10 +303,18 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         self.rest = split_append(&mut request);
         let previous = request.prev_log_id;
         let last = last_of(&request);
-        self.sent = Some(Sent {
+        let sent = Sent {
             last,
             committed: request.leader_commit.min(last),
-        });
+        };
+        self.sent = Some(sent);
+
+        let is_catching_up = self.rest.is_some() || request.entries.len() >= CATCH_UP_ENTRIES;
+        if !is_catching_up && self.shared.learners.borrow().contains(&self.member) {
+            engine::reach!("learner-paced");
+            self.learner_due = Some(self.due_after(sent));
+        }
+
         let mut entries = request.entries.iter();
         if let Some(entry) = entries.rfind(|entry| is_awaited_by(entry, self.member)) {
             let awaited_commits = &self.shared.awaited_commits;

@@ -182,3 +182,31 @@ fn a_commit_goes_with_the_next_entry_unless_the_member_waits_for_it() {
         assert_eq!(messages_after(Vec::new()).await, 7, "no entry has followed");
     });
 }
+
+#[test]
+fn a_learner_gets_entries_only_when_it_waits_for_them_or_after_a_delay() {
+    let round_trip = 16 * ROUND_TRIP_PER_APPEND;
+    with_pipeline(round_trip, async |member, shared, queue, results| {
+        shared.learners.borrow_mut().insert(2);
+        let mut messages_after = async |requests: Vec<AppendRequest>| {
+            for request in requests {
+                queue.send(request).expect("queued");
+            }
+            assert!(poll_once(results.next()).await.is_none());
+            member.count()
+        };
+
+        assert_eq!(
+            messages_after(vec![entry_of(3, 1), entry_of(3, 2)]).await,
+            1
+        );
+        shared.awaited_commits.raise(2, 1);
+        assert_eq!(
+            messages_after(vec![entry_of(3, 3)]).await,
+            2,
+            "a read waits"
+        );
+        engine::io::sleep(2 * COMMIT_DELAY).await;
+        assert_eq!(messages_after(Vec::new()).await, 3);
+    });
+}
