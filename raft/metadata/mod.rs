@@ -425,7 +425,9 @@ impl Metadata {
         lifetime: Lifetime,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
-        let _writer = self.0.writers.enter();
+        // A client's write must not wait for the next batch of repairs.
+        let is_repair = matches!(kind, CommandKind::ChangeBlob(_));
+        let _writer = (!is_repair).then(|| self.0.writers.enter());
         if home == self.0.core {
             return self.propose_until_resolved_here(kind, lifetime).await;
         }

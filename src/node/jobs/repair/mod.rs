@@ -22,6 +22,7 @@ use std::time::Duration;
 use engine::blob::rebuild::Reads;
 use engine::crypto::KeyRing;
 use engine::io::{Instant, Permit, Semaphore, now, spawn, yield_now};
+use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::plan::{Action, Reason, Step, Topology};
 use engine::placement::{DriveId, home_core};
@@ -40,6 +41,10 @@ use crate::telemetry::metrics::{JobProgress, REPAIR_JOB};
 const PLAN_LIFETIME: Duration = Duration::from_secs(5);
 /// A blob counts towards [`REPAIR_CONCURRENCY`] once per this many bytes, and for at most a quarter of it.
 const BYTES_PER_PERMIT: u64 = 512 << 10;
+/// A small blob is in memory several times during its step, so the largest counts as a whole permit.
+const SMALL_WEIGHT_FACTOR: u64 = 4;
+/// The least that a small blob counts, bytes. A batch then has up to 128 blobs.
+const SMALL_WEIGHT_BYTES_MIN: u64 = 64 << 10;
 
 /// The repair job of one core.
 pub struct Repair {
@@ -221,23 +226,34 @@ impl Repair {
         let repairer = &self.repairer;
         let PlannedStep { group, step, .. } = &**planned;
         let mut start = self.resume.remove(group);
+
         loop {
-            let (blobs, next) = repairer.context.metadata.blobs_of(group, start).await?;
-            for (entry, resolved) in blobs {
-                let Some((row, blob)) = repairer.startable(planned, &entry, resolved) else {
-                    continue;
-                };
-                let load = Load {
-                    weight_bytes: blob.size,
-                    charged_bytes: step::charge_in_advance(&step.action, blob.size).unwrap_or(0),
-                };
+            let (entries, next) = repairer.context.metadata.blobs_of(group, start).await?;
+            let startable = |(entry, resolved)| repairer.startable(planned, &entry, resolved);
+            let mut blobs: Vec<ReferencedBlob> =
+                entries.into_iter().filter_map(startable).collect();
+
+            while let Some((_, first)) = blobs.first() {
+                let (count, load) =
+                    next_batch(&step.action, blobs.iter().map(|(_, blob)| blob.size));
                 let Some(admission) = repairer.admit(round, load, planned.urgency).await else {
                     self.resume
-                        .insert(group.clone(), key::index(group, blob.data_id));
+                        .insert(group.clone(), key::index(group, first.data_id));
                     return Ok(());
                 };
-                repairer.start(round, planned, (row, blob), repairer.reads(step), admission);
+
+                engine::reach!("small-blobs-moved-in-a-batch", count > 1);
+                for blob in blobs.drain(..count) {
+                    repairer.start(
+                        round,
+                        planned,
+                        blob,
+                        repairer.reads(step),
+                        admission.clone(),
+                    );
+                }
             }
+
             let Some(next) = next else { return Ok(()) };
             start = Some(next);
         }
@@ -330,6 +346,38 @@ impl Job for Repair {
             Next::Wait
         })
     }
+}
+
+/// Returns how many of the blobs with these sizes start together, and their load. A large blob starts alone.
+///
+/// The steps of a batch reach each stage at the same time, and so share its message, its sync and its log entry.
+fn next_batch(action: &Action, sizes_bytes: impl Iterator<Item = u64>) -> (usize, Load) {
+    let batch_weight_bytes = REPAIR_CONCURRENCY.div_ceil(4) as u64 * BYTES_PER_PERMIT;
+    let mut count = 0;
+    let mut load = Load {
+        weight_bytes: 0,
+        charged_bytes: 0,
+    };
+
+    for size_bytes in sizes_bytes {
+        let is_small = size_bytes <= SMALL_BLOB_BYTES as u64;
+        let weight_bytes = if is_small {
+            (size_bytes * SMALL_WEIGHT_FACTOR).max(SMALL_WEIGHT_BYTES_MIN)
+        } else {
+            size_bytes
+        };
+        if count > 0 && (!is_small || load.weight_bytes + weight_bytes > batch_weight_bytes) {
+            break;
+        }
+
+        count += 1;
+        load.weight_bytes += weight_bytes;
+        load.charged_bytes += step::charge_in_advance(action, size_bytes).unwrap_or(0);
+        if !is_small {
+            break;
+        }
+    }
+    (count, load)
 }
 
 /// Whether a group is among the `steps`, which must be ordered by group.
@@ -539,5 +587,24 @@ impl Repairer {
             Ok(None) => true,
             Err(_) => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_blobs_start_in_batches_and_a_large_one_alone() {
+        let action = Action::Move {
+            shard: 0,
+            to: DriveId::NONE,
+        };
+        let count = |sizes: &[u64]| next_batch(&action, sizes.iter().copied()).0;
+
+        assert_eq!(count(&[100; 256]), 128);
+        assert_eq!(count(&[SMALL_BLOB_BYTES as u64; 256]), 16);
+        assert_eq!(count(&[100, 100, 1 << 20, 100]), 2);
+        assert_eq!(count(&[1 << 20, 100]), 1);
     }
 }

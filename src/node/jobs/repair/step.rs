@@ -10,7 +10,6 @@ use engine::drives::{Integrity, UnconfirmedShard};
 use engine::erasure::Layout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
-use engine::io::ALIGNMENT;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::plan::{Action, Condition, Reason, Step};
 use engine::placement::{DriveId, Profile};
@@ -25,6 +24,8 @@ use crate::telemetry::metrics::JobProgress;
 
 /// Rebalancing leaves this many times a drive's reserve for clients and for repair.
 const REBALANCE_RESERVES: u64 = 2;
+/// The least that a blob takes from the rate limiter. Its header and its log entry take about this much, bytes.
+const CHARGE_BYTES_MIN: usize = 1024;
 
 /// The stored size of one shard, bytes.
 fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
@@ -41,7 +42,7 @@ fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
 /// limiter only after its first read, and many could start in that time.
 pub(super) fn charge_in_advance(action: &Action, blob_bytes: u64) -> Option<usize> {
     if blob_bytes <= SMALL_BLOB_BYTES as u64 {
-        return Some((blob_bytes as usize).max(ALIGNMENT));
+        return Some((blob_bytes as usize).max(CHARGE_BYTES_MIN));
     }
     match action {
         Action::Reencode { .. } => Some(SMALL_BLOB_BYTES),
