@@ -27,7 +27,7 @@ use crate::consensus::applied_state::AppliedState;
 use crate::state::apply::Overlay;
 use crate::state::cluster::recount::Recount;
 use crate::state::generation::{self, COMPRESSED_SNAPSHOT_GENERATION, GENERATION};
-use crate::state::kv::{Batch, Kv, MemoryKv, Reader};
+use crate::state::kv::{Batch, Kv, MemoryKv, Reader, Yielder};
 use crate::state::record::{BackupRecord, Record};
 use crate::state::{key, read};
 use crate::{Error, Result};
@@ -126,6 +126,7 @@ fn write_plain(
     out.write_all(MAGIC).map_err(failed)?;
 
     let mut rows = 0_u64;
+    let mut yielder = Yielder::default();
     reader.scan(FIRST_KEY, END_OF_KEYS, &mut |key, value| {
         if key.len().max(value.len()) > MAX_FIELD_BYTES {
             return Err(corrupt("a row is too long"));
@@ -138,6 +139,7 @@ fn write_plain(
 
         inspect(key, value);
         rows += 1;
+        yielder.count_row();
         Ok(ControlFlow::Continue(()))
     })?;
 
@@ -238,6 +240,7 @@ struct Rows<'a> {
     count: u64,
     last_key: Vec<u8>,
     ended: bool,
+    yielder: Yielder,
 }
 
 impl<'a> Rows<'a> {
@@ -267,6 +270,7 @@ impl<'a> Rows<'a> {
             count: 0,
             last_key: Vec::new(),
             ended: false,
+            yielder: Yielder::default(),
         };
         if rows.bytes::<8>()? != *MAGIC {
             return Err(corrupt("wrong magic number or unsupported version"));
@@ -326,6 +330,7 @@ impl<'a> Rows<'a> {
             return Err(corrupt("a row is too long"));
         }
         self.count += 1;
+        self.yielder.count_row();
         let place = self.advance(key_len as usize + value_len as usize)?;
         let (key, value) = self.buffer[place].split_at(key_len as usize);
 

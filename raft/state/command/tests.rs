@@ -622,6 +622,7 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
         version: None,
     };
     let authority = Authority {
+        has_session_policy: false,
         keys: vec![named.clone()],
         bucket: Some(Bytes16::default()),
         source: Some(named),

@@ -14,6 +14,7 @@ mod gaps;
 pub mod legacy;
 mod memory;
 mod write_behind;
+mod yielding;
 
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use lsm_tree::Slice;
 pub use self::disk::{DiskKv, StoreMemory};
 pub use self::memory::MemoryKv;
 pub use self::write_behind::{LayeredSnapshot, WriteBehind};
+pub(crate) use self::yielding::Yielder;
 use crate::Result;
 
 /// A view of a store of any type, which can be kept between reads.

@@ -74,6 +74,7 @@ fn authority(world: &World) -> Authority {
         ["b", "source"].map(|name| read::bucket(&rows, name).unwrap().unwrap().access_version);
     let key = read::keys(&rows).unwrap().remove(0);
     Authority {
+        has_session_policy: false,
         requester: None,
         member_key: None,
         caller: None,

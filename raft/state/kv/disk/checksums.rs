@@ -147,6 +147,7 @@ fn hash_on_disk(path: &Path) -> io::Result<u128> {
             return Ok(hasher.digest128());
         }
         hasher.update(&buffer[..length]);
+        std::thread::yield_now();
     }
 }
 

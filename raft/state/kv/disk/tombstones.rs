@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
+use crate::state::kv::Yielder;
+
 /// The file in a tree's directory that keeps the number of tombstones across restarts, as a decimal number. It is only a hint.
 const COUNT_FILE: &str = "tombstones";
 /// A sweep is due once one in this many stored values is a tombstone.
@@ -56,11 +58,12 @@ pub fn save_count(directory: &Path, count: u64) {
     }
 }
 
-/// The filter of every merge. It is also the only place from which a merge can be cancelled.
+/// The filter of every merge. It is also the only place from which a merge can yield its CPU, or be cancelled.
 #[derive(Clone, Default)]
 pub struct MergeFilter {
     /// While this is set, every merge fails with [`std::io::ErrorKind::StorageFull`].
     pub is_cancelled: Arc<AtomicBool>,
+    yielder: Yielder,
 }
 
 impl Factory for MergeFilter {
@@ -79,6 +82,7 @@ impl CompactionFilter for MergeFilter {
         item: ItemAccessor<'_>,
         context: &Context,
     ) -> lsm_tree::Result<Verdict> {
+        self.yielder.count_row();
         if self.is_cancelled.load(Ordering::Relaxed) {
             let cancelled =
                 std::io::Error::new(std::io::ErrorKind::StorageFull, "it was cancelled");

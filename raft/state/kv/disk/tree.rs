@@ -21,8 +21,8 @@ use lsm_tree::config::{
     PinningPolicy, RestartIntervalPolicy,
 };
 use lsm_tree::{
-    AbstractTree, Cache, CompressionType, Config, DescriptorTable, InternalValue, SeqNo,
-    SequenceNumberCounter,
+    AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, InternalValue,
+    Memtable, SeqNo, SequenceNumberCounter,
 };
 use parking_lot::{Mutex, RwLock};
 
@@ -31,7 +31,7 @@ use super::compaction::{JOBS_MAX, Job, LAST_LEVEL, Planner};
 use super::tombstones::{self, Garbage, MergeFilter};
 use super::version::{DiskSnapshot, Files, Version, View};
 use super::{MIB, io_error, tree_error};
-use crate::state::kv::{Batch, Slice};
+use crate::state::kv::{Batch, Slice, Yielder};
 use crate::{Error, Result};
 
 /// Merges may drop every replaced value, because each snapshot keeps its own tables.
@@ -295,11 +295,32 @@ impl Drop for Tree {
     }
 }
 
+/// Writes the oldest sealed buffer to tables of level 0. Unlike the flush of `lsm-tree`, it yields its CPU.
+fn flush_buffer(tree: &AnyTree, buffer: &Memtable) -> lsm_tree::Result<()> {
+    let mut yielder = Yielder::default();
+    let mut last_key = None;
+
+    // The values of a key come newest first.
+    let newest_values = buffer.iter().filter(|value| {
+        yielder.count_row();
+        let key = Some(&value.key.user_key);
+        let is_newest = last_key.as_ref() != key;
+        last_key = key.cloned();
+        is_newest
+    });
+
+    let (tables, _) = tree
+        .flush_to_tables(newest_values.map(Ok))?
+        .unwrap_or_default();
+    tree.register_tables(&tables, None, None, &[buffer.id], KEEPS_NO_OLD_VALUES)
+}
+
 /// What a new version does with the sealed buffers of the previous one.
 #[derive(Clone, Copy)]
 enum Buffers {
     Keep,
-    AreFlushed,
+    /// The oldest one is in the tables now.
+    DropOldest,
 }
 
 impl State {
@@ -333,7 +354,7 @@ impl State {
         let old = self.version();
         let unflushed = match buffers {
             Buffers::Keep => &old.buffers[..],
-            Buffers::AreFlushed => &[],
+            Buffers::DropOldest => &old.buffers[..old.buffers.len() - 1],
         };
         let version = Arc::new(Version::capture(&self.files, unflushed));
 
@@ -363,7 +384,7 @@ impl State {
     /// Writes all rows so far to tables.
     fn flush(&self) -> Result<()> {
         let tree = &self.files.tree;
-        let flushing = tree.get_flush_lock();
+        let _flushing = tree.get_flush_lock();
         if self.files.free_bytes()? < self.version().buffered_bytes() {
             return Err(Error::StoreFull);
         }
@@ -372,13 +393,12 @@ impl State {
         if tree.rotate_memtable().is_some() {
             self.publish(Buffers::Keep);
         }
-        if self.version().buffers.len() == 1 {
-            return Ok(());
-        }
 
-        let flush = || tree.flush(&flushing, KEEPS_NO_OLD_VALUES).map(drop);
-        self.write_tables(flush, Buffers::AreFlushed)?;
-        self.wake_workers();
+        // After a lack of space there are several sealed buffers. The oldest goes first.
+        while let [_active, .., oldest] = &self.version().buffers[..] {
+            self.write_tables(|| flush_buffer(tree, oldest), Buffers::DropOldest)?;
+            self.wake_workers();
+        }
         Ok(())
     }
 

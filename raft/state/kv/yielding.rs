@@ -1,0 +1,25 @@
+//! Lets a long loop of a background thread share its CPU with the threads that serve requests.
+//!
+//! Linux may leave a busy thread on its CPU until the next tick, up to 4 ms, although a pinned core or a per-CPU kernel worker has
+//! woken up there. A lone write needs nine wake-ups, so one such thread raised its median from 0.7 ms to 5 or more. A thread that
+//! yields every 100 µs causes no such delay, and still gets its fair share of a busy machine.
+
+/// A row takes a few hundred nanoseconds.
+const ROWS_PER_YIELD: u32 = 200;
+
+/// Counts the rows of a loop, and yields the CPU from time to time.
+#[derive(Clone, Default)]
+pub struct Yielder {
+    rows: u32,
+}
+
+impl Yielder {
+    #[inline]
+    pub fn count_row(&mut self) {
+        self.rows += 1;
+        if self.rows == ROWS_PER_YIELD {
+            self.rows = 0;
+            std::thread::yield_now();
+        }
+    }
+}
