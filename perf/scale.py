@@ -1,6 +1,5 @@
 """Measures how Hamster scales, with the load generator of perf/load. See docs/explanation/scaling.md.
 
-perf/run scale objects      request costs and memory from 100,000 to ten million objects, a crash, and a new node
 perf/run scale delay        large and small requests on four nodes, without and with delay between them
 perf/run scale raft         the leader's CPU time per write, by thread, for several sizes of cluster
 perf/run scale ceiling      the same for real objects: new and overwritten, warm and cold
@@ -8,7 +7,7 @@ perf/run scale ceiling      the same for real objects: new and overwritten, warm
 
 import argparse
 import collections
-import concurrent.futures
+import contextlib
 import itertools
 import os
 import pathlib
@@ -18,7 +17,7 @@ import time
 from support.clients.generator import load, relay
 from support.nodes.builds import use_dist_build
 
-from servers import add_node, eventually, hamster_nodes
+from servers import eventually, hamster_nodes
 
 
 def say(*cells):
@@ -29,21 +28,6 @@ def head(*titles):
     print()
     say(*titles)
     print("|" + "---|" * len(titles))
-
-
-def cost(node, operation, **flags):
-    """Runs a workload. Returns its report with the node's CPU time per request."""
-    before = node.cpu_seconds()
-    report = load(node, operation, **flags)
-    return {**report, "cpu_us": (node.cpu_seconds() - before) / max(1, report["requests"]) * 1e6}
-
-
-def summary(report):
-    failed = f", failed: {report['errors']}" if report["errors"] else ""
-    return (
-        f"{report['cpu_us']:,.0f} µs, {report['requests'] / report['seconds']:,.0f}/s, "
-        f"p99 {report['p99_ms']:.1f} ms, max {report['max_ms']:,.0f} ms{failed}"
-    )
 
 
 def settle(node):
@@ -60,76 +44,10 @@ def settle(node):
 def evict_metadata(node):
     """Removes the metadata store's files from the page cache. Object data is never in it."""
     os.sync()
-    for path in filter(pathlib.Path.is_file, node.data_dir.rglob("tables/*")):
-        with open(path) as file:
+    for path in node.data_dir.rglob("tables/*"):
+        # A merge deletes tables meanwhile.
+        with contextlib.suppress(FileNotFoundError), open(path) as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def mib(node, field):
-    return f"{node.memory_bytes(field) >> 20:,}"
-
-
-def objects(args):
-    with hamster_nodes(1) as nodes:
-        node, stored, flags = nodes[0], 0, {"size": args.size}
-        head("objects", "PUT", "cold GET", "GET", "LIST of 1,000", "MiB, now and peak", "start after kill -9")
-        for count in [count for count in (100_000, 1_000_000) if count < args.objects] + [args.objects]:
-            # The last tenth is measured, together with the compaction that it causes.
-            for end in (count - max(count // 10, min(count, 100_000)), count):
-                put = cost(
-                    node, "put", keys=count, requests=end - stored, **{"first-key": stored}, connections=256, **flags
-                )
-                stored = end
-            peak = mib(node, "VmHWM")
-            node.kill()
-            evict_metadata(node)
-            took = node.start(timeout=3600)
-            settle(node)
-            evict_metadata(node)
-            # Few of these requests repeat a key, even with the fewest objects.
-            cold = cost(node, "get", keys=count, requests=30_000, **flags)
-            warm, listing = (
-                cost(node, "get", keys=count, seconds=10, **flags),
-                cost(node, "list", keys=count, seconds=5, connections=4),
-            )
-            peak = max(peak, mib(node, "VmHWM"), key=lambda text: int(text.replace(",", "")))
-            say(
-                f"{count:,}",
-                *map(summary, (put, cold, warm, listing)),
-                f"{mib(node, 'VmRSS')}, {peak}",
-                f"{took:.1f} s",
-            )
-        print(
-            f"\nThe data directory takes {sum(path.stat().st_blocks for path in node.data_dir.rglob('*')) * 512 / 1e9:.1f} GB, of which the "
-            f"metadata store has {sum(path.stat().st_size for path in node.data_dir.rglob('tables/*')) / 1e9:.2f} GB."
-        )
-        catch_up(nodes, args)
-
-
-def catch_up(nodes, args):
-    """Adds a node while the first serves 500 writes and 500 reads a second."""
-    flags, reports = {"size": args.size, "rate": 500, "seconds": 5, "may_fail": True}, collections.defaultdict(list)
-    with concurrent.futures.ThreadPoolExecutor(3) as pool:
-        began = time.monotonic()
-        joined = pool.submit(lambda: (add_node(nodes), time.monotonic() - began))
-        while not joined.done():
-            for operation, running in [
-                (it, pool.submit(load, nodes[0], it, keys=args.objects, **flags)) for it in ("put", "get")
-            ]:
-                reports[operation].append(running.result())
-        new, took = joined.result()
-    print(
-        f"A new node served after {took:.0f} s, with a peak of {mib(new, 'VmHWM')} MiB; the leader's was {mib(nodes[0], 'VmHWM')} MiB."
-    )
-    for operation, found in reports.items():
-        print(
-            f"{operation.upper()} meanwhile: {sum(it['requests'] for it in found):,} succeeded, "
-            f"{sum(sum(it['errors'].values()) for it in found)} failed, worst p99 of 5 s {max(it['p99_ms'] for it in found):.0f} ms."
-        )
-    report = load(new, "get", keys=args.objects, size=args.size, seconds=20, rate=500, may_fail=True)
-    print(
-        f"GET at the new node: {report['requests']:,} succeeded, {sum(report['errors'].values())} failed, p99 {report['p99_ms']:.0f} ms."
-    )
 
 
 def delay(args):
@@ -161,7 +79,8 @@ def thread_seconds(node):
             name, nanoseconds = (task / "comm").read_text().strip(), int((task / "schedstat").read_text().split()[0])
         except OSError:
             continue  # The thread has ended.
-        found[name if name == "core-0" else re.sub(r"[-:].*", "", name)] += nanoseconds / 1e9
+        is_own_role = name == "core-0" or name.startswith("store-")
+        found[name if is_own_role else re.sub(r"-?\d+$|:.*", "", name)] += nanoseconds / 1e9
     return found
 
 
@@ -171,7 +90,7 @@ def leader_of(nodes):
 
 
 def raft(args):
-    head("nodes", "idle, each node", "writes a second", "core 0", "apply", "compaction")
+    head("nodes", "idle, each node", "writes a second", "core 0", "apply", "store writer")
     for count in args.nodes:
         with hamster_nodes(count, cores=1, serve_args=["--memory", "256MiB"]) as nodes:
             leader = leader_of(nodes)
@@ -189,16 +108,18 @@ def raft(args):
                 f"{idle:.1%} of a CPU",
                 f"{report['requests'] / report['seconds']:,.0f}"
                 + (f", failed: {report['errors']}" if report["errors"] else ""),
-                *(f"{used[role] / report['requests'] * 1e6:.1f} µs" for role in ("core-0", "apply", "store")),
+                *(f"{used[role] / report['requests'] * 1e6:.1f} µs" for role in ("core-0", "apply", "store-write")),
             )
 
 
 def ceiling(args):
-    """The ceiling leaves out core 0: here it also stores shards, which a large machine spreads over its cores. See `raft`."""
-    serial = ("core-0", "apply", "store")
-    head("write of 4 KiB", "core 0", "apply", "store writer", "prefetch", "ceiling")
-    with hamster_nodes(3, cores=1, serve_args=["--memory", "128MiB"]) as nodes:
-        flags = {"keys": 1 << 30, "connections": 256, "signing": "unsigned"}
+    """The ceiling is that of the busiest single thread. It leaves out core 0, which here also stores shards: see `raft`.
+
+    It also leaves out the merges, which run on several threads and grow with the store: see `perf/run large`."""
+    serial = ("apply", "store-write", "store-flush")
+    head("write", "core 0", "apply", "store writer", "flush", "prefetch", "ceiling")
+    with hamster_nodes(3, cores=1, serve_args=["--memory", "512MiB"]) as nodes:
+        flags = {"size": 16, "keys": 1 << 30, "connections": 256, "signing": "unsigned"}
         load(nodes[-1], "put", requests=args.objects, **flags)
         for number, (is_cold, is_new) in enumerate(itertools.product((False, True), (True, False))):
             if is_cold:
@@ -212,30 +133,28 @@ def ceiling(args):
             if is_cold:
                 evict_metadata(leader)
             # Only the first writes after a start find the caches empty.
-            requests = 2000 if is_cold else 20_000
-            first_key = (args.objects if is_new else 0) + 20_000 * number
+            requests = 2000 if is_cold else 300_000
+            first_key = (args.objects if is_new else 0) + 300_000 * number
             before = thread_seconds(leader)
             load(client, "put", first_key=first_key, requests=requests, **flags)
             used = thread_seconds(leader) - before
             say(
                 f"{'new' if is_new else 'overwritten'}, {'cold' if is_cold else 'warm'}",
-                *(f"{used[role] / requests * 1e6:.1f} µs" for role in (*serial, "prefetch")),
-                f"{round(requests / max(used['apply'], used['store']), -3):,.0f}/s",
+                *(f"{used[role] / requests * 1e6:.1f} µs" for role in ("core-0", *serial, "prefetch")),
+                f"{round(requests / max(used[role] for role in serial), -3):,.0f}/s",
             )
 
 
 def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = options.add_subparsers(required=True)
-    parsers = {run: commands.add_parser(run.__name__) for run in (objects, delay, raft, ceiling)}
+    parsers = {run: commands.add_parser(run.__name__) for run in (delay, raft, ceiling)}
     for run, parser in parsers.items():
         parser.set_defaults(run=run)
-    parsers[objects].add_argument("--objects", type=int, default=10_000_000)
-    parsers[objects].add_argument("--size", type=int, default=256, help="bytes per object")
     parsers[delay].add_argument("--ms", nargs="+", type=float, default=[5, 10], help="round-trip times")
     parsers[raft].add_argument("--nodes", nargs="+", type=int, default=[3, 10, 50])
     parsers[raft].add_argument("--seconds", type=float, default=15)
-    parsers[ceiling].add_argument("--objects", type=int, default=120_000)
+    parsers[ceiling].add_argument("--objects", type=int, default=2_000_000)
     args = options.parse_args()
     use_dist_build()
     args.run(args)

@@ -54,6 +54,9 @@ pub struct Flags {
     /// Number of different keys [default: one for each connection]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     keys: Option<u64>,
+    /// Use keys of 48 bytes in 256 folders, as backup software does, instead of 16 hex digits
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
+    long_keys: bool,
     /// Number of the first key that is written or deleted
     #[arg(long, default_value_t = 0)]
     first_key: u64,
@@ -179,7 +182,16 @@ impl Run {
             self.flags.first_key + number
         };
         let key = scatter(index % keys.unwrap_or(*connections));
-        let object = format!("/{bucket}/{key:016x}");
+        let key = if self.flags.long_keys {
+            format!(
+                "backups/{:02x}/{key:016x}{:016x}.pack",
+                key >> 56,
+                scatter(key)
+            )
+        } else {
+            format!("{key:016x}")
+        };
+        let object = format!("/{bucket}/{key}");
         let (method, path, query) = match self.operation {
             Operation::Multipart => {
                 let part_count = self.flags.parts;
@@ -193,7 +205,7 @@ impl Run {
             Operation::List => (
                 "GET",
                 format!("/{bucket}"),
-                format!("list-type=2&start-after={key:016x}"),
+                format!("list-type=2&start-after={}", key.replace('/', "%2F")),
             ),
         };
         let mut head = signer.head(method, &path, &query, &self.body);

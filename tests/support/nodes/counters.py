@@ -40,6 +40,16 @@ def bytes_written(nodes):
     return sum(node.disk_bytes()[1] for node in nodes)
 
 
+def table_bytes_written(node):
+    """Returns the bytes that the flushes and merges of the node's metadata store have written since its startup."""
+    total = 0
+    for task in pathlib.Path(f"/proc/{node.pid}/task").iterdir():
+        with contextlib.suppress(OSError):
+            if (task / "comm").read_text().strip() in ("store-flush", "store-compact"):
+                total += int(re.search(r"^write_bytes: (\d+)", (task / "io").read_text(), re.M)[1])
+    return total
+
+
 def kernel_counts(nodes, client, operation, **flags):
     """Runs a workload as `client`. Returns the counts of TRACEPOINTS and the bytes written, per request, over all `nodes`."""
     command = ["perf", "stat", "--field-separator=,", "--pid", ",".join(str(node.pid) for node in nodes)]
