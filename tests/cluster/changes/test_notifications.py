@@ -17,6 +17,7 @@ from support.clients import admin, sdk
 from support.clients.access import new_key, outcome, statement
 from support.clients.changes import Writers, caught_up, history, overflow, owner, root, rules, versioned
 from support.clients.wire import RawClient
+from support.faults.discarded_drives import plain_contents
 from support.nodes.lab import BUCKET, MIB, start_together, until
 from support.nodes.server import binary, clean_env, free_port
 from support.services.broker import PASSWORD, USER, Broker
@@ -496,7 +497,7 @@ def test_secrets_are_never_shown_or_stored_in_clear_and_survive_a_new_root_crede
     node.does("backup", tmp_path / "backup")
     shown = node.does("target", "show", "hook", "--json") + node.does("target", "list") + node.log()
     stored = b"".join(
-        path.read_bytes() for path in [tmp_path / "backup", *node.data_dir.glob("raft/*")] if path.is_file()
+        plain_contents(path) for path in [tmp_path / "backup", *node.data_dir.glob("raft/*")] if path.is_file()
     )
     for secret in ("the-bearer-token", "in-the-url", receiver.signing_key):
         assert secret not in shown and secret.encode() not in stored

@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from support.clients.generator import load
 from support.faults import disk
 from support.faults.metadata import age, tables
 from support.nodes.lab import BUCKET, start_together, until
@@ -160,3 +161,25 @@ def test_an_older_copy_of_the_whole_log_is_noticed_although_the_store_was_not_fl
     node.kill()
     shutil.copytree(older, log, dirs_exist_ok=True)
     assert "but the log ends at entry" in node.refusal()
+
+
+def test_damage_in_a_part_of_the_log_that_the_startup_skips_is_found_and_replaced_by_a_checkpoint(lab):
+    node = lab.add(drives=0)
+    objects = node.fill("k", 10, 5000)
+    load(node.user, "put", bucket=BUCKET, size=0, connections=1, requests=1200)
+    summary = until(lambda: min(node.data_dir.glob("raft/*.summary"), default=None))
+    assert node.stop() == 0
+
+    segment = summary.with_suffix(".wal")
+    with segment.open("r+b") as file:
+        file.seek(100_000)
+        file.write(bytes(8192))
+    node.start()
+    node.wait_logged(f"{segment.name} is damaged")
+
+    # The segment is removed, or recycled under another name.
+    load(node.user, "put", bucket=BUCKET, size=0, connections=1, requests=3000)
+    until(lambda: not segment.exists(), 120)
+    shutil.rmtree(node.data_dir / "meta")
+    node.restart()
+    node.check(objects)

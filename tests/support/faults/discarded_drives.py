@@ -5,6 +5,19 @@ import hmac
 import re
 import subprocess
 
+import zstandard
+
+# The start of a compressed checkpoint or backup.
+COMPRESSED = b"HWSN\x02\0\0\0"
+
+
+def plain_contents(path):
+    """Returns the bytes of a file, decompressed if it is a checkpoint or a backup."""
+    contents = path.read_bytes()
+    if contents.startswith(COMPRESSED):
+        return zstandard.ZstdDecompressor().decompressobj().decompress(contents.removeprefix(COMPRESSED))
+    return contents
+
 
 def files_with(node, needle):
     """Returns the files on the node's drives that contain these bytes. The node may be running."""
@@ -34,6 +47,6 @@ def reveals_secret(node, user):
 def _read_all(node, pattern):
     for path in node.stored(pattern):
         try:
-            yield path, path.read_bytes()
+            yield path, plain_contents(path)
         except (FileNotFoundError, IsADirectoryError):
             continue
