@@ -10,6 +10,7 @@
 //! Nothing holds up urgent work for long: a plan is renewed every few seconds, even within a group, and steps that are optional
 //! or write to a slow drive get only half of the permits.
 
+mod batch;
 mod ordered;
 mod step;
 
@@ -19,10 +20,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use batch::Batching;
 use engine::blob::rebuild::Reads;
 use engine::crypto::KeyRing;
 use engine::io::{Instant, Permit, Semaphore, now, spawn, yield_now};
-use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::plan::{Action, Reason, Step, Topology};
 use engine::placement::{DriveId, home_core};
@@ -41,10 +42,6 @@ use crate::telemetry::metrics::{JobProgress, REPAIR_JOB};
 const PLAN_LIFETIME: Duration = Duration::from_secs(5);
 /// A blob counts towards [`REPAIR_CONCURRENCY`] once per this many bytes, and for at most a quarter of it.
 const BYTES_PER_PERMIT: u64 = 512 << 10;
-/// A small blob is in memory several times during its step, so the largest counts as a whole permit.
-const SMALL_WEIGHT_FACTOR: u64 = 4;
-/// The least that a small blob counts, bytes. A batch then has up to 128 blobs.
-const SMALL_WEIGHT_BYTES_MIN: u64 = 64 << 10;
 
 /// The repair job of one core.
 pub struct Repair {
@@ -119,6 +116,7 @@ struct Repairer {
     permits: Semaphore,
     /// Low-priority steps need these permits too.
     low_priority_permits: Semaphore,
+    batching: Batching,
     /// The blobs that are being worked on.
     in_flight: RefCell<BTreeSet<Bytes16>>,
     /// The groups in which a blob has failed: in how many rounds, and when to try again.
@@ -137,6 +135,7 @@ impl Repair {
                 limiter,
                 permits: Semaphore::new(REPAIR_CONCURRENCY),
                 low_priority_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
+                batching: Batching::default(),
                 in_flight: RefCell::default(),
                 failed: RefCell::default(),
                 done: RefCell::default(),
@@ -234,8 +233,9 @@ impl Repair {
                 entries.into_iter().filter_map(startable).collect();
 
             while let Some((_, first)) = blobs.first() {
-                let (count, load) =
-                    next_batch(&step.action, blobs.iter().map(|(_, blob)| blob.size));
+                let (count, load) = repairer
+                    .batching
+                    .next(&step.action, blobs.iter().map(|(_, blob)| blob.size));
                 let Some(admission) = repairer.admit(round, load, planned.urgency).await else {
                     self.resume
                         .insert(group.clone(), key::index(group, first.data_id));
@@ -346,38 +346,6 @@ impl Job for Repair {
             Next::Wait
         })
     }
-}
-
-/// Returns how many of the blobs with these sizes start together, and their load. A large blob starts alone.
-///
-/// The steps of a batch reach each stage at the same time, and so share its message, its sync and its log entry.
-fn next_batch(action: &Action, sizes_bytes: impl Iterator<Item = u64>) -> (usize, Load) {
-    let batch_weight_bytes = REPAIR_CONCURRENCY.div_ceil(4) as u64 * BYTES_PER_PERMIT;
-    let mut count = 0;
-    let mut load = Load {
-        weight_bytes: 0,
-        charged_bytes: 0,
-    };
-
-    for size_bytes in sizes_bytes {
-        let is_small = size_bytes <= SMALL_BLOB_BYTES as u64;
-        let weight_bytes = if is_small {
-            (size_bytes * SMALL_WEIGHT_FACTOR).max(SMALL_WEIGHT_BYTES_MIN)
-        } else {
-            size_bytes
-        };
-        if count > 0 && (!is_small || load.weight_bytes + weight_bytes > batch_weight_bytes) {
-            break;
-        }
-
-        count += 1;
-        load.weight_bytes += weight_bytes;
-        load.charged_bytes += step::charge_in_advance(action, size_bytes).unwrap_or(0);
-        if !is_small {
-            break;
-        }
-    }
-    (count, load)
 }
 
 /// Whether a group is among the `steps`, which must be ordered by group.
@@ -587,24 +555,5 @@ impl Repairer {
             Ok(None) => true,
             Err(_) => false,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn small_blobs_start_in_batches_and_a_large_one_alone() {
-        let action = Action::Move {
-            shard: 0,
-            to: DriveId::NONE,
-        };
-        let count = |sizes: &[u64]| next_batch(&action, sizes.iter().copied()).0;
-
-        assert_eq!(count(&[100; 256]), 128);
-        assert_eq!(count(&[SMALL_BLOB_BYTES as u64; 256]), 16);
-        assert_eq!(count(&[100, 100, 1 << 20, 100]), 2);
-        assert_eq!(count(&[1 << 20, 100]), 1);
     }
 }

@@ -10,6 +10,7 @@ use engine::drives::{Integrity, UnconfirmedShard};
 use engine::erasure::Layout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
+use engine::io::now;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::plan::{Action, Condition, Reason, Step};
 use engine::placement::{DriveId, Profile};
@@ -87,12 +88,16 @@ impl Repairer {
                 self.reencode(&old, blob, *profile, to, progress).await?
             }
         };
+
         let change = change_blob(row, old, new);
+        let began = now();
         let outcome = self
             .context
             .metadata
             .commit_durable(durable, change, raft::CancellationToken::NEVER)
             .await?;
+        self.batching.note_commit(began, now());
+
         if let Action::Move { to, .. } = *action {
             self.read_back_if_doubtful(UnconfirmedShard {
                 drive: to,

@@ -1,0 +1,131 @@
+//! Decides how many small blobs a core moves at a time.
+//!
+//! The steps of a batch reach each stage together, and so share its message, its sync and its log entry. But clients' writes queue
+//! behind those steps, which all cores of all nodes take at once. So the batches shrink when commits become slow, as the window of
+//! a delay-based congestion control does.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use engine::io::Instant;
+use engine::limits::SMALL_BLOB_BYTES;
+use engine::placement::plan::Action;
+
+use super::{BYTES_PER_PERMIT, Load, step};
+use crate::limits::REPAIR_CONCURRENCY;
+
+/// A small blob is in memory several times during its step, so the largest counts as a whole permit.
+const SMALL_WEIGHT_FACTOR: u64 = 4;
+/// While commits are fast, this many tiny blobs share a permit. A batch then has 128.
+const BLOBS_PER_PERMIT_MAX: u64 = 8;
+/// A commit is slow if it takes this much longer than the fastest. A busy log gathers commands for up to 6 ms.
+const QUEUEING_MAX: Duration = Duration::from_millis(8);
+
+/// The present size of one core's batches.
+pub(super) struct Batching {
+    blobs_per_permit: Cell<u64>,
+    fastest_commit: Cell<Duration>,
+    changed_at: Cell<Instant>,
+}
+
+impl Default for Batching {
+    fn default() -> Batching {
+        Batching {
+            blobs_per_permit: Cell::new(1),
+            fastest_commit: Cell::new(Duration::MAX),
+            changed_at: Cell::default(),
+        }
+    }
+}
+
+impl Batching {
+    /// Returns how many of the blobs with these sizes start together, and their load. A large blob starts alone.
+    pub(super) fn next(
+        &self,
+        action: &Action,
+        sizes_bytes: impl Iterator<Item = u64>,
+    ) -> (usize, Load) {
+        let batch_weight_bytes = REPAIR_CONCURRENCY.div_ceil(4) as u64 * BYTES_PER_PERMIT;
+        let least_weight_bytes = BYTES_PER_PERMIT / self.blobs_per_permit.get();
+        let mut count = 0;
+        let mut load = Load {
+            weight_bytes: 0,
+            charged_bytes: 0,
+        };
+
+        for size_bytes in sizes_bytes {
+            let is_small = size_bytes <= SMALL_BLOB_BYTES as u64;
+            let weight_bytes = if is_small {
+                (size_bytes * SMALL_WEIGHT_FACTOR).max(least_weight_bytes)
+            } else {
+                size_bytes
+            };
+            if count > 0 && (!is_small || load.weight_bytes + weight_bytes > batch_weight_bytes) {
+                break;
+            }
+
+            count += 1;
+            load.weight_bytes += weight_bytes;
+            load.charged_bytes += step::charge_in_advance(action, size_bytes).unwrap_or(0);
+            if !is_small {
+                break;
+            }
+        }
+        (count, load)
+    }
+
+    /// Adjusts the batches to the duration of a step's commit.
+    pub(super) fn note_commit(&self, began: Instant, ended: Instant) {
+        let duration = ended - began;
+        self.fastest_commit.update(|fastest| fastest.min(duration));
+
+        // A commit that began before the last change says nothing about that change.
+        if began < self.changed_at.get() {
+            return;
+        }
+        self.changed_at.set(ended);
+
+        let is_slow = duration > self.fastest_commit.get() + QUEUEING_MAX;
+        self.blobs_per_permit.update(|blobs| {
+            let changed = if is_slow { blobs / 2 } else { blobs + 1 };
+            changed.clamp(1, BLOBS_PER_PERMIT_MAX)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::placement::DriveId;
+
+    use super::*;
+
+    fn count(batching: &Batching, sizes_bytes: &[u64]) -> usize {
+        let action = Action::Move {
+            shard: 0,
+            to: DriveId::NONE,
+        };
+        batching.next(&action, sizes_bytes.iter().copied()).0
+    }
+
+    fn commit(batching: &Batching, began_ms: u64, duration_ms: u64) {
+        let began = Instant(0) + Duration::from_millis(began_ms);
+        batching.note_commit(began, began + Duration::from_millis(duration_ms));
+    }
+
+    #[test]
+    fn batches_of_small_blobs_grow_while_commits_are_fast_and_halve_once_for_a_slow_round() {
+        let batching = Batching::default();
+        for round in 0..20 {
+            commit(&batching, 10 * round, 2);
+        }
+        assert_eq!(count(&batching, &[100; 256]), 128);
+        assert_eq!(count(&batching, &[SMALL_BLOB_BYTES as u64; 256]), 16);
+        assert_eq!(count(&batching, &[100, 100, 1 << 20, 100]), 2);
+        assert_eq!(count(&batching, &[1 << 20, 100]), 1);
+
+        for _ in 0..128 {
+            commit(&batching, 1000, 30);
+        }
+        assert_eq!(count(&batching, &[100; 256]), 64);
+    }
+}
