@@ -10,8 +10,9 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use engine::io::{now, preemption_point, spawn_worker, timeout};
+use engine::io::{busy_share, now, preemption_point, spawn_worker, timeout};
 use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
@@ -83,10 +84,21 @@ pub(crate) fn start<K: Kv>(
 
 async fn serve_point_reads<K: Kv>(queue: flume::Receiver<PointJob>, cold: Arc<ColdPool<K>>) {
     let mut jobs = VecDeque::new();
-    while let Ok(first) = queue.recv_async().await {
+    let mut disk_waits = DiskWaits::default();
+    loop {
+        if jobs.is_empty() {
+            let Ok(first) = queue.recv_async().await else {
+                return;
+            };
+            jobs.push_back(first);
+        }
         preemption_point().await;
-        jobs.push_back(first);
-        jobs.extend(queue.try_iter().take(READS_PER_SNAPSHOT - 1));
+        jobs.extend(
+            queue
+                .try_iter()
+                .take(READS_PER_SNAPSHOT.saturating_sub(jobs.len())),
+        );
+
         let snapshot = cold.kv.snapshot();
         let view = View(&snapshot);
         let index = AppliedState::read_index(&view);
@@ -96,12 +108,36 @@ async fn serve_point_reads<K: Kv>(queue: flume::Receiver<PointJob>, cold: Arc<Co
             job(&view, index.clone(), &cold.progress);
 
             let ended = now();
-            if ended - began >= COLD_READ_TIME {
+            if disk_waits.has_waited(ended - began) {
                 jobs.extend(queue.try_iter().take(READ_QUEUE.saturating_sub(jobs.len())));
                 cold.take_over(&mut jobs);
+
+                // The jobs that the pool has left may be newer than this view.
+                break;
             }
             began = ended;
         }
+    }
+}
+
+/// Tells a read that has waited from one that has decoded a large row, for which more threads would only take more memory.
+#[derive(Default)]
+struct DiskWaits {
+    /// The thread's CPU time at the end of the previous read, if that read was slow. Reading this clock costs a system call.
+    cpu_time: Option<Duration>,
+}
+
+impl DiskWaits {
+    /// Call this after each read. The first of several slow reads does not count.
+    fn has_waited(&mut self, duration: Duration) -> bool {
+        let before = self.cpu_time.take();
+        if duration < COLD_READ_TIME {
+            return false;
+        }
+
+        let (after, _) = busy_share();
+        self.cpu_time = Some(after);
+        before.is_some_and(|before| duration >= 2 * after.saturating_sub(before))
     }
 }
 
@@ -321,8 +357,6 @@ async fn submit<J, T>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use engine::io::{block_on, spawn};
 
     use super::*;
@@ -356,6 +390,34 @@ mod tests {
 
         let most = block_on(test).unwrap();
         assert!((8..=COLD_THREADS_PER_CORE + 1).contains(&most), "{most}");
+    }
+
+    /// Regression: a read that the full pool had refused ran on a view from before it was queued.
+    #[test]
+    fn a_read_sees_every_earlier_write_although_the_pool_takes_no_more() {
+        let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
+        let mut cold = ColdPool::new(&kv, &Arc::new(Progress::new(1)), 1);
+        let (full, _never_read) = flume::bounded(0);
+        Arc::get_mut(&mut cold).unwrap().jobs = full;
+
+        let (jobs, queue) = flume::unbounded::<PointJob>();
+        let (found, results) = flume::unbounded();
+        let wait_for_disk = || std::thread::park_timeout(Duration::from_millis(20));
+        let later_jobs = jobs.clone();
+        let write_and_read: PointJob = Box::new(move |_, _, _| {
+            wait_for_disk();
+            let mut batch = Batch::default();
+            batch.put(*b"k", *b"1");
+            kv.stage(batch);
+            let read: PointJob = Box::new(move |view, _, _| found.send(view.get(b"k")).unwrap());
+            later_jobs.send(read).unwrap();
+        });
+
+        jobs.send(Box::new(move |_, _, _| wait_for_disk())).unwrap();
+        jobs.send(write_and_read).unwrap();
+        drop(jobs);
+        futures_lite::future::block_on(serve_point_reads(queue, cold));
+        assert_eq!(results.recv().unwrap(), Ok(Some(b"1".into())));
     }
 
     #[test]
