@@ -24,6 +24,9 @@ use crate::state::record::Bytes16;
 
 /// Maximum number of proposed commands whose result is pending.
 const MAX_IN_FLIGHT: usize = 16_384;
+/// An entry counts towards [`MAX_ENTRIES_IN_FLIGHT`] once for each this many bytes. Each is in memory several times, so the largest
+/// entries would otherwise take over 100 MiB.
+const BYTES_PER_ENTRY_PERMIT: usize = 128 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A command sent to the core that runs Raft.
@@ -202,8 +205,9 @@ impl Proposer {
     async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
         loop {
             self.refuse_ended(batch).await;
+            let weight = weight_of(batch);
             if let Some(commands) = self.commands_in_flight.try_acquire(batch.len())
-                && let Some(entry) = self.entries_in_flight.try_acquire(1)
+                && let Some(entry) = self.entries_in_flight.try_acquire(weight)
             {
                 return (!batch.is_empty()).then_some([commands, entry]);
             }
@@ -216,7 +220,10 @@ impl Proposer {
                 .commands_in_flight
                 .acquire_within(batch.len(), time_left)
                 .await
-                && let Some(entry) = self.entries_in_flight.acquire_within(1, time_left).await
+                && let Some(entry) = self
+                    .entries_in_flight
+                    .acquire_within(weight, time_left)
+                    .await
             {
                 // A caller may have cancelled during the wait.
                 self.refuse_ended(batch).await;
@@ -315,6 +322,14 @@ async fn gather(
     {
         gathered.push(next);
     }
+}
+
+/// Returns how many of the permits for entries the entry of a batch takes.
+fn weight_of(batch: &[Submission]) -> usize {
+    let size_bytes: usize = batch.iter().map(|it| it.command.size_bytes()).sum();
+    size_bytes
+        .div_ceil(BYTES_PER_ENTRY_PERMIT)
+        .clamp(1, MAX_ENTRIES_IN_FLIGHT)
 }
 
 /// Returns how many of the leading commands fit into one entry.
