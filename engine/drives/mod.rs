@@ -415,7 +415,7 @@ impl NodeDrives {
         self.keeps_headroom.store(keeps_headroom, Ordering::Relaxed);
     }
 
-    /// Sets the room that new objects leave for a checkpoint on the disk of the data directory, in
+    /// Sets the room that new objects leave for a checkpoint and for a merge of the store on the disk of the data directory, in
     /// addition to [`Disk::metadata_reserve_bytes`].
     pub fn set_checkpoint_bytes(&self, bytes: u64) {
         self.system.checkpoint.store(bytes, Ordering::Relaxed);

@@ -216,17 +216,24 @@ pub fn verify(source: &mut Source) -> Result<AppliedState> {
 /// # Errors
 /// The stream is damaged, or of a later generation.
 pub fn summary(source: &mut Source) -> Result<MemoryKv> {
+    summary_and_size(source).map(|(summary, _)| summary)
+}
+
+/// Like [`summary`], and also returns the size of all rows without compression, bytes.
+pub(crate) fn summary_and_size(source: &mut Source) -> Result<(MemoryKv, u64)> {
+    let mut size_bytes = 0;
     let mut batch = Batch::default();
     let kv = MemoryKv::new();
     let mut rows = Rows::start(source)?;
     while let Some((key, value)) = rows.next_row()? {
+        size_bytes += (2 * size_of::<u32>() + key.len() + value.len()) as u64;
         if matches!(key[0], key::TAG_CLUSTER | key::TAG_CENSUS) {
             batch.put(key, value);
         }
     }
     kv.write(batch)?;
     generation::require(read::settings(&kv.snapshot())?.generation(), GENERATION)?;
-    Ok(kv)
+    Ok((kv, size_bytes))
 }
 
 /// An iterator over a stream's rows, which validates their order and the trailer.

@@ -106,6 +106,7 @@ enum ApplyJob {
 trait AnyRows: Send + Sync {
     fn damage(&self) -> Option<crate::Error>;
     fn store(&self) -> Arc<dyn Store>;
+    fn wanted_room_bytes(&self) -> u64;
 }
 
 impl<K: Kv> AnyRows for WriteBehind<K> {
@@ -115,6 +116,10 @@ impl<K: Kv> AnyRows for WriteBehind<K> {
 
     fn store(&self) -> Arc<dyn Store> {
         self.store().clone()
+    }
+
+    fn wanted_room_bytes(&self) -> u64 {
+        self.store().wanted_room_bytes()
     }
 }
 
@@ -205,6 +210,11 @@ impl ApplierHandle {
     /// Returns the store, which may be changed only while it is closed.
     pub fn store(&self) -> Arc<dyn Store> {
         self.rows.store()
+    }
+
+    /// See [`Kv::wanted_room_bytes`].
+    pub fn wanted_room_bytes(&self) -> u64 {
+        self.rows.wanted_room_bytes()
     }
 
     /// Serves the rows of a closed store that was rebuilt.
@@ -611,6 +621,7 @@ impl<K: Kv> ApplyThread<K> {
                 }
             }
             if transaction.begins_check {
+                self.progress.durability.lock().is_check_awaited |= transaction.is_check_urgent;
                 return Ok((transaction.finish(), Some(position + 1)));
             }
         }

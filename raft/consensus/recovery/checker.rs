@@ -31,7 +31,9 @@ use crate::consensus::proposal::Proposal;
 use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot::{Exported, export_and_recount};
 use crate::consensus::wal::Wal;
-use crate::limits::{CHECK_RETRY_DELAY, COMMAND_TIMEOUT, DURABILITY_INTERVAL};
+use crate::limits::{
+    CHECK_RETRY_DELAY, CHECKPOINT_PAUSE_FACTOR, COMMAND_TIMEOUT, DURABILITY_INTERVAL,
+};
 use crate::state::cluster::check::{Agreement, CheckRecord, compare};
 use crate::state::command::{CheckRows, Command, CommandKind};
 use crate::state::generation::CHECK_GENERATION;
@@ -48,11 +50,9 @@ const FOLLOWER_DELAY: Duration = DURABILITY_INTERVAL.saturating_mul(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// During an upgrade, this many segments of the log are kept for the store of the earlier version.
 const ROLLBACK_SEGMENTS: usize = 32;
-/// A checkpoint is due once the entries after the last one take this many times its size, which is about that of its uncompressed rows.
-const ENTRY_BYTES_PER_CHECKPOINT_BYTE: u64 = 3;
-/// It is also due once the log takes this many times its size on the disk. A lone write takes a whole page there, and so causes less than
-/// 1 KiB of checkpoint.
-const LOG_BYTES_PER_CHECKPOINT_BYTE: u64 = 5;
+/// A checkpoint is due once the entries after the last one are as large as its uncompressed rows. It is also due once the log takes this
+/// many times as much on the disk. A lone write takes a whole page there, and so causes less than 1 KiB of compressed checkpoint.
+const LOG_BYTES_PER_ROW_BYTE: u64 = 2;
 /// A check becomes urgent once the log has grown to this multiple of the length at which the check was due.
 const URGENT_GROWTH: f64 = 1.5;
 /// The time from the startup to the verification of older files, which leaves the disk to the startup.
@@ -173,7 +173,7 @@ impl Checker {
 
     /// Runs until Raft stops.
     pub async fn run(self: Rc<Self>) {
-        spawn(self.clone().keep_urgency());
+        spawn(self.clone().publish_needs());
         spawn(self.clone().verify_log());
         if let Err(error) = self.load().await {
             tracing::error!(%error, "cannot list the checkpoints of the metadata");
@@ -187,29 +187,48 @@ impl Checker {
                 Err(Error::Unavailable(why)) => tracing::debug!(why, "a check was interrupted"),
                 Err(error) => self.note_failure(&error, began),
             }
+
+            self.end_hurry();
             sleep(DURABILITY_INTERVAL).await;
         }
     }
 
-    /// Tells the work on checkpoints whether something waits for it, until Raft stops.
-    async fn keep_urgency(self: Rc<Self>) {
+    /// Tells the work on checkpoints whether it is urgent, and the drives how much room to keep, until Raft stops.
+    async fn publish_needs(self: Rc<Self>) {
         while self.raft.is_running() {
-            let is_loaded = self.state.loaded_at.get().is_some();
-            let is_awaited = {
-                let shared = self.signals().lock();
-                let newest_index = self.newest().map_or(0, |newest| newest.last.index);
-                shared.trust != Trust::Sound
-                    || self.rebuilder.applier.damage().is_some()
-                    || newest_index < shared.wanted_checkpoint
-            };
-
-            let is_urgent = is_awaited
-                || self.raft.wal.stats().disk_full
-                || self.raft.wal.last_damaged_index().is_some()
-                || (is_loaded && self.log_growth() >= URGENT_GROWTH);
+            let is_urgent = self.is_urgent_here() || self.signals().lock().is_check_awaited;
             self.signals().urgency.set(is_urgent);
+            self.reserve_room();
             sleep(DURABILITY_INTERVAL).await;
         }
+    }
+
+    /// Whether something on this node waits for a check or its checkpoint.
+    fn is_urgent_here(&self) -> bool {
+        let newest_index = self.newest().map_or(0, |newest| newest.last.index);
+        let is_awaited = {
+            let shared = self.signals().lock();
+            shared.trust != Trust::Sound || newest_index < shared.wanted_checkpoint
+        };
+
+        let is_loaded = self.state.loaded_at.get().is_some();
+        is_awaited
+            || self.rebuilder.applier.damage().is_some()
+            || self.raft.wal.stats().disk_full
+            || self.raft.wal.last_damaged_index().is_some()
+            || (is_loaded && self.log_growth() >= URGENT_GROWTH)
+    }
+
+    /// Keeps new data out of the room for the next checkpoint, and for the store's largest merge.
+    fn reserve_room(&self) {
+        let checkpoint_bytes = self
+            .checkpoints
+            .borrow()
+            .last()
+            .map_or(0, |newest| newest.bytes);
+        let merge_bytes = self.rebuilder.applier.wanted_room_bytes();
+        self.drives
+            .set_checkpoint_bytes(checkpoint_bytes + merge_bytes);
     }
 
     /// Summarises each segment of the log once it is sealed, and reads those that the startup has skipped, until Raft stops.
@@ -234,6 +253,13 @@ impl Checker {
                 }
             }
         }
+    }
+
+    /// Forgets that a member waits for this node's check, unless another check is pinned. A check that apply is about to pin
+    /// may lose its urgency, which only makes that check slower.
+    fn end_hurry(&self) {
+        let mut shared = self.signals().lock();
+        shared.is_check_awaited &= shared.pinned.is_some();
     }
 
     fn note_failure(&self, error: &dyn std::fmt::Display, began: Instant) {
@@ -275,7 +301,7 @@ impl Checker {
         }
 
         if let Some(newest) = self.newest() {
-            self.drives.set_checkpoint_bytes(newest.bytes);
+            self.reserve_room();
             let mut stats = self.state.stats.borrow_mut();
             stats.checked_ms = Some(newest.description.taken_ms);
             stats.scrub_request = newest.scrub_request;
@@ -341,7 +367,7 @@ impl Checker {
         let wal = &self.raft.wal;
         let newest = self.newest();
         let index = newest.as_ref().map_or(0, |newest| newest.last.index);
-        let checkpoint_bytes = newest.map_or(0, |newest| newest.bytes);
+        let row_bytes = newest.map_or(0, |newest| newest.row_bytes);
         let ratio = |amount: u64, limit: u64| amount as f64 / limit.max(1) as f64;
 
         // A small store waits for a full segment, or for many entries.
@@ -350,11 +376,8 @@ impl Checker {
         let of_minimum = ratio(log_bytes, wal.config().max_segment_bytes())
             .max(ratio(entries, self.entries_between));
 
-        let of_entries = ratio(
-            wal.entry_bytes_after(index),
-            checkpoint_bytes * ENTRY_BYTES_PER_CHECKPOINT_BYTE,
-        );
-        let of_log = ratio(log_bytes, checkpoint_bytes * LOG_BYTES_PER_CHECKPOINT_BYTE);
+        let of_entries = ratio(wal.entry_bytes_after(index), row_bytes);
+        let of_log = ratio(log_bytes, row_bytes * LOG_BYTES_PER_ROW_BYTE);
         of_minimum.min(of_entries.max(of_log))
     }
 
@@ -389,7 +412,13 @@ impl Checker {
     /// Returns whether the command was committed in time.
     async fn propose(&self, result: Option<CheckRecord>) -> bool {
         let node = self.raft.id as u32;
-        let command = Command::new([0; 16], CommandKind::CheckRows(CheckRows { node, result }));
+        let is_urgent = self.is_urgent_here();
+        let check = CheckRows {
+            node,
+            result,
+            is_urgent,
+        };
+        let command = Command::new([0; 16], CommandKind::CheckRows(check));
         let proposed = self.raft.propose(Proposal::of(unix_ms(), vec![command]));
         let result = timeout(COMMAND_TIMEOUT, proposed).await;
         result.is_ok_and(|result| result == ProposalResult::Committed)
@@ -577,7 +606,8 @@ impl Checker {
             self.propose(Some(CheckRecord { index, hash })).await;
         }
 
-        let deadline = now() + 2 * (COMMAND_TIMEOUT + duration);
+        // The others may have paced their passes, and may have had to finish an earlier checkpoint first.
+        let deadline = now() + 2 * (COMMAND_TIMEOUT + duration * (CHECKPOINT_PAUSE_FACTOR + 1));
         loop {
             let members = self.other_members();
             let read = self.readers.read(move |view| {
@@ -626,7 +656,6 @@ impl Checker {
         )
         .await?;
         engine::reach!("checkpoint-written");
-        self.drives.set_checkpoint_bytes(new.bytes);
 
         // Keep the new checkpoint, and the newest older one that the log continues.
         let old = self.checkpoints.take();
@@ -635,6 +664,7 @@ impl Checker {
             .rfind(|old| old.last.index < index && wal.continues(Some(old.last)));
         let kept = Vec::from_iter(older.into_iter().chain([new]));
         self.checkpoints.replace(kept.clone());
+        self.reserve_room();
         checkpoint::retain(self.directory(), &kept).await?;
 
         // Let Raft take a snapshot, after which it can purge the log.

@@ -29,7 +29,10 @@ pub struct Checkpoint {
     pub path: PathBuf,
     /// The last entry that its rows include.
     pub last: LogId,
+    /// The size of its file.
     pub bytes: u64,
+    /// The size of its uncompressed rows, on which the cost of the next checkpoint depends.
+    pub row_bytes: u64,
     pub description: BackupRecord,
     /// The latest request for a scrub in its rows.
     pub scrub_request: u64,
@@ -127,13 +130,15 @@ impl Checkpoint {
 
         let path = path.to_owned();
         let verified = on_thread("checkpoint", async move || {
-            let rows = snapshot::summary(&mut source)?.snapshot();
+            let (summary, row_bytes) = snapshot::summary_and_size(&mut source)?;
+            let rows = summary.snapshot();
             let last = AppliedState::read(&rows)?.last;
             let settings = read::settings(&rows)?;
             Ok(Checkpoint {
                 path,
                 last: last.ok_or(crate::error::corrupt("checkpoint", "it is empty"))?,
                 bytes,
+                row_bytes,
                 description: read::backup(&rows)?.unwrap_or_default(),
                 scrub_request: settings.scrub_request,
                 epoch: settings.epoch,

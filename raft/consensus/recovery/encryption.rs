@@ -372,6 +372,7 @@ mod tests {
                 path: directory.path().to_owned(),
                 last: log_id(2, 3, 4),
                 bytes: len as u64,
+                row_bytes: 0,
                 description: BackupRecord::default(),
                 scrub_request: 0,
                 epoch: 0,

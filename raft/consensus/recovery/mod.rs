@@ -141,6 +141,8 @@ pub(crate) struct Shared {
     pub pinned: Option<Snapshot>,
     /// Whether an error suggests that the rows, the log or a checkpoint may be damaged.
     pub wants_check: bool,
+    /// Whether a member waits for the pinned or running check.
+    pub is_check_awaited: bool,
     pub is_rebuilding: bool,
     pub members: Arc<Vec<Member>>,
     pub settings: SettingsRecord,

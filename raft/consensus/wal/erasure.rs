@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use engine::io::sleep;
 
+use super::segment::Verification;
 use super::{LogState, MAX_SPARES, Wal};
 
 /// How often to look whether a segment has been prepared or removed.
@@ -33,7 +34,14 @@ impl Erasure {
 impl LogState {
     /// Whether the oldest spare segment is to be removed.
     pub(super) fn has_surplus_spare(&self) -> bool {
-        self.spares.len() > MAX_SPARES || (self.erasure.removes_spares && self.has_old_spare())
+        // A startup reads the spares too, and would take a damaged one for damage to the log.
+        let has_damaged_spare = self
+            .spares
+            .iter()
+            .any(|spare| spare.verification == Verification::Failed);
+        has_damaged_spare
+            || self.spares.len() > MAX_SPARES
+            || (self.erasure.removes_spares && self.has_old_spare())
     }
 
     fn has_old_spare(&self) -> bool {

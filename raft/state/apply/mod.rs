@@ -167,6 +167,7 @@ impl Applier {
             caller: None,
             work_bytes_before_command: 0,
             begins_check: false,
+            is_check_urgent: false,
             change_logs: BTreeMap::new(),
         }
     }
@@ -198,6 +199,8 @@ pub struct Transaction<'a, R> {
     pub(super) work_bytes_before_command: u64,
     /// Whether a command has asked for a check of the rows, so that the batch must end with its entry.
     pub(crate) begins_check: bool,
+    /// See [`CheckRows::is_urgent`](crate::state::command::CheckRows::is_urgent).
+    pub(crate) is_check_urgent: bool,
     /// The change logs that this transaction has changed, by bucket.
     pub(super) change_logs: BTreeMap<String, ChangeLog>,
 }

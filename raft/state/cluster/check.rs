@@ -33,6 +33,9 @@ pub struct CheckRows {
     /// Its result; `None` makes every member check the rows that it has after this entry.
     #[prost(message, optional, tag = "2")]
     pub result: Option<CheckRecord>,
+    /// Whether something at the proposer waits for the check, so that no member should pace it. It affects no row.
+    #[prost(bool, tag = "3")]
+    pub is_urgent: bool,
 }
 
 impl<R: Reader> Transaction<'_, R> {
@@ -42,7 +45,10 @@ impl<R: Reader> Transaction<'_, R> {
         };
         match command.result {
             Some(result) => self.rows.put(key::check(node), result.to_row()),
-            None => self.begins_check = true,
+            None => {
+                self.begins_check = true;
+                self.is_check_urgent |= command.is_urgent;
+            }
         }
         Outcome::Done
     }
@@ -101,7 +107,11 @@ mod tests {
     #[test]
     fn the_bytes_are_frozen() {
         let result = Some(CheckRecord { index: 7, hash: 9 });
-        let bytes = prost::Message::encode_to_vec(&CheckRows { node: 2, result });
+        let bytes = prost::Message::encode_to_vec(&CheckRows {
+            node: 2,
+            result,
+            is_urgent: false,
+        });
         assert_eq!(hex::encode(bytes), "0802120b0807110900000000000000");
     }
 }

@@ -166,6 +166,11 @@ pub trait Kv: Send + Sync + 'static {
     /// Makes all earlier writes survive a crash. After [`crate::Error::StoreFull`] the store remains usable.
     fn persist(&self) -> Result<()>;
 
+    /// Returns the free space that the store needs to drop its deleted rows, besides what it has taken already, bytes.
+    fn wanted_room_bytes(&self) -> u64 {
+        0
+    }
+
     /// Reads all files from the disk, past any cache, and verifies their checksums.
     fn scrub(&self) -> Result<()> {
         Ok(())

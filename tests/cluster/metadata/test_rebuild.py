@@ -177,9 +177,9 @@ def test_damage_in_a_part_of_the_log_that_the_startup_skips_is_found_and_replace
     node.start()
     node.wait_logged(f"{segment.name} is damaged")
 
-    # The segment is removed, or recycled under another name.
-    load(node.user, "put", bucket=BUCKET, size=0, connections=1, requests=3000)
     until(lambda: not segment.exists(), 120)
+    assert node.stop() == 0
     shutil.rmtree(node.data_dir / "meta")
-    node.restart()
+    node.start()
+    assert "restoring" not in node.log()
     node.check(objects)

@@ -21,6 +21,7 @@ use super::cleanup::remove_mirror;
 use super::renewal::{Protection, Renewal};
 use crate::consensus::recovery::checkpoint::{self, Checkpoint};
 use crate::consensus::recovery::encryption::{EntryEncryptor, find_key};
+use crate::consensus::recovery::pace::Urgency;
 use crate::consensus::recovery::rebuild::next_index;
 use crate::consensus::recovery::timeline::TimelineHistory;
 use crate::consensus::recovery::{is_unreadable, log_error, manifest};
@@ -382,6 +383,13 @@ impl Mirror {
             .claim(original.bytes, self.disk.metadata_reserve_bytes())
             .await;
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
+
+        // A mirror without a checkpoint protects nothing yet.
+        let urgency = if self.has_base.get() {
+            urgency
+        } else {
+            &Urgency::always()
+        };
         let copied = original.copy_to(directory, master_key, urgency).await;
         claim.settle().await;
         copied.inspect_err(|error| mirrors.source.request_check(error))

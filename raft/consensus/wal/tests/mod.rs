@@ -1,6 +1,6 @@
-use std::path::Path;
-
 mod summaries;
+
+use std::path::Path;
 
 use engine::buf::Buf;
 use engine::drives::Disk;

@@ -237,17 +237,12 @@ impl<R: Reader> Transaction<'_, R> {
         }
         let kind = event_kind(&change);
         let makes_private = version.grants != 0 && matches!(change, VersionChange::Grants(0));
-        if kind.changes_views()
-            && !makes_private
-            && let Some(refusal) = self.refuse_full_history(&bucket)
-        {
-            return Ok(refusal);
-        }
-        if kind.changes_views()
-            && !makes_private
-            && let Some(refusal) = self.refuse_history_over_quota(name, &bucket)
-        {
-            return Ok(refusal);
+        if kind.changes_views() && !makes_private {
+            let refusal = self.refuse_full_history(&bucket);
+            if let Some(refusal) = refusal.or_else(|| self.refuse_history_over_quota(name, &bucket))
+            {
+                return Ok(refusal);
+            }
         }
 
         let old_usage = Usage::of_version(name, &version);

@@ -48,6 +48,9 @@ pub struct Planner {
     running: Vec<Job>,
     /// During a sweep, no level above this one has rows from before the sweep.
     sweep_level: Option<usize>,
+    /// A job that is due, but does not fit on the disk.
+    postponed: Option<Job>,
+    is_postponement_known: bool,
 }
 
 impl Planner {
@@ -71,16 +74,35 @@ impl Planner {
             self.sweep_level = (level < LAST_LEVEL).then_some(level + 1);
         }
 
-        let claimed_bytes: u64 = self.running.iter().map(|job| job.size_bytes).sum();
+        let claimed_bytes = self.claimed_bytes();
         let fits = |job: &Job| {
             claimed_bytes + job.size_bytes + job.size_bytes.min(SPARE_BYTES) <= free_bytes
         };
 
-        let mut wanted = self.wanted_jobs(levels).into_iter();
-        let job =
-            wanted.find(|job| !self.is_busy(job.from, job.to) && (job.is_move || fits(job)))?;
-        self.running.push(job);
-        Some(job)
+        let mut wanted = self.wanted_jobs(levels);
+        wanted.retain(|job| !self.is_busy(job.from, job.to));
+        let job = wanted.iter().copied().find(|job| job.is_move || fits(job));
+        if self.running.is_empty() {
+            self.postponed = wanted
+                .iter()
+                .copied()
+                .find(|job| !job.is_move && !fits(job));
+        }
+
+        self.running.extend(job);
+        job
+    }
+
+    /// Returns the most space that the running jobs can take, bytes.
+    pub fn claimed_bytes(&self) -> u64 {
+        self.running.iter().map(|job| job.size_bytes).sum()
+    }
+
+    /// Returns a job that waits for space, unless the previous call has found one too.
+    pub fn newly_postponed(&mut self) -> Option<Job> {
+        let was_known =
+            std::mem::replace(&mut self.is_postponement_known, self.postponed.is_some());
+        if was_known { None } else { self.postponed }
     }
 
     /// Notes that a job has ended.

@@ -222,6 +222,13 @@ impl Kv for DiskKv {
         self.tree()?.persist()
     }
 
+    fn wanted_room_bytes(&self) -> u64 {
+        self.tree
+            .read()
+            .as_ref()
+            .map_or(0, |tree| tree.wanted_room_bytes())
+    }
+
     fn scrub(&self) -> Result<()> {
         self.tree()?.scrub()
     }

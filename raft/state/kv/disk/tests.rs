@@ -248,7 +248,7 @@ fn random_batches_read_back_while_flushes_and_merges_run_and_after_a_restart() {
             }
             assert_eq!(found.as_deref(), expected.get(&key).map(Vec::as_slice));
 
-            if hash % 3 == 0 {
+            if hash.is_multiple_of(3) {
                 expected.remove(&key);
                 batch.delete(key);
             } else {

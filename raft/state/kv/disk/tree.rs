@@ -8,7 +8,7 @@
 //! Index and filter blocks stay in memory only for level 0. In the other levels, which hold nearly all rows, these blocks are
 //! partitioned and share the block cache.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -88,6 +88,10 @@ struct State {
     changes: AtomicU64,
     /// See [`Garbage::written`].
     tombstones: AtomicU64,
+    /// See [`Kv::wanted_room_bytes`](crate::state::kv::Kv::wanted_room_bytes).
+    wanted_room_bytes: AtomicU64,
+    /// Whether the last flush of the flushing thread has failed.
+    lacks_space: AtomicBool,
     filter: MergeFilter,
     is_stopping: AtomicBool,
     files: Arc<Files>,
@@ -160,6 +164,8 @@ impl Tree {
             buffer_bytes: AtomicU64::new(write_buffer_bytes),
             changes: AtomicU64::new(0),
             tombstones: AtomicU64::new(tombstones::load_count(path)),
+            wanted_room_bytes: AtomicU64::new(0),
+            lacks_space: AtomicBool::new(false),
             filter,
             is_stopping: AtomicBool::new(false),
             files,
@@ -241,6 +247,10 @@ impl Tree {
     pub fn persist(&self) -> Result<()> {
         self.state.files.check()?;
         self.state.flush()
+    }
+
+    pub fn wanted_room_bytes(&self) -> u64 {
+        self.state.wanted_room_bytes.load(Ordering::Relaxed)
     }
 
     /// Reads all tables from the disk, and verifies their checksums.
@@ -338,10 +348,12 @@ impl State {
     }
 
     fn must_stall(&self) -> bool {
-        // Small buffers get more slack, so that deletes go on for a while on a full disk.
+        // While no buffer can be flushed, small ones get more slack, so that deletes go on for a while.
         let buffer_bytes = self.buffer_bytes_max;
-        let buffered_bytes_max =
-            (buffer_bytes * 5 / 2).max(6 * buffer_bytes.min(SMALL_BUFFER_BYTES));
+        let mut buffered_bytes_max = buffer_bytes * 5 / 2;
+        if self.lacks_space.load(Ordering::Relaxed) {
+            buffered_bytes_max = buffered_bytes_max.max(6 * buffer_bytes.min(SMALL_BUFFER_BYTES));
+        }
 
         let version = self.version();
         version.buffered_bytes() >= buffered_bytes_max
@@ -414,13 +426,33 @@ impl State {
         while self.is_running() {
             // The node's monitor reports a full disk.
             let is_done = self.flush_if_due(&mut activity).is_ok();
+            self.lacks_space.store(!is_done, Ordering::Relaxed);
             let has_old_versions = self.release_unused();
+            self.measure_wanted_room();
             park_timeout(if is_done && !has_old_versions {
                 TICK
             } else {
                 RETRY_PAUSE
             });
         }
+    }
+
+    /// The largest merge writes the whole tree again. The running merges, and the replaced tables that snapshots still use, have
+    /// taken a part of that room, and will return it.
+    fn measure_wanted_room(&self) {
+        let claimed_bytes = self.planner.lock().claimed_bytes();
+        let mut versions = self.retired.lock().clone();
+        versions.push(self.version());
+
+        let tables = versions.iter().flat_map(|version| version.tables());
+        let sizes: BTreeMap<u64, u64> = tables.map(|it| (it.id(), it.metadata.file_size)).collect();
+        let levels = &versions[versions.len() - 1].levels;
+        let size_bytes: u64 = levels.iter().map(|level| level.size_bytes).sum();
+        let replaced_bytes = sizes.values().sum::<u64>() - size_bytes;
+
+        let wanted_bytes = size_bytes.saturating_sub(claimed_bytes + replaced_bytes);
+        self.wanted_room_bytes
+            .store(wanted_bytes, Ordering::Relaxed);
     }
 
     fn flush_if_due(&self, activity: &mut Activity) -> Result<()> {
@@ -490,6 +522,14 @@ impl State {
             // A job publishes its version before it finishes, so this version has the results of all finished jobs.
             let mut planner = self.planner.lock();
             let job = planner.start(&self.version().levels, free_bytes);
+            if let Some(job) = planner.newly_postponed() {
+                tracing::warn!(
+                    "a merge of the metadata store waits for {} MiB of free space in {}: until then, deleted keys may \
+                     slow down listings",
+                    job.size_bytes.div_ceil(MIB),
+                    self.files.path().display()
+                );
+            }
             drop(planner);
             let Some(job) = job else {
                 park();

@@ -98,8 +98,14 @@ pub struct Version {
 impl Version {
     /// Captures the tree as it is now. `unflushed` are the buffers of the previous version that may not be in tables yet.
     pub fn capture(files: &Arc<Files>, unflushed: &[Arc<Memtable>]) -> Version {
-        let contents = files.tree.get_version_history_lock().latest_version();
-        let tables = files.tree.current_version();
+        // `lsm-tree` gives no access to the tables of `contents`, so make sure that no merge has come in between.
+        let (contents, tables) = loop {
+            let tables = files.tree.current_version();
+            let contents = files.tree.get_version_history_lock().latest_version();
+            if files.tree.current_version().id() == tables.id() {
+                break (contents, tables);
+            }
+        };
 
         let active = contents.active_memtable.clone();
         let sealed = unflushed
