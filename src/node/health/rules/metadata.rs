@@ -21,6 +21,7 @@ pub(super) fn check(
             "start all members, and run `hamster scrub`; if this lasts, see `hamster help recover`",
         );
     }
+
     if let Some(error) = &metadata.checkpoint_error {
         found.add(
             CheckKind::CheckpointFailing,
@@ -28,6 +29,7 @@ pub(super) fn check(
             "check the disk of its data directory, and its free space",
         );
     }
+
     if metadata.copies.len() < metadata.wanted_copies as usize {
         let next_step = match &metadata.master_key {
             Some(key) if !master_keys.contains(key) => {
@@ -45,6 +47,7 @@ pub(super) fn check(
             next_step,
         );
     }
+
     if let Some(drive) = metadata.stranded_copies.first() {
         found.add(
             CheckKind::MetadataCopies,
@@ -55,6 +58,7 @@ pub(super) fn check(
             "make room on that drive, and keep the previous master key until then",
         );
     }
+
     if metadata.rebuilds > 0 {
         found.add(
             CheckKind::MetadataRebuilt,
