@@ -509,10 +509,10 @@ impl DataDir {
             .values()
             .filter_map(|opened| opened.probe_count)
             .max();
-        // If the data directory has no count, begin above the counts of all drives. A count rises less than once a
-        // second, so the Unix time also exceeds the counts of missing drives.
-        let count = data_dir_count
-            .unwrap_or((engine::io::unix_ms() / 1000).max(highest_drive_count.unwrap_or(0)));
+        // If the data directory has no count, begin above the counts of all drives. Even restarts in a loop raise a
+        // count far less than once a millisecond, so the Unix time also exceeds the counts of missing drives.
+        let count =
+            data_dir_count.unwrap_or(engine::io::unix_ms().max(highest_drive_count.unwrap_or(0)));
 
         for (entry, presence) in matching.record.drives.iter_mut().zip(&matching.presence) {
             if *presence != Presence::Present && !entry.path.is_empty() {

@@ -586,11 +586,11 @@ fn a_data_directory_that_is_older_than_a_drive_is_refused() {
         .unwrap()
     };
     set("a", 3);
-    set("b", 1 << 40);
+    set("b", 1 << 50);
     fs::remove_file(machine.path("data/probe")).unwrap();
     assert_eq!(
         machine.open("").unwrap().probe_count,
-        (1 << 40) + 2,
+        (1 << 50) + 2,
         "the data directory has no count"
     );
     set("data", 10);
@@ -628,6 +628,22 @@ fn a_drive_that_is_newer_than_the_data_directory_is_refused_however_late_it_is_m
         machine.adopt("a b", "");
         assert_eq!(machine.start("shelf"), "1a 2shelf");
     }
+}
+
+/// Regression: the count began at the Unix time in seconds, and a few quick starts had taken the drive beyond that.
+#[test]
+fn a_drive_that_is_mounted_late_after_a_recovery_is_accepted_after_quick_restarts() {
+    let machine = Machine::with("a b");
+    for _ in 0..5 {
+        machine.start("");
+    }
+    // A real recovery takes longer than this.
+    std::thread::sleep(std::time::Duration::from_millis(20));
+
+    machine.adopt("a b", "a b");
+    machine.remount("b", "shelf");
+    assert_eq!(machine.start(""), "1a 2b?");
+    machine.add("shelf").unwrap();
 }
 
 #[test]
