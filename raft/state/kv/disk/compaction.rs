@@ -42,6 +42,13 @@ pub struct Job {
     is_part_of_sweep: bool,
 }
 
+impl Job {
+    /// Returns the free space without which the job does not start, bytes.
+    pub fn needed_bytes(&self) -> u64 {
+        self.size_bytes + self.size_bytes.min(SPARE_BYTES)
+    }
+}
+
 /// The running jobs, and the progress of a sweep.
 #[derive(Default)]
 pub struct Planner {
@@ -74,28 +81,18 @@ impl Planner {
             self.sweep_level = (level < LAST_LEVEL).then_some(level + 1);
         }
 
-        let claimed_bytes = self.claimed_bytes();
-        let fits = |job: &Job| {
-            claimed_bytes + job.size_bytes + job.size_bytes.min(SPARE_BYTES) <= free_bytes
-        };
+        let claimed_bytes: u64 = self.running.iter().map(|job| job.size_bytes).sum();
+        let fits = |job: &Job| claimed_bytes + job.needed_bytes() <= free_bytes;
 
         let mut wanted = self.wanted_jobs(levels);
         wanted.retain(|job| !self.is_busy(job.from, job.to));
         let job = wanted.iter().copied().find(|job| job.is_move || fits(job));
-        if self.running.is_empty() {
-            self.postponed = wanted
-                .iter()
-                .copied()
-                .find(|job| !job.is_move && !fits(job));
+        if self.running.is_empty() && job.is_none() {
+            self.postponed = wanted.first().copied();
         }
 
         self.running.extend(job);
         job
-    }
-
-    /// Returns the most space that the running jobs can take, bytes.
-    pub fn claimed_bytes(&self) -> u64 {
-        self.running.iter().map(|job| job.size_bytes).sum()
     }
 
     /// Returns a job that waits for space, unless the previous call has found one too.

@@ -212,6 +212,25 @@ fn an_idle_store_drops_the_tombstones_of_a_mass_delete() {
     assert_eq!(all(&kv.snapshot()).unwrap().len(), 30);
 }
 
+/// Regression: new objects could take the space that a sweep of tombstones needs, so deleting them freed no metadata.
+#[test]
+fn the_store_wants_room_to_write_all_its_tables_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
+    fill(&kv, 200, &[7; 1000]);
+    kv.persist().unwrap();
+
+    let table = directory.path().join("rows-1/tables/0");
+    let table_bytes = std::fs::metadata(table).unwrap().len();
+    wait_until(|| kv.wanted_room_bytes() >= table_bytes * 9 / 10);
+    assert!(kv.wanted_room_bytes() <= table_bytes);
+
+    // A merge has written half of its result, so only the other half still needs room.
+    let unfinished = vec![0; table_bytes as usize / 2];
+    std::fs::write(directory.path().join("rows-1/tables/999"), unfinished).unwrap();
+    wait_until(|| (table_bytes / 3..=table_bytes / 2 + 1).contains(&kv.wanted_room_bytes()));
+}
+
 #[test]
 fn a_damaged_block_does_not_delay_the_startup_and_is_found_without_a_read() {
     let directory = tempfile::tempdir().unwrap();

@@ -8,8 +8,8 @@
 //! Index and filter blocks stay in memory only for level 0. In the other levels, which hold nearly all rows, these blocks are
 //! partitioned and share the block cache.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{JoinHandle, Thread, park, park_timeout};
@@ -437,22 +437,24 @@ impl State {
         }
     }
 
-    /// The largest merge writes the whole tree again. The running merges, and the replaced tables that snapshots still use, have
-    /// taken a part of that room, and will return it.
+    /// The largest merge writes the whole tree again. The tables that the running merges have written so far, and the replaced
+    /// ones that snapshots still use, have taken a part of that room, and will return it.
     fn measure_wanted_room(&self) {
-        let claimed_bytes = self.planner.lock().claimed_bytes();
-        let mut versions = self.retired.lock().clone();
-        versions.push(self.version());
-
-        let tables = versions.iter().flat_map(|version| version.tables());
-        let sizes: BTreeMap<u64, u64> = tables.map(|it| (it.id(), it.metadata.file_size)).collect();
-        let levels = &versions[versions.len() - 1].levels;
+        let levels = self.version().levels;
         let size_bytes: u64 = levels.iter().map(|level| level.size_bytes).sum();
-        let replaced_bytes = sizes.values().sum::<u64>() - size_bytes;
 
-        let wanted_bytes = size_bytes.saturating_sub(claimed_bytes + replaced_bytes);
+        // A file that cannot be examined, usually because it has just been removed, only leaves more room wanted.
+        let paths = engine::io::read_dir(&self.tables_directory()).unwrap_or_default();
+        let files = paths.iter().filter_map(|path| path.metadata().ok());
+        let stored_bytes: u64 = files.map(|file| file.len()).sum();
+
+        let taken_bytes = stored_bytes.saturating_sub(size_bytes);
         self.wanted_room_bytes
-            .store(wanted_bytes, Ordering::Relaxed);
+            .store(size_bytes.saturating_sub(taken_bytes), Ordering::Relaxed);
+    }
+
+    fn tables_directory(&self) -> PathBuf {
+        self.files.path().join("tables")
     }
 
     fn flush_if_due(&self, activity: &mut Activity) -> Result<()> {
@@ -526,7 +528,7 @@ impl State {
                 tracing::warn!(
                     "a merge of the metadata store waits for {} MiB of free space in {}: until then, deleted keys may \
                      slow down listings",
-                    job.size_bytes.div_ceil(MIB),
+                    job.needed_bytes().div_ceil(MIB),
                     self.files.path().display()
                 );
             }
@@ -631,5 +633,39 @@ impl State {
             drop(table);
             park_timeout(began.elapsed() * VERIFICATION_PAUSE_FACTOR);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::kv::Reader;
+
+    /// Regression: `lsm-tree` held this lock for seconds while it chose a merge among thousands of tables, and every read waited.
+    #[test]
+    fn reads_and_writes_go_on_while_a_merge_holds_the_lock_of_the_tables() {
+        let directory = tempfile::tempdir().unwrap();
+        let cache = Arc::new(Cache::with_capacity_bytes(MIB));
+        let tree = Arc::new(Tree::open(directory.path(), cache, MIB).unwrap());
+        let put = |tree: &Tree, key: &[u8]| {
+            let mut batch = Batch::default();
+            batch.put(key, b"value");
+            tree.write(batch).unwrap();
+        };
+        put(&tree, b"flushed");
+        tree.persist().unwrap();
+
+        let _lock = tree.state.files.tree.get_version_history_lock();
+        let (sender, found) = std::sync::mpsc::channel();
+        let user = tree.clone();
+        let work = move || {
+            put(&user, b"new");
+            let rows = user.snapshot();
+            let has_row = |key: &[u8]| rows.get(key).unwrap().is_some();
+            sender.send(has_row(b"flushed") && has_row(b"new")).unwrap();
+        };
+        engine::io::spawn_thread("user", work).unwrap();
+
+        assert_eq!(found.recv_timeout(Duration::from_secs(60)), Ok(true));
     }
 }
