@@ -86,6 +86,11 @@ impl Batching {
         self.changed_at.set(ended);
 
         let is_slow = duration > self.fastest_commit.get() + QUEUEING_MAX;
+        if is_slow && self.blobs_per_permit.get() == 1 {
+            // The smallest batches are not the cause. The leader may have moved away, so measure the fastest commit anew.
+            self.fastest_commit.set(duration);
+        }
+
         self.blobs_per_permit.update(|blobs| {
             let changed = if is_slow { blobs / 2 } else { blobs + 1 };
             changed.clamp(1, BLOBS_PER_PERMIT_MAX)
@@ -127,5 +132,17 @@ mod tests {
             commit(&batching, 1000, 30);
         }
         assert_eq!(count(&batching, &[100; 256]), 64);
+    }
+
+    /// Regression: once the leader had moved to a distant zone, the batches stayed small for good.
+    #[test]
+    fn batches_grow_again_if_commits_stay_slow_whatever_their_size() {
+        let batching = Batching::default();
+        commit(&batching, 0, 2);
+
+        for round in 1..20 {
+            commit(&batching, 100 * round, 30);
+        }
+        assert_eq!(count(&batching, &[100; 256]), 128);
     }
 }
