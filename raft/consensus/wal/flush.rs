@@ -13,7 +13,7 @@ use engine::limits::FILE_CHECK_INTERVAL;
 use smallvec::SmallVec;
 
 use super::record::LogRecord;
-use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
+use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment, Verification};
 use super::{MAX_BATCH_BYTES, Queued, RecordLocation, Waiter, Wal, summary};
 use crate::consensus::types::LogId;
 
@@ -263,9 +263,11 @@ impl Wal {
             let state = self.0.state.borrow();
             let end = state.position + align_up(bytes as u64);
             let active = state.segments.back();
-            // An erasure leaves an old segment early, but makes no write wait for the next one.
-            let is_left =
-                |active: &Segment| state.erasure.is_old(active.id) && state.next.is_some();
+            // A segment that is being erased or is damaged is left early, so that it can be purged. No write waits for that.
+            let is_left = |active: &Segment| {
+                let is_damaged = active.verification == Verification::Failed;
+                (is_damaged || state.erasure.is_old(active.id)) && state.next.is_some()
+            };
             active.is_some_and(|active| end <= active.bytes && !is_left(active))
         };
         if fits {
@@ -320,6 +322,7 @@ impl Wal {
         spawn(async move {
             let result = wal.prepare().await;
             wal.0.preparing.set(false);
+            let has_succeeded = result.is_ok();
             let was_full = wal.0.disk_full.replace(false);
             match result {
                 // Space may be freed later; `make_room` retries.
@@ -342,6 +345,11 @@ impl Wal {
                 Ok(()) => {}
             }
             wal.0.prepared.notify();
+
+            // A purge may have left a surplus segment meanwhile.
+            if has_succeeded {
+                wal.prepare_next();
+            }
         });
     }
 

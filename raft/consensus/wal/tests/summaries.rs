@@ -29,3 +29,22 @@ fn a_startup_skips_summarised_segments_and_their_damage_is_found_later() {
         assert!(open(directory).await.is_err());
     });
 }
+
+/// Regression: the active segment cannot be purged, so each checkpoint that was to replace it asked for another.
+#[test]
+fn the_log_leaves_an_active_segment_that_cannot_be_read_back() {
+    in_directory(async |directory| {
+        let wal = reopen(directory).await;
+        append(&wal, [entry(0, 100), entry(1, 100)]).await;
+        while wal.0.preparing.get() {
+            engine::io::sleep(std::time::Duration::from_millis(1)).await;
+        }
+
+        wal.note_damage(1, &io::ErrorKind::InvalidData.into()).await;
+        append(&wal, [entry(2, 100)]).await;
+        assert_eq!(wal.last_damaged_index(), Some(1));
+
+        wal.purge(log_id(1, 1, 1)).await.unwrap();
+        assert_eq!(wal.last_damaged_index(), None);
+    });
+}
