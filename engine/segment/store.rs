@@ -738,6 +738,8 @@ async fn reclaim_loop(shared: Rc<SharedStore>) {
             match reclaimed {
                 Ok(true) => failures = 0,
                 Ok(false) => break,
+                // Closing the store interrupts a compaction, which the next startup takes up again.
+                Err(_) if !is_open(&shared) => break,
                 Err(error) => {
                     tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
                     failures += 1;
