@@ -124,6 +124,9 @@ tests:
       - {series: 'hamster_disk_reserve_bytes{instance="a"}', values: '268435456x120'}
       - {series: 'hamster_disk_available_bytes{instance="b"}', values: '268435455x120'}
       - {series: 'hamster_disk_reserve_bytes{instance="b"}', values: '268435456x120'}
+      # A large store has a large reserve, and 2 GB above it are not full.
+      - {series: 'hamster_disk_available_bytes{instance="c"}', values: '21e9x120'}
+      - {series: 'hamster_disk_reserve_bytes{instance="c"}', values: '19e9x120'}
       - {series: 'hamster_raft_last_log_index{instance="a"}', values: '0+6000x120'}
       - {series: 'hamster_raft_applied_index{instance="a"}', values: '0+5000x120'}
       - {series: 'hamster_commit_duration_seconds_bucket{instance="a",core="0",le="0.25"}', values: '0+90x120'}

@@ -175,7 +175,7 @@ groups:
           summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its space left"
           runbook_url: docs/reference/alerts.md#hamsterdrivealmostfull
       - alert: HamsterDiskFull
-        expr: hamster_disk_available_bytes < 1.25 * hamster_disk_reserve_bytes
+        expr: hamster_disk_available_bytes < hamster_disk_reserve_bytes + clamp_max(hamster_disk_reserve_bytes / 4, 64 * 1024 * 1024)
         for: 1m
         labels: {severity: critical}
         annotations:

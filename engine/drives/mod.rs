@@ -417,8 +417,8 @@ impl NodeDrives {
 
     /// Sets the room that new objects leave for a checkpoint and for a merge of the store on the disk of the data directory, in
     /// addition to [`Disk::metadata_reserve_bytes`].
-    pub fn set_checkpoint_bytes(&self, bytes: u64) {
-        self.system.checkpoint.store(bytes, Ordering::Relaxed);
+    pub fn set_metadata_room_bytes(&self, bytes: u64) {
+        self.system.metadata_room.store(bytes, Ordering::Relaxed);
     }
 
     /// Whether the cluster admits no more metadata, as [`ClusterView::check_metadata_space`] has last found.

@@ -48,8 +48,8 @@ pub struct Disk {
     /// The free bytes at the last measurement; `u64::MAX` before the first, and if it failed.
     free: AtomicU64,
     total: AtomicU64,
-    /// The bytes that new objects must leave for a checkpoint of the metadata.
-    pub(super) checkpoint: AtomicU64,
+    /// The bytes that new objects must leave for a checkpoint of the metadata and for a merge of its store.
+    pub(super) metadata_room: AtomicU64,
     /// The sums of [`StoreUsage`].
     live: AtomicU64,
     reusable: AtomicU64,
@@ -89,7 +89,7 @@ impl Disk {
             claimed: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
             total: AtomicU64::new(0),
-            checkpoint: AtomicU64::new(0),
+            metadata_room: AtomicU64::new(0),
             live: AtomicU64::new(0),
             reusable: AtomicU64::new(0),
             index: AtomicU64::new(0),
@@ -238,7 +238,14 @@ impl Disk {
     pub(super) fn bytes_above_metadata_reserve(&self) -> u64 {
         let free = self.free.load(Ordering::Relaxed);
         free.saturating_sub(self.metadata_reserve_bytes())
-            .saturating_sub(self.checkpoint.load(Ordering::Relaxed))
+            .saturating_sub(self.metadata_room.load(Ordering::Relaxed))
+    }
+
+    /// For the disk of the data directory: returns the free bytes below which the node refuses new objects.
+    pub fn data_dir_reserve_bytes(&self) -> u64 {
+        let room_bytes = self.metadata_room.load(Ordering::Relaxed);
+        self.reserve_bytes()
+            .max(self.metadata_reserve_bytes() + room_bytes)
     }
 
     /// For the disk of the data directory: whether it is too full for the metadata of new objects.
@@ -360,7 +367,8 @@ mod tests {
             });
         let drives = NodeDrives::new(1, 1, system, configs.collect());
         for (checkpoint, rooms) in [(2 * GIB, [GIB, 9 * GIB]), (3 * GIB, [0, 0])] {
-            drives.set_checkpoint_bytes(checkpoint);
+            drives.set_metadata_room_bytes(checkpoint);
+            assert!(drives.system.data_dir_reserve_bytes() > checkpoint);
             for (drive, room) in drives.all().zip(rooms) {
                 let status = drives.status(drive);
                 assert_eq!(status.room_bytes, Some(room));

@@ -228,7 +228,7 @@ impl Checker {
             .map_or(0, |newest| newest.bytes);
         let merge_bytes = self.rebuilder.applier.wanted_room_bytes();
         self.drives
-            .set_checkpoint_bytes(checkpoint_bytes + merge_bytes);
+            .set_metadata_room_bytes(checkpoint_bytes + merge_bytes);
     }
 
     /// Summarises each segment of the log once it is sealed, and reads those that the startup has skipped, until Raft stops.

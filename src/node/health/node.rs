@@ -14,7 +14,8 @@ use crate::telemetry::metrics::Readiness;
 use crate::text::bytes;
 
 /// The next step while the disk of a data directory is full.
-pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk";
+pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk. It must keep \
+     free up to 256 MiB, plus the size of the metadata store and of one checkpoint";
 
 /// How far a node is between its start and its exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

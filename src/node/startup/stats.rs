@@ -151,7 +151,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
 fn system(disk: &engine::drives::Disk) -> SystemStats {
     SystemStats {
         disk_available_bytes: disk.free_bytes(),
-        disk_reserve_bytes: disk.reserve_bytes(),
+        disk_reserve_bytes: disk.data_dir_reserve_bytes(),
         disk_fault: disk.fault(),
         memory_bytes: resident_bytes(),
     }
