@@ -620,8 +620,10 @@ impl<K: Kv> ApplyThread<K> {
                     update.outcomes.push((id, outcome));
                 }
             }
+            if transaction.is_check_urgent {
+                self.progress.durability.lock().is_check_awaited = true;
+            }
             if transaction.begins_check {
-                self.progress.durability.lock().is_check_awaited |= transaction.is_check_urgent;
                 return Ok((transaction.finish(), Some(position + 1)));
             }
         }

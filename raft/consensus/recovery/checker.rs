@@ -208,15 +208,22 @@ impl Checker {
         let newest_index = self.newest().map_or(0, |newest| newest.last.index);
         let is_awaited = {
             let shared = self.signals().lock();
-            shared.trust != Trust::Sound || newest_index < shared.wanted_checkpoint
+            shared.trust == Trust::Unchecked || newest_index < shared.wanted_checkpoint
         };
+        is_awaited || self.is_in_trouble()
+    }
 
+    /// Whether this node cannot wait for members that pace their checks. A node that has only just joined can.
+    fn is_in_trouble(&self) -> bool {
         let is_loaded = self.state.loaded_at.get().is_some();
-        is_awaited
+        self.signals().has_failed_check()
             || self.rebuilder.applier.damage().is_some()
-            || self.raft.wal.stats().disk_full
-            || self.raft.wal.last_damaged_index().is_some()
+            || self.must_purge_log()
             || (is_loaded && self.log_growth() >= URGENT_GROWTH)
+    }
+
+    fn must_purge_log(&self) -> bool {
+        self.raft.wal.stats().disk_full || self.raft.wal.last_damaged_index().is_some()
     }
 
     /// Keeps new data out of the room for the next checkpoint, and for the store's largest merge.
@@ -412,7 +419,7 @@ impl Checker {
     /// Returns whether the command was committed in time.
     async fn propose(&self, result: Option<CheckRecord>) -> bool {
         let node = self.raft.id as u32;
-        let is_urgent = self.is_urgent_here();
+        let is_urgent = self.is_in_trouble();
         let check = CheckRows {
             node,
             result,
@@ -462,11 +469,18 @@ impl Checker {
         engine::reach!("checkpoint-begun");
 
         // Recount and hash the rows, and compare the hash with those of the other members.
+        let urgency = &self.signals().urgency;
+        let was_urgent = urgency.is_urgent();
         let pass = self.export(rows).await?;
+        let mut paced_duration = began.elapsed();
+        if was_urgent || urgency.is_urgent() {
+            paced_duration *= CHECKPOINT_PAUSE_FACTOR + 1;
+        }
+
         let index = pass.exported.applied.last_index();
         let hash = pass.exported.hash.as_ref().ok().copied();
         let agreement = match participants {
-            Participants::AllMembers => self.compare(index, hash, began.elapsed()).await?,
+            Participants::AllMembers => self.compare(index, hash, paced_duration).await?,
             Participants::ThisNode if self.can_compare() => Agreement::Unopposed,
             Participants::ThisNode => Agreement::Confirmed,
         };
@@ -595,19 +609,21 @@ impl Checker {
         pass.await
     }
 
-    /// Commits this node's hash, and waits for those of the others in proportion to the `duration` of its own pass.
+    /// Commits this node's hash, and waits for those of the others. `paced_duration` is the time that this node's pass takes when it
+    /// is paced, as theirs may be.
     async fn compare(
         &self,
         index: u64,
         hash: Option<u64>,
-        duration: Duration,
+        paced_duration: Duration,
     ) -> Result<Agreement> {
         if let Some(hash) = hash {
             self.propose(Some(CheckRecord { index, hash })).await;
         }
 
-        // The others may have paced their passes, and may have had to finish an earlier checkpoint first.
-        let deadline = now() + 2 * (COMMAND_TIMEOUT + duration * (CHECKPOINT_PAUSE_FACTOR + 1));
+        // The others may have had to finish an earlier checkpoint first.
+        let began = now();
+        let deadline = began + 2 * (COMMAND_TIMEOUT + paced_duration);
         loop {
             let members = self.other_members();
             let read = self.readers.read(move |view| {
@@ -626,7 +642,13 @@ impl Checker {
             let have_all_reported = records
                 .iter()
                 .all(|record| record.is_some_and(|record| record.index >= index));
-            if has_majority || have_all_reported || now() >= deadline {
+
+            // Silence would end with the same result, and the log cannot wait for that.
+            let gives_up_early = agreement == Agreement::Unopposed
+                && began.elapsed() >= 2 * COMMAND_TIMEOUT
+                && self.must_purge_log()
+                && !self.signals().has_failed_check();
+            if has_majority || have_all_reported || gives_up_early || now() >= deadline {
                 return Ok(agreement);
             }
             sleep(POLL_INTERVAL).await;

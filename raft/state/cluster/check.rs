@@ -45,11 +45,9 @@ impl<R: Reader> Transaction<'_, R> {
         };
         match command.result {
             Some(result) => self.rows.put(key::check(node), result.to_row()),
-            None => {
-                self.begins_check = true;
-                self.is_check_urgent |= command.is_urgent;
-            }
+            None => self.begins_check = true,
         }
+        self.is_check_urgent |= command.is_urgent;
         Outcome::Done
     }
 }
