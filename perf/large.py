@@ -162,9 +162,10 @@ def lone_puts(node, seconds):
 
 def latencies(reports):
     medians_ms = sorted(report["p50_ms"] for report in reports)
-    failed = sum(sum(report["errors"].values()) for report in reports)
+    errors = sum((collections.Counter(report["errors"]) for report in reports), collections.Counter())
+    failed = ", ".join(f"{count} with {cause}" for cause, count in errors.items()) or "none"
     worst_ms = max(report["p99_ms"] for report in reports)
-    return f"median {medians_ms[len(medians_ms) // 2]:.1f} ms, worst p99 {worst_ms:,.0f} ms, {failed} failed"
+    return f"median {medians_ms[len(medians_ms) // 2]:.1f} ms, worst p99 {worst_ms:,.0f} ms, failed: {failed}"
 
 
 def cost_of_checkpoint(node, objects):
