@@ -638,7 +638,7 @@ fn a_drive_that_is_mounted_late_after_a_recovery_is_accepted_after_quick_restart
         machine.start("");
     }
     // A real recovery takes longer than this.
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    std::thread::park_timeout(std::time::Duration::from_millis(20));
 
     machine.adopt("a b", "a b");
     machine.remount("b", "shelf");
