@@ -589,6 +589,7 @@ impl<K: Kv> ApplyThread<K> {
                 let Some(outcome) = transaction.apply(command, &mut changes)? else {
                     continue;
                 };
+
                 for change in &changes {
                     if let Change::Settings(settings) = change {
                         self.generation.check_and_record(settings)?;
@@ -599,6 +600,7 @@ impl<K: Kv> ApplyThread<K> {
                         self.progress.durability.lock().encryption = Some(*encryption);
                     }
                 }
+
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.
                 if matches!(outcome, Outcome::Stale(_)) {
                     debug_assert!(changes.is_empty(), "a stale command changes nothing");
@@ -607,6 +609,7 @@ impl<K: Kv> ApplyThread<K> {
                         self.drives.arrivals.remove(shard.drive, shard.stored_as);
                     }
                 }
+
                 // This node reclaims only the blobs of which it holds a shard.
                 changes.retain(|change| match change {
                     Change::Reclaim(released) => released.blob.is_held_by(self.drives.node),
@@ -620,6 +623,7 @@ impl<K: Kv> ApplyThread<K> {
                     update.outcomes.push((id, outcome));
                 }
             }
+
             if transaction.is_check_urgent {
                 self.progress.durability.lock().is_check_awaited = true;
             }

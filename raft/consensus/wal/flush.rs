@@ -273,6 +273,7 @@ impl Wal {
         if fits {
             return Ok(false);
         }
+
         let mut waited = false;
         let blank = loop {
             let blank = self.usable()?.next.take();
@@ -291,6 +292,7 @@ impl Wal {
                 sleep(DISK_FULL_PAUSE).await;
             }
         };
+
         {
             let mut state = self.0.state.borrow_mut();
             engine::reach!("wal-segment-switched", !state.segments.is_empty());
