@@ -454,7 +454,7 @@ impl State {
     }
 
     fn tables_directory(&self) -> PathBuf {
-        self.files.path().join("tables")
+        self.files.tree.tree_config().path.join("tables")
     }
 
     fn flush_if_due(&self, activity: &mut Activity) -> Result<()> {
@@ -600,8 +600,7 @@ impl State {
         let in_use: BTreeSet<&Path> = tables.map(|table| table.path.as_path()).collect();
 
         let failed = |error| self.files.failed(io_error(error));
-        let directory = self.files.tree.tree_config().path.join("tables");
-        for path in engine::io::read_dir(&directory).map_err(failed)? {
+        for path in engine::io::read_dir(&self.tables_directory()).map_err(failed)? {
             if !in_use.contains(path.as_path())
                 && let Err(error) = std::fs::remove_file(&path)
                 && error.kind() != std::io::ErrorKind::NotFound
