@@ -253,6 +253,12 @@ impl Disk {
         self.bytes_above_metadata_reserve() == 0
     }
 
+    /// For the disk of the data directory: whether the node should free what its metadata can spare, so that it need not refuse new
+    /// objects. The margin lasts for the writes during one paced checkpoint.
+    pub fn is_near_metadata_reserve(&self) -> bool {
+        self.bytes_above_metadata_reserve() < self.metadata_room.load(Ordering::Relaxed) / 2
+    }
+
     /// Makes the disk count as one of this class whatever the kernel says, or ends that.
     pub fn declare_class(&self, class: Option<DriveClass>) {
         self.declared_class.store(class);

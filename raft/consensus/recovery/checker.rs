@@ -5,6 +5,9 @@
 //!
 //! A check is [paced](super::pace) unless it is urgent.
 //!
+//! The node keeps a spare checkpoint, and the log since that checkpoint. It gives both up, and writes the next checkpoint early, before
+//! its disk becomes so full that it would refuse new objects.
+//!
 //! | result | first time | after a rebuild |
 //! |---|---|---|
 //! | the recount holds, and the others agree or are silent | save the checkpoint | the same |
@@ -87,6 +90,8 @@ pub struct CheckerState {
     rested_at: Cell<Instant>,
     /// Whether a rebuild was tried since the rows last passed a check.
     has_tried_rebuild: Cell<bool>,
+    /// The checkpoint that is being written.
+    draft: RefCell<Option<Spool>>,
     stats: RefCell<DurabilityStats>,
 }
 
@@ -166,6 +171,7 @@ impl Checker {
             [.., newest] if log.disk_full => newest.last.index,
             [.., newest] if self.raft.wal.last_damaged_index().is_some() => newest.last.index,
             _ if may_roll_back && log.segments <= ROLLBACK_SEGMENTS => 0,
+            [.., newest] if self.drives.system.is_near_metadata_reserve() => newest.last.index,
             [older, _] => older.last.index,
             _ => 0,
         }
@@ -188,7 +194,9 @@ impl Checker {
                 Err(error) => self.note_failure(&error, began),
             }
 
+            self.state.draft.take();
             self.end_hurry();
+            self.make_room().await;
             sleep(DURABILITY_INTERVAL).await;
         }
     }
@@ -198,7 +206,7 @@ impl Checker {
         while self.raft.is_running() {
             let is_urgent = self.is_urgent_here() || self.signals().lock().is_check_awaited;
             self.signals().urgency.set(is_urgent);
-            self.reserve_room();
+            self.reserve_room().await;
             sleep(DURABILITY_INTERVAL).await;
         }
     }
@@ -219,6 +227,7 @@ impl Checker {
         self.signals().has_failed_check()
             || self.rebuilder.applier.damage().is_some()
             || self.must_purge_log()
+            || (self.drives.system.lacks_metadata_space() && self.would_free_room())
             || (is_loaded && self.log_growth() >= URGENT_GROWTH)
     }
 
@@ -226,16 +235,60 @@ impl Checker {
         self.raft.wal.stats().disk_full || self.raft.wal.last_damaged_index().is_some()
     }
 
+    /// Whether a new checkpoint would let the log shrink by more than that checkpoint takes.
+    fn would_free_room(&self) -> bool {
+        let Some(newest) = self.newest() else {
+            return false;
+        };
+
+        // The log cannot give up its active segment.
+        let wal = &self.raft.wal;
+        wal.bytes_after(newest.last.index) > newest.bytes + wal.config().max_segment_bytes()
+    }
+
+    /// Returns the size of the newest checkpoint, which is the estimate for the next one.
+    fn checkpoint_bytes(&self) -> u64 {
+        let checkpoints = self.checkpoints.borrow();
+        checkpoints.last().map_or(0, |newest| newest.bytes)
+    }
+
     /// Keeps new data out of the room for the next checkpoint, and for the store's largest merge.
-    fn reserve_room(&self) {
-        let checkpoint_bytes = self
-            .checkpoints
-            .borrow()
-            .last()
-            .map_or(0, |newest| newest.bytes);
+    async fn reserve_room(&self) {
+        // What a checkpoint in progress has written is already missing from the free bytes.
+        let draft = self.state.draft.borrow().clone();
+        let written_bytes = match draft {
+            // After an error all room stays reserved, and the writer reports the fault of the disk.
+            Some(draft) => draft.len().await.unwrap_or(0),
+            None => 0,
+        };
+
+        let checkpoint_bytes = self.checkpoint_bytes().saturating_sub(written_bytes);
         let merge_bytes = self.rebuilder.applier.wanted_room_bytes();
         self.drives
             .set_metadata_room_bytes(checkpoint_bytes + merge_bytes);
+    }
+
+    /// Removes the spare checkpoint if new objects will soon need its room.
+    async fn make_room(&self) {
+        let has_spare = self.checkpoints.borrow().len() > 1 && self.newest().is_some();
+        if !has_spare || !self.drives.system.is_near_metadata_reserve() {
+            return;
+        }
+
+        let _no_rebuild = self.rebuilder.lock.acquire(1).await;
+        if let Err(error) = self.remove_spare().await {
+            tracing::error!(%error, "cannot remove the older checkpoint of the metadata");
+        }
+    }
+
+    /// Removes all checkpoints but the newest one that the log continues.
+    async fn remove_spare(&self) -> io::Result<()> {
+        let mut kept = self.checkpoints.borrow().clone();
+        kept.retain(|checkpoint| self.raft.wal.continues(Some(checkpoint.last)));
+        kept.drain(..kept.len().saturating_sub(1));
+
+        self.checkpoints.replace(kept.clone());
+        checkpoint::retain(self.directory(), &kept).await
     }
 
     /// Summarises each segment of the log once it is sealed, and reads those that the startup has skipped, until Raft stops.
@@ -308,7 +361,7 @@ impl Checker {
         }
 
         if let Some(newest) = self.newest() {
-            self.reserve_room();
+            self.reserve_room().await;
             let mut stats = self.state.stats.borrow_mut();
             stats.checked_ms = Some(newest.description.taken_ms);
             stats.scrub_request = newest.scrub_request;
@@ -366,7 +419,8 @@ impl Checker {
         let log = self.raft.wal.stats();
         let is_full = log.disk_full && log.segments > 1;
         engine::reach!("early-snapshot", is_full);
-        is_full || self.log_growth() >= 1.0
+        let is_in_the_way = self.drives.system.is_near_metadata_reserve() && self.would_free_room();
+        is_full || is_in_the_way || self.log_growth() >= 1.0
     }
 
     /// Returns the length of the log after the newest checkpoint, as a multiple of the length at which the next one is due.
@@ -531,6 +585,8 @@ impl Checker {
             }
         }
 
+        self.state.draft.take();
+
         // A scrub also reads the store's files.
         let answered_request = self.state.stats.borrow().scrub_request;
         if pass.scrub_request > answered_request {
@@ -554,27 +610,19 @@ impl Checker {
 
     /// Creates the file of a checkpoint, if the disk has room for one.
     async fn create_file(&self) -> io::Result<Spool> {
-        let wal = &self.raft.wal;
-        let mut kept = self.checkpoints.borrow().clone();
-        kept.retain(|checkpoint| wal.continues(Some(checkpoint.last)));
-        let bytes = self
-            .checkpoints
-            .borrow()
-            .last()
-            .map_or(0, |newest| newest.bytes);
+        let bytes = self.checkpoint_bytes();
         let needed = bytes + bytes.min(self.drives.system.metadata_store_reserve_bytes());
 
         if self.drives.system.measure().await < needed {
-            // The older checkpoint is only a spare.
-            kept.drain(..kept.len().saturating_sub(1));
-            checkpoint::retain(self.directory(), &kept).await?;
-            self.checkpoints.replace(kept);
+            self.remove_spare().await?;
             if self.drives.system.measure().await < needed {
                 return Err(io::ErrorKind::StorageFull.into());
             }
         }
 
-        Spool::create(self.directory()).await
+        let file = Spool::create(self.directory()).await?;
+        self.state.draft.replace(Some(file.clone()));
+        Ok(file)
     }
 
     /// Reads all rows. They are checked even if no checkpoint can be written.
@@ -686,7 +734,7 @@ impl Checker {
             .rfind(|old| old.last.index < index && wal.continues(Some(old.last)));
         let kept = Vec::from_iter(older.into_iter().chain([new]));
         self.checkpoints.replace(kept.clone());
-        self.reserve_room();
+        self.reserve_room().await;
         checkpoint::retain(self.directory(), &kept).await?;
 
         // Let Raft take a snapshot, after which it can purge the log.

@@ -1,6 +1,7 @@
 """A full disk under the data directory stops new objects, but not reads, deletes or restarts."""
 
 import os
+import shutil
 
 import pytest
 from botocore.exceptions import ClientError
@@ -9,6 +10,7 @@ from support.clients.access import new_key, outcome, policy, session, statement
 from support.clients.generator import load
 from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, until
+from support.nodes.server import temp_dir
 
 pytestmark = pytest.mark.root
 
@@ -52,6 +54,37 @@ def test_a_single_node_refuses_new_objects_and_restarts_without_a_free_byte(lab,
     ballast.unlink()
     node.shows(lambda status: status["data"]["accepts_writes"])
     node.check(objects | node.fill("later", 3, 300_000))
+
+
+def test_a_node_frees_its_spare_checkpoint_and_its_log_rather_than_refuse_new_objects(lab):
+    """Regression: it freed them only once the log itself could not grow, long after it had begun to refuse objects."""
+    point = disk.mounted(1200)
+    node = lab.node(data_dir=point / "data", drives=0)
+    node.log_path = point.parent / "node.log"
+    node.drives.append(temp_dir("drive"))
+    node.start()
+    node.set_up()
+    objects = node.fill("k", 10, 5000)
+
+    def checkpoints():
+        return sorted(node.data_dir.glob("raft/*.checkpoint"))
+
+    for _ in range(2):
+        load(node.user, "put", bucket=BUCKET, size=0, long_keys="true", keys=200_000, requests=200_000, connections=256)
+        node.does("scrub")
+    assert len(checkpoints()) == 2
+
+    # Leave the log's own reserve, but not the room for a further checkpoint.
+    disk.fill(point, 128 * MIB + checkpoints()[-1].stat().st_size // 2)
+    until(lambda: len(checkpoints()) == 1)
+    node.shows(lambda status: status["data"]["accepts_writes"])
+    objects |= node.fill("later", 3, 5000)
+
+    # The remaining checkpoint and log can still rebuild the store.
+    node.kill()
+    shutil.rmtree(node.data_dir / "meta")
+    node.start()
+    node.check(objects)
 
 
 def test_a_cluster_writes_round_one_full_member_and_refuses_when_most_are_full(lab):
