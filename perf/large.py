@@ -286,7 +286,7 @@ def main():
     options.add_argument("directory", type=pathlib.Path)
     options.add_argument("--objects", type=int, default=100 * MILLION)
     options.add_argument("--minutes", type=float, default=100, help="the longest time for the fill, in all runs")
-    options.add_argument("--memory", default="4GiB")
+    options.add_argument("--memory", default="8GiB")
     args = options.parse_args()
     args.directory = args.directory.absolute()
     args.directory.mkdir(exist_ok=True)
