@@ -187,8 +187,11 @@ pub const LOG_SEGMENT_BYTES: u64 = if cfg!(sim) { 2 << 20 } else { 64 << 20 };
 pub const EXTENT_SEGMENT_BYTES: u64 = if cfg!(sim) { 8 << 20 } else { 1 << 30 };
 /// Largest step in which an extent segment grows, bytes.
 pub const EXTENT_GROWTH_BYTES: u64 = EXTENT_BYTES;
-/// Size of one write when a segment is zero-filled ahead of use, bytes.
-pub const ZERO_FILL_BYTES: usize = 1 << 20;
+/// Size of one write when a segment is zero-filled ahead of use, bytes. Each step of a client's write may wait for one of these at
+/// the disk. With 1 MiB, a lone PUT took 4.5 ms meanwhile, instead of 0.5 ms.
+pub const ZERO_FILL_BYTES: usize = 256 << 10;
+/// Size of one read or write of a segment's footer, or of a summary, bytes.
+pub const FOOTER_PIECE_BYTES: usize = 1 << 20;
 /// New log segments are not zero-filled while group commits have at least this average size, bytes.
 pub const LARGE_BATCH_BYTES: u64 = if cfg!(sim) { 16 << 10 } else { 64 << 10 };
 /// The size from which a summary of log segments is left as it is, bytes. A hard drive reads it in the time of three seeks.

@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::format::{FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, encode_entries};
 use crate::hash::crc32c;
 use crate::io::{self, Event, File, Semaphore};
-use crate::limits::{FIRST_GROWTH_BYTES, MAX_QUEUED_BYTES, ZERO_FILL_BYTES};
+use crate::limits::{FIRST_GROWTH_BYTES, FOOTER_PIECE_BYTES, MAX_QUEUED_BYTES};
 
 /// Maximum number of background tasks that touch files: more than there are segments to sync, seal or prepare at once.
 const MAX_TASKS: usize = 1024;
@@ -530,7 +530,7 @@ pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
 pub(super) async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<()> {
     let encoded = encode_entries(&full.entries);
     let mut offset = full.tail;
-    for piece in encoded.chunks(ZERO_FILL_BYTES) {
+    for piece in encoded.chunks(FOOTER_PIECE_BYTES) {
         let mut buf = Buf::with_capacity(io::align_up(piece.len() as u64) as usize);
         buf.extend_from_slice(piece);
         buf.pad_to(io::ALIGNMENT);

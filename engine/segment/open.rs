@@ -64,7 +64,7 @@ use crate::format::{
 };
 use crate::hash::crc32c;
 use crate::io::{self, File, SpaceReuse};
-use crate::limits::{MAX_BATCH_BYTES, ZERO_FILL_BYTES};
+use crate::limits::{FOOTER_PIECE_BYTES, MAX_BATCH_BYTES};
 
 /// Bytes read at a time while scanning; several batches fit.
 const SCAN_BYTES: usize = 4 * MAX_BATCH_BYTES;
@@ -633,7 +633,7 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
     let footer_bytes = trailer.entries as usize * ENTRY_BYTES;
     let mut bytes = Vec::with_capacity(footer_bytes);
     while bytes.len() < footer_bytes {
-        let piece = (footer_bytes - bytes.len()).min(ZERO_FILL_BYTES);
+        let piece = (footer_bytes - bytes.len()).min(FOOTER_PIECE_BYTES);
         let offset = trailer.offset + bytes.len() as u64;
         let range = read(file, offset, piece.next_multiple_of(PAGE_BYTES)).await?;
         if !range.unreadable.is_empty() {

@@ -31,7 +31,7 @@ use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{LogSummary, Salt, decode_summary, encode_summary};
 use crate::io::{self, File, JoinHandle, timeout};
-use crate::limits::{DISK_TIMEOUT, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES, ZERO_FILL_BYTES};
+use crate::limits::{DISK_TIMEOUT, FOOTER_PIECE_BYTES, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES};
 
 /// A merge ends with the piece that fills its summary, and no footer is longer than its log.
 const MAX_SUMMARY_BYTES: u64 = 2 * (FULL_SUMMARY_BYTES + LOG_SEGMENT_BYTES);
@@ -228,8 +228,8 @@ impl SharedStore {
             let file = self.create_empty_file(Role::New, id).await?;
             // One allocation keeps the file in one place, while the log grows beside it.
             self.track(file.allocate(0, length)).await?;
-            let offsets = (0..).step_by(ZERO_FILL_BYTES);
-            for (offset, piece) in offsets.zip(encoded.chunks(ZERO_FILL_BYTES)) {
+            let offsets = (0..).step_by(FOOTER_PIECE_BYTES);
+            for (offset, piece) in offsets.zip(encoded.chunks(FOOTER_PIECE_BYTES)) {
                 let mut buf = Buf::with_capacity(piece.len());
                 buf.extend_from_slice(piece);
                 buf.pad_to(io::ALIGNMENT);

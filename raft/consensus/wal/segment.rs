@@ -24,6 +24,7 @@ use std::rc::Rc;
 use engine::buf::Buf;
 use engine::hash::crc32c;
 use engine::io::{ALIGNMENT, File, remove_file, rename, sync_dir};
+use engine::limits::ZERO_FILL_BYTES;
 
 use crate::consensus::types::LogId;
 
@@ -32,8 +33,6 @@ pub const HEADER_PAGE: u64 = ALIGNMENT as u64;
 const MAGIC: [u8; 4] = *b"HWLS";
 const VERSION: u16 = 2;
 const VERSION_UNSALTED: u16 = 1;
-/// Bytes zeroed by one write.
-const FILL_BYTES: u64 = 1 << 20;
 
 /// A segment that holds records.
 pub struct Segment {
@@ -174,7 +173,7 @@ fn u64_at(bytes: &[u8], offset: usize) -> u64 {
 pub async fn zero(file: &File, from: u64, to: u64) -> io::Result<()> {
     let mut pos = from;
     while pos < to {
-        let len = usize::try_from(FILL_BYTES.min(to - pos)).unwrap_or(ALIGNMENT);
+        let len = (to - pos).min(ZERO_FILL_BYTES as u64) as usize;
         let mut buf = Buf::with_capacity(len);
         buf.set_len(len);
         buf.fill(0);
