@@ -135,7 +135,7 @@ def warp(args, endpoint, verb, bucket, concurrency, seconds, size, *options):
 def moment(text):
     """Converts an RFC 3339 time with nanoseconds to Unix seconds."""
     whole, _, fraction = text.rstrip("Z").partition(".")
-    base = datetime.datetime.fromisoformat(whole).replace(tzinfo=datetime.timezone.utc).timestamp()
+    base = datetime.datetime.fromisoformat(whole).replace(tzinfo=datetime.UTC).timestamp()
     return base + float(f"0.{fraction or 0}")
 
 

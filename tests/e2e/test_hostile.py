@@ -482,7 +482,7 @@ def allow_connections(count):
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, wanted))
         return count
-    except (ValueError, OSError):
+    except ValueError, OSError:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
         return limit // 2 - 500
 

@@ -118,7 +118,7 @@ def slow_process(kinds, count, port, credentials, stop, cuts, ready):
                     client.step(now)
                 else:
                     start(client, selector)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 pass
             except OSError:
                 cut(client, selector, cuts, due)

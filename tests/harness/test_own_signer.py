@@ -12,7 +12,7 @@ pytestmark = pytest.mark.quick
 
 def example_signer():
     signer = Signer("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
-    signer.now = lambda: datetime.datetime(2013, 5, 24, tzinfo=datetime.timezone.utc)
+    signer.now = lambda: datetime.datetime(2013, 5, 24, tzinfo=datetime.UTC)
     return signer
 
 

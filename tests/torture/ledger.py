@@ -328,7 +328,7 @@ class VaultLedger(Ledger):
         draw = random.random()
         if draw < 0.05:
             entry.retained_until = int(time.time()) + RETENTION_SECONDS
-            date = datetime.datetime.fromtimestamp(entry.retained_until, datetime.timezone.utc)
+            date = datetime.datetime.fromtimestamp(entry.retained_until, datetime.UTC)
             headers["x-amz-object-lock-mode"] = "COMPLIANCE"
             headers["x-amz-object-lock-retain-until-date"] = date.strftime("%Y-%m-%dT%H:%M:%SZ")
         elif draw < 0.15:

@@ -253,7 +253,7 @@ def test_a_session_ends_with_its_role_and_with_the_key_that_assumed_it(nodes, ro
 
 
 def test_an_upload_ends_when_its_session_or_its_permission_expires(nodes, root, bucket, user):
-    end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=4)
+    end = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=4)
     late = {"DateGreaterThan": {"aws:CurrentTime": end.strftime("%Y-%m-%dT%H:%M:%SZ")}}
     root.put_bucket_policy(
         Bucket=bucket, Policy=policy(statement("*", f"{bucket}/timed", effect="Deny", Principal="*", Condition=late))

@@ -229,7 +229,7 @@ def write_at_random(node, buckets, stop, done):
         try:
             change_at_random(s3, name, {**name, "Key": "in/0"})
             done.append(name)
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             stop.wait(0.05)
 
 

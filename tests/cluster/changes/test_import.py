@@ -23,7 +23,7 @@ from support.nodes.lab import BUCKET, MIB, Lab, until
 from support.nodes.server import Server, binary, free_port
 from support.services.minio import run_import, start_import, start_minio
 
-LATER = datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0) + datetime.timedelta(days=30)
+LATER = datetime.datetime.now(datetime.UTC).replace(microsecond=0) + datetime.timedelta(days=30)
 BUCKETS = ("history", "locked", "plain")
 FIELDS = (
     "ETag",

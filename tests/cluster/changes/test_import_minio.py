@@ -268,7 +268,7 @@ def test_keys_keep_their_state_and_a_second_run_changes_only_what_it_is_told_to(
         return code, said
 
     node = lab.add()
-    expiry = (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=3)).strftime("%Y-%m-%dT%H:%M:%S")
+    expiry = (datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=3)).strftime("%Y-%m-%dT%H:%M:%S")
     admin("user add store ann ann-secret")
     admin("policy attach store readwrite --user ann")
     admin(f"user svcacct add store ann --access-key robot --secret-key robot-secret --expiry {expiry}Z")

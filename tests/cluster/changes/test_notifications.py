@@ -88,7 +88,7 @@ def test_every_kind_of_change_is_delivered_in_order_and_nothing_else(lab, receiv
     s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": part["ETag"]}]})
     s3.put_object_tagging(**at, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
     s3.delete_object_tagging(**at)
-    tomorrow = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+    tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
     s3.put_object_retention(**at, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": tomorrow})
     s3.put_object_legal_hold(**at, LegalHold={"Status": "ON"})
     marker = s3.delete_object(**at)["VersionId"]

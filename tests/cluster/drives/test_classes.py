@@ -12,7 +12,7 @@ from support.clients.admin import call
 from support.faults import disk
 from support.nodes.lab import BUCKET, KIB, MIB, until
 
-PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 SMALL, LARGE = 4 * KIB, 600 * KIB
 
 

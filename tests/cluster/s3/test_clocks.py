@@ -42,7 +42,7 @@ def set_clock(node, offset):
 
 def lock(s3, seconds):
     """Writes a version under a COMPLIANCE retention. Returns a function that tries to delete it."""
-    end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=seconds)
+    end = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=seconds)
     version = s3.put_object(
         Bucket="locked", Key="k", Body=b"x", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=end
     )
@@ -123,7 +123,7 @@ def expiring(s3):
 
 def sign_at(monkeypatch, days):
     """Moves the clock by which boto3 signs."""
-    there = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=days)
+    there = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=days)
     monkeypatch.setattr("botocore.crt.auth.get_current_datetime", lambda **_: there)
 
 

@@ -85,7 +85,7 @@ def lock(s3, bucket, **rule):
 
 def test_a_retain_until_date_may_have_a_zone_offset(node, s3, bucket, at):
     lock(s3, bucket)
-    noon = datetime.datetime(2090, 1, 1, 12, tzinfo=datetime.timezone.utc)
+    noon = datetime.datetime(2090, 1, 1, 12, tzinfo=datetime.UTC)
     for clock in ("12:00:00+00:00", "17:30:00+0530", "09:00:00.000-03:00", "14:00:00+02"):
         client = with_header(node, "x-amz-object-lock-retain-until-date", f"2090-01-01T{clock}")
         client.put_object(**at, ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate="2080-01-01")

@@ -69,7 +69,7 @@ def test_the_minimum_size_of_a_lifecycle_configuration_is_read_back(s3, bucket):
 
 
 def test_if_modified_since_in_the_future_is_ignored(s3, bucket, name):
-    tomorrow = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+    tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
     assert outcome(s3.get_object, **name, IfModifiedSince=tomorrow) == "ok"
     assert outcome(s3.copy_object, Bucket=bucket, Key="c", CopySource=name, CopySourceIfModifiedSince=tomorrow) == "ok"
 

@@ -11,7 +11,7 @@ import pytest
 from support.clients.access import outcome
 from support.nodes.lab import until
 
-PAST = {"Date": datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)}
+PAST = {"Date": datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)}
 TAG = {"Key": "temporary", "Value": "yes"}
 
 

@@ -189,7 +189,7 @@ OVERRIDES = {
 def test_a_response_override_replaces_the_header(s3, bucket, name):
     header, text = OVERRIDES[name]
     s3.put_object(Bucket=bucket, Key="k", Body=b"x", ContentType="text/plain", CacheControl="no-store")
-    given = datetime.datetime(2044, 12, 1, 16, tzinfo=datetime.timezone.utc) if name == "ResponseExpires" else text
+    given = datetime.datetime(2044, 12, 1, 16, tzinfo=datetime.UTC) if name == "ResponseExpires" else text
     for operation in (s3.get_object, s3.head_object):
         reply = operation(Bucket=bucket, Key="k", **{name: given})
         assert reply["ResponseMetadata"]["HTTPHeaders"][header] == text
@@ -205,7 +205,7 @@ STORED = {
 
 
 def test_stored_headers_and_metadata_come_back(s3, bucket):
-    expires = datetime.datetime(2044, 1, 2, 3, 4, 5, tzinfo=datetime.timezone.utc)
+    expires = datetime.datetime(2044, 1, 2, 3, 4, 5, tzinfo=datetime.UTC)
     meta = {"plain": "one", "with-dash": "two words", "empty": ""}
     s3.put_object(Bucket=bucket, Key="k", Body=b"x", Metadata=meta, Expires=expires, **STORED)
     for operation in (s3.get_object, s3.head_object):

@@ -15,7 +15,7 @@ def test_the_log_names_every_object_and_every_claimed_key(own_server, tmp_path):
     s3.create_bucket(Bucket="vault", ObjectLockEnabledForBucket=True)
     lock = {
         "ObjectLockMode": "GOVERNANCE",
-        "ObjectLockRetainUntilDate": datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1),
+        "ObjectLockRetainUntilDate": datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1),
     }
     ids = {key: s3.put_object(Bucket="vault", Key=key, **lock)["VersionId"] for key in ("a", "b", "c")}
     s3.get_object(Bucket="vault", Key="a")

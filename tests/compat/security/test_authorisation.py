@@ -143,7 +143,7 @@ def test_tags_locks_and_the_governance_bypass_need_their_own_actions(server, s3,
     bucket = f"locked-{bucket}"
     s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
     plain = new_key(server, statement("PutObject GetObject DeleteObjectVersion", f"{bucket}/*")).boto3()
-    until = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+    until = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
     lock, name = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": until}, {"Bucket": bucket, "Key": "k"}
     version = s3.put_object(**name, **lock, Tagging="a=b")["VersionId"]
     for extra in (lock, {"ObjectLockLegalHoldStatus": "ON"}, {"Tagging": "a=b"}):

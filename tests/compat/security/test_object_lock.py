@@ -11,7 +11,7 @@ LOCKED = ("AccessDenied",)
 
 
 def later(**delta):
-    return datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0) + datetime.timedelta(**delta)
+    return datetime.datetime.now(datetime.UTC).replace(microsecond=0) + datetime.timedelta(**delta)
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ def target(path, query):
 def test_a_header_in_a_version_2_url_cannot_swallow_the_retention(server, s3, raw, bucket):
     bucket = f"locked-{bucket}"
     s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
-    until = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+    until = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
     path, query = version_2_url(
         server,
         "put_object",

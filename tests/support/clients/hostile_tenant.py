@@ -390,7 +390,7 @@ class Connection:
             left = int(length[1]) if length and not message.startswith(b"HEAD") else 0
             while left:
                 left -= len(await self.reader.readexactly(min(left, MIB)))
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             self.close()
             return LOST
 

@@ -138,5 +138,5 @@ class Peer:
                 self.reader.read(body + part)
                 if frame == PING:
                     self._send(FRAME.pack(PONG, 0, 0, 0, 0, 0, 0), b"")
-        except (OSError, struct.error):
+        except OSError, struct.error:
             pass

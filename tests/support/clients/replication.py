@@ -92,4 +92,4 @@ def verify(node, bucket=BOX):
 
 
 def in_days(days):
-    return (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=days)).replace(microsecond=0)
+    return (datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=days)).replace(microsecond=0)

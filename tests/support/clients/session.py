@@ -72,7 +72,7 @@ class Session:
                 return first
         try:
             self.wire.send(body)
-        except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
+        except BrokenPipeError, ConnectionResetError, ssl.SSLEOFError:
             pass  # Refused while sending; the response may have arrived already.
         return self.wire.final(is_head)
 

@@ -45,7 +45,7 @@ class Signer:
         self._day, self._day_key = None, None
 
     def now(self):
-        return datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=self.skew)
+        return datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=self.skew)
 
     def key(self, day):
         if self._day != day:

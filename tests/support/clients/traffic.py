@@ -82,7 +82,7 @@ class DataSet:
 
     def add(self, node, prefix):
         """Writes one more set under `prefix`."""
-        s3, until_tomorrow = node.s3(6), datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+        s3, until_tomorrow = node.s3(6), datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
         for size in (0, 1, 4 * KIB, SMALL_BYTES, SMALL_BYTES + 1, MIB, 3 * MIB + 1):
             self._put(s3, f"{prefix}/size-{size}", size)
         for size in (100, 300_000, 5000):

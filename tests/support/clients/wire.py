@@ -188,7 +188,7 @@ class RawClient:
         with self.connect() as fresh:
             try:
                 fresh.send(data)
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 pass  # The refusal may have arrived already.
             return fresh.final(method == "HEAD")
 

@@ -4,8 +4,7 @@ import hashlib
 import hmac
 import re
 import subprocess
-
-import zstandard
+from compression import zstd
 
 # The start of a compressed checkpoint or backup.
 COMPRESSED = b"HWSN\x02\0\0\0"
@@ -15,7 +14,7 @@ def plain_contents(path):
     """Returns the bytes of a file, decompressed if it is a checkpoint or a backup."""
     contents = path.read_bytes()
     if contents.startswith(COMPRESSED):
-        return zstandard.ZstdDecompressor().decompressobj().decompress(contents.removeprefix(COMPRESSED))
+        return zstd.ZstdDecompressor().decompress(contents.removeprefix(COMPRESSED))
     return contents
 
 
@@ -48,5 +47,5 @@ def _read_all(node, pattern):
     for path in node.stored(pattern):
         try:
             yield path, plain_contents(path)
-        except (FileNotFoundError, IsADirectoryError):
+        except FileNotFoundError, IsADirectoryError:
             continue

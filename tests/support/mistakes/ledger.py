@@ -28,7 +28,7 @@ class Write:
     """A PUT or a DELETE."""
 
     name: str
-    parent: "Write | None"
+    parent: Write | None
     # The disks that the node used, by slot.
     disks: dict
     # The size of the object; None for a DELETE.

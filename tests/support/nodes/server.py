@@ -228,7 +228,7 @@ class Server:
             connection.request("GET", path)
             reply = connection.getresponse()
             return reply.status, reply.read().decode()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, ""
         finally:
             connection.close()
