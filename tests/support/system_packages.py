@@ -1,12 +1,12 @@
 """The system's tools that each tier uses, with their Debian packages. Nothing is installed unless the user asks."""
 
-import importlib.util
 import os
+import re
 import shutil
 import subprocess
 import sys
 
-ESSENTIAL = {"cc": "gcc libc6-dev", "venv": "python3-venv"}
+ESSENTIAL = {"cc": "gcc libc6-dev"}
 CI = {"git": "git", "openssl": "openssl"}
 TORTURE = {
     **CI,
@@ -28,15 +28,11 @@ FULL = {
     "dpkg-deb": "dpkg",
     "fusermount": "fuse",
     "haproxy": "haproxy",
-    "javac": "default-jdk-headless",
     "jq": "jq",
     "lintian": "lintian",
     "mkfs.btrfs": "btrfs-progs",
     "mkfs.xfs": "xfsprogs",
-    "mvn": "maven",
     "nginx": "nginx",
-    "node": "nodejs",
-    "npm": "npm",
     "perf": "linux-perf",
     "rclone": "rclone",
     "readelf": "binutils",
@@ -50,18 +46,54 @@ FULL = {
     "valgrind": "valgrind",
 }
 BY_TIER = {"ci": CI, "torture": TORTURE, "full": FULL}
+# The full tier also needs these. Debian's packages of them are too old, so the user must install them.
+TOOLCHAINS = {
+    "javac": ("JDK", "25", "https://adoptium.net"),
+    "mvn": ("Maven", "3.10", "https://maven.apache.org"),
+    "node": ("Node.js", "26", "https://nodejs.org"),
+}
 
 
 def is_installed(tool):
-    if tool == "venv":
-        return importlib.util.find_spec("ensurepip") is not None
     return shutil.which(tool, path=os.environ["PATH"] + ":/usr/sbin:/sbin") is not None
+
+
+def has_version(tool, minimum):
+    """Tells whether the tool is on the PATH, in this version or a later one."""
+    if not shutil.which(tool):
+        return False
+    output = subprocess.run([tool, "--version"], capture_output=True, text=True).stdout
+    version = re.search(r"\d+(\.\d+)+|\b\d+$", output, re.MULTILINE)
+    return version is not None and numbers(version[0]) >= numbers(minimum)
+
+
+def numbers(version):
+    return [int(part) for part in version.split(".")]
+
+
+def check_toolchains(may_install):
+    """Prints where to get the toolchains that are missing or too old. Exits if the user asked for a complete installation."""
+    steps = [
+        f"    {name} {minimum} or later, from {address}"
+        for tool, (name, minimum, address) in TOOLCHAINS.items()
+        if not has_version(tool, minimum)
+    ]
+    if not steps:
+        return
+
+    advice = "\n".join(["tests/run: Debian's packages are too old for the full tier. Install on your PATH:", *steps])
+    if may_install:
+        sys.exit(advice)
+    print(advice, flush=True)
 
 
 def check(tier, may_install):
     """Installs the missing tools, or prints how to. Exits if no test can run without them."""
     if not shutil.which("cargo"):
         sys.exit("tests/run: cargo is missing: install Rust from https://rustup.rs")
+    if tier == "full":
+        check_toolchains(may_install)
+
     wanted = ESSENTIAL | BY_TIER.get(tier, {})
     missing = [tool for tool in wanted if not is_installed(tool)]
     if not missing:

@@ -9,7 +9,7 @@ import pytest
 from support.nodes.server import target_dir
 
 # Tools that Debian 12 does not package.
-CRATE_VERSIONS = {"cargo-deny": "0.19.0", "lychee": "0.23.0", "mdbook": "0.5.2"}
+CRATE_VERSIONS = {"cargo-deny": "0.22.3", "lychee": "0.25.1", "mdbook": "0.5.4"}
 
 
 def require(*tools, root=False):

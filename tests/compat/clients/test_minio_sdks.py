@@ -6,7 +6,6 @@ import venv
 
 import pytest
 
-from compat.clients.test_sdk_js import NODE
 from support.clients import sdk
 from support.nodes.server import HOST, clean_env
 from support.services.minio import start_minio
@@ -34,8 +33,9 @@ def build_python(place):
 
 
 def build_js(place):
-    sdk.build([sdk.wheel(NODE, "npm"), "ci", "--no-audit", "--no-fund", "--silent"], place)
-    return [sdk.wheel(NODE, "node"), place / "calls.mjs"]
+    require("node", "npm")
+    sdk.build(["npm", "ci", "--no-audit", "--no-fund", "--silent"], place)
+    return ["node", place / "calls.mjs"]
 
 
 def build_java(place):

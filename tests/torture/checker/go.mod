@@ -1,5 +1,5 @@
 module hamster/tests/torture/checker
 
-go 1.26.8
+go 1.27
 
 require github.com/anishathalye/porcupine v1.3.1

@@ -1,6 +1,5 @@
 import io.minio.*;
 import io.minio.errors.ErrorResponseException;
-import io.minio.http.Method;
 import io.minio.messages.*;
 import java.io.ByteArrayInputStream;
 import java.net.URI;
@@ -41,7 +40,7 @@ public class Calls {
 
   static String put(String key, byte[] data, Map<String, String> headers) throws Exception {
     var stream = new ByteArrayInputStream(data);
-    var args = PutObjectArgs.builder().bucket(BUCKET).object(key).headers(headers).stream(stream, -1, 5 << 20);
+    var args = PutObjectArgs.builder().bucket(BUCKET).object(key).headers(headers).stream(stream, null, 5L << 20);
     return client.putObject(args.build()).etag();
   }
 
@@ -56,18 +55,18 @@ public class Calls {
   }
 
   static String copy(String key) throws Exception {
-    var source = CopySource.builder().bucket(BUCKET).object(key).build();
+    var source = SourceObject.builder().bucket(BUCKET).object(key).build();
     return client.copyObject(CopyObjectArgs.builder().bucket(BUCKET).object("copy").source(source).build()).etag();
   }
 
   static String compose(String... keys) throws Exception {
-    var sources = Arrays.stream(keys).map(key -> ComposeSource.builder().bucket(BUCKET).object(key).build());
+    var sources = Arrays.stream(keys).map(key -> SourceObject.builder().bucket(BUCKET).object(key).build());
     var args = ComposeObjectArgs.builder().bucket(BUCKET).object("composed").sources(sources.toList());
     return client.composeObject(args.build()).etag();
   }
 
   static String presignedGet(String key) throws Exception {
-    var args = GetPresignedObjectUrlArgs.builder().method(Method.GET).bucket(BUCKET).object(key);
+    var args = GetPresignedObjectUrlArgs.builder().method(Http.Method.GET).bucket(BUCKET).object(key);
     return new String(URI.create(client.getPresignedObjectUrl(args.build())).toURL().openStream().readAllBytes());
   }
 
@@ -80,9 +79,9 @@ public class Calls {
   }
 
   static Object removeAll() throws Exception {
-    var objects = new ArrayList<DeleteObject>();
+    var objects = new ArrayList<DeleteRequest.Object>();
     for (var result : client.listObjects(ListObjectsArgs.builder().bucket(BUCKET).recursive(true).build())) {
-      objects.add(new DeleteObject(result.get().objectName()));
+      objects.add(new DeleteRequest.Object(result.get().objectName()));
     }
     var errors = new ArrayList<String>();
     var args = RemoveObjectsArgs.builder().bucket(BUCKET).objects(objects).bypassGovernanceMode(true);
@@ -99,7 +98,7 @@ public class Calls {
     step("missing bucket", () -> client.bucketExists(BucketExistsArgs.builder().bucket(BUCKET).build()));
     act("make bucket", () -> client.makeBucket(make));
     act("make bucket again", () -> client.makeBucket(make));
-    step("list buckets", () -> client.listBuckets().stream().map(Bucket::name).toList());
+    step("list buckets", () -> client.listBuckets().stream().map(bucket -> bucket.name()).toList());
     step("put", () -> put("a b+c", TEXT, headers));
     step("put with an ACL", () -> put("folder/public", TEXT, Map.of("x-amz-acl", "public-read")));
     step("put with a leading slash", () -> put("/folder/slash", TEXT, Map.of()));
