@@ -11,7 +11,7 @@ permissions:
 
 env:
   # The rust-version of Cargo.toml.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   full:
@@ -24,6 +24,29 @@ jobs:
           persist-credentials: false
           # The test of the upgrade builds the previous release from the history.
           fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          # The tests run as root, so this action could not save their cache.
+          cache: false
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - name: Set up Maven 3.10
+        # GitHub has no action for this, so the runner's own Maven fetches it.
+        run: |
+          version=3.10.3
+          mvn --batch-mode --quiet dependency:copy "-Dartifact=org.apache.maven:apache-maven:$version:tar.gz:bin" \
+            "-DoutputDirectory=$RUNNER_TEMP"
+          tar --extract --file "$RUNNER_TEMP/apache-maven-$version-bin.tar.gz" --directory "$RUNNER_TEMP"
+          echo "$RUNNER_TEMP/apache-maven-$version/bin" >>"$GITHUB_PATH"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       # The tier needs root. sudo would replace PATH and HOME, through which the toolchain is found.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/run full --install

@@ -2,7 +2,7 @@
 
 use std::ops::{Index, IndexMut, Range};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::Buf;
 use crate::limits::BLOCK_BYTES;
@@ -10,7 +10,7 @@ use crate::limits::BLOCK_BYTES;
 /// Blocks in one or more buffers. Offsets count as if the blocks were contiguous.
 ///
 /// Indexing panics if there are several buffers and the range spans two blocks.
-pub struct StripedBuf(SmallVec<[Buf; 1]>);
+pub struct StripedBuf(SmallVec<Buf, 1>);
 
 impl StripedBuf {
     /// Creates `width` buffers, each with at least `bytes` bytes of arbitrary contents.
@@ -40,7 +40,7 @@ impl StripedBuf {
     }
 
     /// Returns the first `len` bytes in `width` buffers, each as long as its blocks. Copies them if they have another width now.
-    pub fn into_shards(mut self, width: usize, len: usize) -> SmallVec<[Buf; 1]> {
+    pub fn into_shards(mut self, width: usize, len: usize) -> SmallVec<Buf, 1> {
         if self.0.len() != width {
             let mut restriped = StripedBuf::new(width, shard_bytes(width, len, 0));
             restriped.copy_from(0, &self, 0..len);
@@ -83,7 +83,7 @@ fn shard_bytes(width: usize, len: usize, shard: usize) -> usize {
 
 impl From<Buf> for StripedBuf {
     fn from(buf: Buf) -> StripedBuf {
-        StripedBuf(smallvec![buf])
+        StripedBuf(SmallVec::from([buf]))
     }
 }
 

@@ -31,7 +31,7 @@ pub fn restore_block(
     match sources {
         [(_, copy)] => area[..payload].copy_from_slice(copy.payload),
         _ => {
-            let payloads: SmallVec<[_; INLINE_K]> = sources
+            let payloads: SmallVec<_, INLINE_K> = sources
                 .iter()
                 .map(|(shard, content)| (*shard, content.payload))
                 .collect();
@@ -43,7 +43,7 @@ pub fn restore_block(
             rebuild(profile, &payloads, lost.shard, &mut area[..coded_len])?;
         }
     }
-    let tags: SmallVec<[_; INLINE_K]> = sources
+    let tags: SmallVec<_, INLINE_K> = sources
         .iter()
         .map(|(shard, content)| (*shard, content.tag))
         .collect();
@@ -75,7 +75,7 @@ pub fn restore_tag(
     let bytes = sources
         .iter()
         .map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
-    let sources: SmallVec<[_; INLINE_K]> = bytes.collect();
+    let sources: SmallVec<_, INLINE_K> = bytes.collect();
     let mut tag = Tag::default();
     rebuild(profile, &sources, lost_shard, &mut tag)?;
     Ok(Some(tag))

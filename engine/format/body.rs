@@ -55,10 +55,10 @@ pub fn encode_tombstones(tombstones: &[Tombstone]) -> Vec<u8> {
 /// # Errors
 /// [`Corrupt::Field`] if it is not a whole number of tombstones.
 pub fn decode_tombstones(body: &[u8]) -> Result<impl Iterator<Item = Tombstone>, Corrupt> {
-    if !body.len().is_multiple_of(TOMBSTONE_BYTES) {
+    let (chunks, []) = body.as_chunks::<TOMBSTONE_BYTES>() else {
         return Err(Corrupt::Field("tombstones"));
-    }
-    Ok(body.chunks_exact(TOMBSTONE_BYTES).map(|chunk| Tombstone {
+    };
+    Ok(chunks.iter().map(|chunk| Tombstone {
         data_id: DataId(id_at(chunk, 0)),
         oldest: u32_at(chunk, 16),
         newest: u32_at(chunk, 20),

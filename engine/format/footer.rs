@@ -189,13 +189,13 @@ pub fn encode_entries(entries: &[SegmentEntry]) -> Vec<u8> {
 /// # Errors
 /// [`Error::Corrupt`] for a partial entry, [`Error::Unsupported`] for an unknown kind.
 pub fn decode_entries(bytes: &[u8]) -> Result<Vec<SegmentEntry>> {
-    if !bytes.len().is_multiple_of(ENTRY_BYTES) {
+    let (entries, []) = bytes.as_chunks() else {
         return Err(Corrupt::Short.into());
-    }
-    bytes.chunks_exact(ENTRY_BYTES).map(decode_entry).collect()
+    };
+    entries.iter().map(decode_entry).collect()
 }
 
-fn decode_entry(bytes: &[u8]) -> Result<SegmentEntry> {
+fn decode_entry(bytes: &[u8; ENTRY_BYTES]) -> Result<SegmentEntry> {
     let length = u32_at(bytes, 28);
     let a = u32_at(bytes, 32);
     let b = u32_at(bytes, 36);

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use kernels::stitch;
 use kernels::stream::{HashFunction, MAX_STREAMS, Stream};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, update_many};
 use crate::buf::StripedBuf;
@@ -39,7 +39,7 @@ const FULL_BATCH: usize = MAX_STREAMS / 2;
 const CHUNKED_JOBS_MAX: usize = 8;
 
 /// The parts of a buffer that hold payload, in order.
-pub type Ranges = SmallVec<[Range<usize>; 6]>;
+pub type Ranges = SmallVec<Range<usize>, 6>;
 
 /// How long a buffer may wait for a fuller batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,9 +120,9 @@ impl Job {
 /// The SHA-256 of each signed chunk of a body.
 struct Chunks {
     /// The chunks that end within the bytes being added, and the one after them.
-    open: SmallVec<[Sha256; 2]>,
+    open: SmallVec<Sha256, 2>,
     /// Where chunks end, counted in bytes from the first one that is not yet hashed.
-    ends: SmallVec<[usize; 2]>,
+    ends: SmallVec<usize, 2>,
     digests: VecDeque<[u8; 32]>,
 }
 
@@ -190,7 +190,7 @@ impl Queue {
     async fn drain(&self) {
         loop {
             self.gather().await;
-            let batch: SmallVec<[SharedLane; MAX_STREAMS]> = {
+            let batch: SmallVec<SharedLane, MAX_STREAMS> = {
                 let mut waiting = self.waiting.borrow_mut();
                 let count = waiting.len().min(MAX_STREAMS);
                 waiting.drain(..count).collect()
@@ -277,8 +277,8 @@ impl Queue {
 
 /// Streams that advance together, and the input of each.
 struct Streams<'a, F: HashFunction> {
-    streams: SmallVec<[&'a mut Stream<F>; MAX_STREAMS]>,
-    inputs: SmallVec<[&'a [u8]; MAX_STREAMS]>,
+    streams: SmallVec<&'a mut Stream<F>, MAX_STREAMS>,
+    inputs: SmallVec<&'a [u8], MAX_STREAMS>,
 }
 
 impl<F: HashFunction> Default for Streams<'_, F> {
@@ -303,7 +303,7 @@ impl<'a, F: HashFunction> Streams<'a, F> {
 
 /// Adds the next range of each lane's job to its digests. Returns whether there are more.
 fn advance(lanes: &[SharedLane]) -> bool {
-    let mut borrowed_lanes: SmallVec<[_; MAX_STREAMS]> =
+    let mut borrowed_lanes: SmallVec<_, MAX_STREAMS> =
         lanes.iter().map(|lane| lane.borrow_mut()).collect();
     if add_stitched(&mut borrowed_lanes) {
         return false;
@@ -349,7 +349,7 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     {
         return false;
     }
-    let mut bodies: SmallVec<[_; stitch::BODIES_MAX]> = SmallVec::new();
+    let mut bodies: SmallVec<_, { stitch::BODIES_MAX }> = SmallVec::new();
     for lane in lanes.iter_mut() {
         let Lane {
             md5: Some(md5),
@@ -395,7 +395,7 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
 
 /// Hashes the signed chunks of up to [`CHUNKED_JOBS_MAX`] whole jobs. Each chunk is an independent stream.
 fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
-    let mut split: SmallVec<[(&mut Chunks, Split<'_>); 4]> = SmallVec::new();
+    let mut split: SmallVec<(&mut Chunks, Split<'_>), 4> = SmallVec::new();
     for lane in lanes {
         if let Lane {
             chunks: Some(chunks),
@@ -432,14 +432,14 @@ fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
 }
 
 /// The parts of a buffer that belong to one chunk, in order.
-type Pieces<'a> = SmallVec<[&'a [u8]; 2]>;
+type Pieces<'a> = SmallVec<&'a [u8], 2>;
 /// The pieces of each chunk in a buffer.
-type Split<'a> = SmallVec<[Pieces<'a>; 6]>;
+type Split<'a> = SmallVec<Pieces<'a>, 6>;
 
 impl Chunks {
     fn new() -> Chunks {
         Chunks {
-            open: smallvec![Sha256::new()],
+            open: SmallVec::from([Sha256::new()]),
             ends: SmallVec::new(),
             digests: VecDeque::new(),
         }
@@ -681,8 +681,8 @@ mod tests {
             });
             for _ in 0..2 {
                 let buf = StripedBuf::new(1, QUEUE_MIN_BYTES);
-                let mut update =
-                    pin!(body.update(buf, smallvec![0..QUEUE_MIN_BYTES], Urgency::Prompt));
+                let ranges = std::iter::once(0..QUEUE_MIN_BYTES).collect();
+                let mut update = pin!(body.update(buf, ranges, Urgency::Prompt));
                 assert!(poll_once(update.as_mut()).await.is_none());
                 let lane = service.0.waiting.borrow()[0].clone();
                 complete(&lane);

@@ -20,6 +20,18 @@ impl Instant {
     pub fn as_nanos(self) -> u64 {
         self.0
     }
+
+    /// Returns the instant that is `duration` later; `None` if it is beyond the range of the clock.
+    pub fn checked_add(self, duration: Duration) -> Option<Instant> {
+        let nanos = u64::try_from(duration.as_nanos()).ok()?;
+        self.0.checked_add(nanos).map(Instant)
+    }
+
+    /// Returns the instant that is `duration` earlier; `None` if it is before the start of the process.
+    pub fn checked_sub(self, duration: Duration) -> Option<Instant> {
+        let nanos = u64::try_from(duration.as_nanos()).ok()?;
+        self.0.checked_sub(nanos).map(Instant)
+    }
 }
 
 impl Add<Duration> for Instant {

@@ -24,7 +24,7 @@ pub struct Body<'a> {
     /// The SHA-256 of the whole body, or of each of its signed chunks.
     pub sha256s: &'a mut [Sha256],
     /// The bytes, last first, each with its index in `sha256s`.
-    pub pieces: SmallVec<[(usize, &'a [u8]); 10]>,
+    pub pieces: SmallVec<(usize, &'a [u8]), 10>,
 }
 
 impl Body<'_> {

@@ -35,7 +35,7 @@ pub type Partition = u16;
 pub struct DriveId(pub u32);
 
 /// The drives of a blob's shards, in shard order.
-pub type DriveIds = SmallVec<[DriveId; 8]>;
+pub type DriveIds = SmallVec<DriveId, 8>;
 
 impl DriveId {
     /// Stands for a shard that is on no drive. No node has the number 0.
@@ -87,15 +87,15 @@ pub fn partition_of_key(bucket: &str, key: &[u8]) -> Partition {
 pub fn partition_of_part(bucket: &str, key: &[u8], part: u16) -> Partition {
     let mut name = full_name(bucket, key);
     name.push(0);
-    name.extend_from_slice(&part.to_be_bytes());
+    name.extend_from_slice_copy(&part.to_be_bytes());
     hash(&name)
 }
 
 /// Concatenates the bytes to hash. For typical short names, copying is cheaper than hashing incrementally.
-fn full_name(bucket: &str, key: &[u8]) -> SmallVec<[u8; 256]> {
-    let mut name = SmallVec::from_slice(bucket.as_bytes());
+fn full_name(bucket: &str, key: &[u8]) -> SmallVec<u8, 256> {
+    let mut name = SmallVec::from(bucket.as_bytes());
     name.push(0);
-    name.extend_from_slice(key);
+    name.extend_from_slice_copy(key);
     name
 }
 

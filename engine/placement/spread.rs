@@ -38,7 +38,7 @@ pub(super) type Thresholds = [Option<u8>; LEVELS];
 pub(super) type Tolerated = [u8; LEVELS];
 
 /// Positions of drives in a layout.
-pub(super) type Positions = SmallVec<[usize; 8]>;
+pub(super) type Positions = SmallVec<usize, 8>;
 
 /// What a further shard on a drive costs. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,11 +200,11 @@ impl Spread<'_> {
 /// may be lost.
 pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
     std::array::from_fn(|level| {
-        let mut level_domains: SmallVec<[u16; 8]> =
+        let mut level_domains: SmallVec<u16, 8> =
             domains.iter().map(|domains| domains[level]).collect();
         level_domains.sort_unstable();
         // The worst failures hit the domains with the most shards.
-        let mut sizes: SmallVec<[usize; 8]> =
+        let mut sizes: SmallVec<usize, 8> =
             level_domains.chunk_by(u16::eq).map(<[u16]>::len).collect();
         sizes.sort_unstable_by(|a, b| b.cmp(a));
         (1..=sizes.len())

@@ -367,7 +367,7 @@ impl Store {
     ///
     /// # Errors
     /// [`Error::NotFound`] if none of the shard is here, [`Error::Corrupt`] if some of it is missing.
-    pub fn locate(&self, data_id: DataId, shard: u8) -> Result<SmallVec<[Location; 1]>> {
+    pub fn locate(&self, data_id: DataId, shard: u8) -> Result<SmallVec<Location, 1>> {
         let extents = self.shared.state.borrow().index.shard(data_id, shard);
         let Some((_, last_slot)) = extents.last() else {
             return Err(Error::NotFound);

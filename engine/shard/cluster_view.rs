@@ -211,7 +211,7 @@ impl ClusterView {
     }
 
     /// Returns handles to a blob's shards, in order.
-    pub fn holders(&self, shards: impl Iterator<Item = ShardAddress>) -> SmallVec<[Holder; 1]> {
+    pub fn holders(&self, shards: impl Iterator<Item = ShardAddress>) -> SmallVec<Holder, 1> {
         shards
             .map(|shard| Holder {
                 drive: self.drive(shard.drive),

@@ -279,7 +279,7 @@ fn note_failures(placement: &Placement, results: &ShardResults) {
 }
 
 /// For each shard, whether it is durable.
-type ShardResults = SmallVec<[Result<()>; 4]>;
+type ShardResults = SmallVec<Result<()>, 4>;
 
 /// Whether a blob on `drives` may be committed without the `missing` shards: bit i is shard i.
 fn can_do_without(
@@ -347,7 +347,7 @@ fn log_straggler(drive: DriveId) {
 }
 
 /// The writes of a blob's shards, in order. They make progress in the task that waits for them, which must not be cancelled.
-pub(crate) struct ShardWrites(SmallVec<[ShardWrite; 4]>);
+pub(crate) struct ShardWrites(SmallVec<ShardWrite, 4>);
 
 enum ShardWrite {
     Running(BoxedLocal<Result<()>>),
@@ -486,7 +486,7 @@ async fn join_shards(placement: &Placement, blob: BlobRef, mut writes: ShardWrit
 /// Decides whether a write with these results succeeds. Returns the missing shards: bit i is shard
 /// i.
 fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
-    let mut states: SmallVec<[ShardState; 8]> = SmallVec::new();
+    let mut states: SmallVec<ShardState, 8> = SmallVec::new();
     let mut first_error = None;
     for error in results.into_iter().map(Result::err) {
         let durable = error.is_none();

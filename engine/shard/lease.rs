@@ -72,7 +72,7 @@ pub struct LocatedShard {
     /// The number of the store that holds the shard.
     pub store: usize,
     /// The record of a small shard, or the extents of a large one in order.
-    pub locations: SmallVec<[Location; 1]>,
+    pub locations: SmallVec<Location, 1>,
     /// The slot that the drive had when the shard was located, if known. A drive that is reopened
     /// gets a new slot, forgets its pins, and may reuse the space.
     pub(super) slot: Option<usize>,
@@ -82,7 +82,7 @@ pub struct LocatedShard {
 impl LocatedShard {
     pub(super) fn new(
         store: usize,
-        locations: SmallVec<[Location; 1]>,
+        locations: SmallVec<Location, 1>,
         returns: Option<&Returns>,
     ) -> LocatedShard {
         LocatedShard {

@@ -292,7 +292,7 @@ impl ShardStore {
     pub fn cached(
         &self,
         ranges: impl Iterator<Item = (DataId, Range<u64>)>,
-    ) -> Option<SmallVec<[CachedBytes; 1]>> {
+    ) -> Option<SmallVec<CachedBytes, 1>> {
         let blocks = ranges.flat_map(|(blob, range)| self.0.cache.read(blob, range));
         let blocks = blocks.collect::<Option<_>>()?;
         crate::reach!("hot-blob-served");

@@ -62,7 +62,7 @@ async fn pin_on_drive(
 impl Pins {
     /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with its holders. It takes one stream
     /// per drive. A shard that cannot be pinned can still be read until it is moved or its blob is deleted.
-    pub async fn new(blobs: &[(BlobRef, SmallVec<[Holder; 1]>)]) -> Pins {
+    pub async fn new(blobs: &[(BlobRef, SmallVec<Holder, 1>)]) -> Pins {
         let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ShardName>)> = BTreeMap::new();
         for (blob, holders) in blobs {
             for (index, holder) in (0..=u8::MAX).zip(holders) {

@@ -38,7 +38,7 @@ const LIMPING_SHARE: usize = 3;
 pub struct Placement {
     profile: Profile,
     /// The drive of each shard, in order.
-    drives: SmallVec<[Drive; 1]>,
+    drives: SmallVec<Drive, 1>,
     in_flight: InFlightWrites,
     /// Whether the drive is the only one of the cluster.
     is_alone: bool,
@@ -86,7 +86,7 @@ impl Placement {
         profile: Profile,
         drives: impl IntoIterator<Item = Drive>,
     ) -> Result<Placement> {
-        let drives: SmallVec<_> = drives.into_iter().collect();
+        let drives: SmallVec<_, _> = drives.into_iter().collect();
         if !profile.is_valid() || profile.shards() != drives.len() {
             return Err(Error::Invalid(
                 "the profile does not match the number of drives",

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::blob::ShardName;
 use super::reader::read_located;
@@ -226,7 +226,7 @@ impl LocalDrive {
         let mut buf = Buf::empty();
         let mut start = 0;
         if unknown.length > 0 {
-            let mut located = LocatedShard::new(store, smallvec![unknown], None);
+            let mut located = LocatedShard::new(store, SmallVec::from([unknown]), None);
             located.slot = span.located.slot;
             let unknown_bytes = unknown.length as usize;
             (buf, start) =
@@ -498,7 +498,7 @@ mod tests {
             length,
             extent: 0,
         };
-        let located = LocatedShard::new(0, smallvec![], None);
+        let located = LocatedShard::new(0, SmallVec::new(), None);
         let extend = |store, next| {
             let mut span = Span::<()> {
                 located: &located,

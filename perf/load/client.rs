@@ -49,7 +49,7 @@ pub fn trusting(path: &str) -> Result<Arc<ClientConfig>> {
     let certificate = CertificateDer::from_pem_file(path).map_err(malformed)?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate).map_err(malformed)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = hamster_node::tls::provider();
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(Error::other)?

@@ -210,7 +210,7 @@ impl Progress {
     }
 
     /// Returns the index that each core must reach before the result of a completed store read may be used.
-    pub fn announced(&self) -> smallvec::SmallVec<[u64; 16]> {
+    pub fn announced(&self) -> smallvec::SmallVec<u64, 16> {
         self.cores
             .iter()
             .map(|core| core.announced.load(Ordering::Acquire))

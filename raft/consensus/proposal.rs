@@ -120,7 +120,7 @@ impl Proposal {
 
     /// Makes an entry of commands that this node proposes at `at_ms`, milliseconds since 1970. Their sizes must total at most
     /// [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
-    pub fn join(at_ms: u64, commands: SmallVec<[Box<EncodedCommand>; 4]>) -> Proposal {
+    pub fn join(at_ms: u64, commands: SmallVec<Box<EncodedCommand>, 4>) -> Proposal {
         let mut message = Commands {
             at_ms,
             generation: generation_of(commands.iter().map(|encoded| &encoded.command)),

@@ -4,7 +4,7 @@ use smallvec::SmallVec;
 
 /// A name of up to 128 bytes needs no allocation, so it is cheap to send to another core.
 pub(crate) struct CacheKey {
-    bytes: SmallVec<[u8; 128]>,
+    bytes: SmallVec<u8, 128>,
     bucket_bytes: usize,
 }
 
@@ -12,9 +12,9 @@ impl CacheKey {
     #[inline]
     pub(super) fn new(bucket: &str, key: &str) -> CacheKey {
         let mut bytes = SmallVec::new();
-        bytes.extend_from_slice(bucket.as_bytes());
+        bytes.extend_from_slice_copy(bucket.as_bytes());
         bytes.push(0);
-        bytes.extend_from_slice(key.as_bytes());
+        bytes.extend_from_slice_copy(key.as_bytes());
         CacheKey {
             bytes,
             bucket_bytes: bucket.len(),

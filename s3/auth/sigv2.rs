@@ -195,7 +195,7 @@ fn string_to_sign(
         out.extend_from_slice(part);
         out.push(b'\n');
     }
-    let mut amz_headers: SmallVec<[(Vec<u8>, &[u8]); 8]> = head
+    let mut amz_headers: SmallVec<(Vec<u8>, &[u8]), 8> = head
         .headers()
         .filter(|(name, _)| name.len() > 6 && name[..6].eq_ignore_ascii_case(b"x-amz-"))
         .map(|(name, value)| (name.to_ascii_lowercase(), value))

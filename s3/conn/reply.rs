@@ -34,7 +34,7 @@ pub(crate) enum ReplyBody {
     /// XML or other text.
     Bytes(Vec<u8>),
     /// This many bytes of an object, from the cache.
-    Cached(u64, SmallVec<[CachedBytes; 1]>),
+    Cached(u64, SmallVec<CachedBytes, 1>),
     /// This many bytes of an object, read as they are sent.
     Object(u64, Box<ObjectStream>),
 }
@@ -301,7 +301,7 @@ async fn send_object(
 fn slices_of<'a>(
     head: &'a [u8],
     stream: &'a ObjectStream,
-) -> SmallVec<[IoSlice<'a>; SEND_BLOCKS + 1]> {
+) -> SmallVec<IoSlice<'a>, { SEND_BLOCKS + 1 }> {
     let mut slices = SmallVec::new();
     if !head.is_empty() {
         slices.push(IoSlice::new(head));

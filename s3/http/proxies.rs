@@ -146,7 +146,7 @@ impl TrustedProxies {
         if !self.is_trusted(peer.ip()) {
             return client;
         }
-        let values: SmallVec<[&[u8]; 4]> = forwarded.collect();
+        let values: SmallVec<&[u8], 4> = forwarded.collect();
         let entries = values
             .iter()
             .rev()

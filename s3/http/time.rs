@@ -157,7 +157,7 @@ pub fn parse_amz_date(text: &[u8]) -> Option<u64> {
 /// `Z`, `+0000`, or `-0000` (RFC 5322, 3.3: UTC, from an unknown zone), which botocore writes and
 /// signs.
 pub fn parse_http_date(text: &[u8]) -> Option<u64> {
-    let mut words: smallvec::SmallVec<[&[u8]; 8]> = smallvec::SmallVec::new();
+    let mut words: smallvec::SmallVec<&[u8], 8> = smallvec::SmallVec::new();
     for word in text.split(|b| *b == b' ').filter(|word| !word.is_empty()) {
         if words.len() == 6 {
             return None;

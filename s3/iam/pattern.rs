@@ -247,7 +247,7 @@ impl Pattern {
         let mut last_star = None;
         // The values of the variables that were reached, by position. Backtracking reaches them
         // again and again.
-        let mut values: SmallVec<[(usize, Cow<'_, str>); 2]> = SmallVec::new();
+        let mut values: SmallVec<(usize, Cow<'_, str>), 2> = SmallVec::new();
         loop {
             let after_token = match self.tokens.get(token_index) {
                 None if rest.is_empty() => return true,

@@ -172,6 +172,9 @@ pub fn certificates(
 }
 
 /// Returns the crypto provider for all TLS connections.
+///
+/// rustls has deprecated this provider, because it lacks post-quantum key exchange. The stored data is encrypted with `ring` too.
+#[expect(deprecated)]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

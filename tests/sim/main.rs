@@ -3,6 +3,10 @@
 
 #![forbid(unsafe_code)]
 
+// Without `--cfg sim`, Cargo would report these dependencies as unused.
+#[cfg(not(any(sim, test)))]
+use {hamster_node as _, percent_encoding as _};
+
 #[cfg(sim)]
 mod canaries;
 #[cfg(sim)]

@@ -18,7 +18,7 @@ use crate::shard::{BlobRef, Hold, Holder, ShardReader};
 #[derive(Default)]
 pub(super) struct Copies {
     /// The copies to try, last first, each with its index in the blob's drive list.
-    pub(super) untried: SmallVec<[(u8, Holder); 2]>,
+    pub(super) untried: SmallVec<(u8, Holder), 2>,
     /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
     pub(super) overtaken: Vec<ShardReader>,
     /// The last error other than "not found", which is returned if no copy can be read.

@@ -58,7 +58,7 @@ pub struct BlobReader {
     blocks: Range<u64>,
     piece: Option<Piece>,
     /// The next bytes of the range, which are verified: for each block, a buffer of the piece and a range in it.
-    verified: SmallVec<[(usize, Range<usize>); 1]>,
+    verified: SmallVec<(usize, Range<usize>), 1>,
     /// Maximum number of blocks in the next piece: few at first and after a release, more while the bytes are consumed.
     window: usize,
     /// The pieces that follow, each with its blocks.
@@ -235,7 +235,7 @@ impl BlobReader {
     /// Reports that the first `count` bytes of [`BlobReader::slices`] were consumed.
     pub fn consume(&mut self, count: usize) {
         let mut bytes_left = count;
-        self.verified.retain(|(_, bytes)| {
+        self.verified.retain_mut(|(_, bytes)| {
             let consumed = bytes_left.min(bytes.len());
             bytes.start += consumed;
             bytes_left -= consumed;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::budget::BudgetPermit;
 use crate::buf::Buf;
@@ -62,11 +62,11 @@ pub(super) struct Slot {
 /// Framed blocks, not yet verified, or payloads from the cache.
 pub(super) struct Piece {
     pub(super) blocks: Range<u64>,
-    pub(super) bufs: SmallVec<[Buf; 1]>,
+    pub(super) bufs: SmallVec<Buf, 1>,
     /// For a piece from the cache: the requested bytes of each block. It then has no buffers and no slots.
-    pub(super) cached: SmallVec<[CachedBytes; 1]>,
+    pub(super) cached: SmallVec<CachedBytes, 1>,
     /// The position of each block.
-    pub(super) slots: SmallVec<[Slot; 1]>,
+    pub(super) slots: SmallVec<Slot, 1>,
     pub(super) held: BudgetPermit,
     /// The shards that delivered blocks, and the shards that were reported missing or corrupt. Both
     /// are empty for a single shard.
@@ -89,7 +89,7 @@ impl Piece {
             .collect();
         Piece {
             blocks,
-            bufs: smallvec![buf],
+            bufs: SmallVec::from([buf]),
             cached: SmallVec::new(),
             slots,
             held,
@@ -101,7 +101,7 @@ impl Piece {
     /// Creates a piece from the requested bytes of cached blocks.
     pub(super) fn from_cache(
         blocks: Range<u64>,
-        cached: SmallVec<[CachedBytes; 1]>,
+        cached: SmallVec<CachedBytes, 1>,
         held: BudgetPermit,
     ) -> Piece {
         Piece {

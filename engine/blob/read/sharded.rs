@@ -25,7 +25,7 @@ use crate::shard::{BlobRef, Hold, Holder, ShardReader, ShardStore};
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Blocks that were read, each run with its shard index.
-type Runs = SmallVec<[(u8, Run); 4]>;
+type Runs = SmallVec<(u8, Run), 4>;
 
 /// Whether a read must pin the shards, so that they outlast a delete of the blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -155,7 +155,7 @@ impl ShardedReader {
             return true;
         }
         let mut pinned_shards = 0;
-        let mut order: SmallVec<[u8; 8]> = self.indexes().collect();
+        let mut order: SmallVec<u8, 8> = self.indexes().collect();
         order.sort_by_key(|index| {
             (
                 self.shard(*index).is_avoided(),
@@ -244,7 +244,7 @@ impl ShardedReader {
         } else {
             Buf::with_capacity(absent_blocks * BLOCK_BYTES)
         };
-        let mut slots: SmallVec<[Slot; 1]> =
+        let mut slots: SmallVec<Slot, 1> =
             SmallVec::with_capacity((blocks.end - blocks.start) as usize);
         for position in positions {
             if let Some(slot) = self.slot(&runs, position) {
@@ -418,7 +418,7 @@ impl ShardedReader {
         let other_shards = self.indexes().filter(|shard| *shard != lost.shard);
         let intact = other_shards
             .filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
-        let source_blocks: SmallVec<[_; 4]> = intact.take(self.blob.profile.k.into()).collect();
+        let source_blocks: SmallVec<_, 4> = intact.take(self.blob.profile.k.into()).collect();
         let len = restore_block(
             self.blob.layout(),
             self.blob.data_id,

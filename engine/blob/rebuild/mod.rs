@@ -303,7 +303,7 @@ impl Sources {
                 };
                 let (to_read, remaining) = untried.split_at(count);
                 untried = remaining;
-                let mut reads = SmallVec::<[_; 4]>::new();
+                let mut reads = SmallVec::<_, 4>::new();
                 for (source_index, shard) in to_read {
                     let rest = stripe..stripes.end;
                     let read = read_run(
@@ -349,7 +349,7 @@ impl Sources {
         // A data shard that ends before this stripe counts as known, even if it is lost.
         let other_shards = (0..self.blob.profile.shards() as u8)
             .filter(|source_index| self.blob.shard_at(*source_index) != shard);
-        let mut source_blocks = SmallVec::<[_; 4]>::new();
+        let mut source_blocks = SmallVec::<_, 4>::new();
         for source_index in other_shards {
             let block = runs
                 .clone()

@@ -67,7 +67,7 @@ pub struct BlobWriter {
     /// Maximum number of blocks in the next buffer: few after the body stalled, until it arrives steadily again.
     window: usize,
     placement: Placement,
-    shards: SmallVec<[ShardWriter; 1]>,
+    shards: SmallVec<ShardWriter, 1>,
     hash: Option<BodyHash>,
     encryptor: Option<Encryptor>,
     /// The tag of the current block, if it arrives encrypted.

@@ -21,7 +21,7 @@ pub(super) fn encode_stripes(
     first: u64,
     framed: StripedBuf,
     len: usize,
-) -> Result<SmallVec<[Buf; 1]>> {
+) -> Result<SmallVec<Buf, 1>> {
     let Profile { k, m } = layout.profile;
     let mut shards = framed.into_shards(k.into(), len);
     // A parity block is as long as the first block of its stripe.
@@ -33,8 +33,8 @@ pub(super) fn encode_stripes(
     }));
     for (stripe, start) in (first..).zip((0..parity_bytes).step_by(BLOCK_BYTES)) {
         let (data, parity) = shards.split_at_mut(k.into());
-        let mut payloads: SmallVec<[&[u8]; INLINE_BLOCKS]> = SmallVec::new();
-        let mut tags: SmallVec<[_; INLINE_BLOCKS]> = SmallVec::new();
+        let mut payloads: SmallVec<&[u8], INLINE_BLOCKS> = SmallVec::new();
+        let mut tags: SmallVec<_, INLINE_BLOCKS> = SmallVec::new();
         for (shard, buf) in (0..).zip(data.iter()) {
             let payload = layout.payload(Position { shard, stripe });
             if payload == 0 {
@@ -53,7 +53,7 @@ pub(super) fn encode_stripes(
                 buf[start..start + payload].copy_from_slice(payloads[0]);
             }
         } else {
-            let mut areas: SmallVec<[_; INLINE_BLOCKS]> = parity
+            let mut areas: SmallVec<_, INLINE_BLOCKS> = parity
                 .iter_mut()
                 .map(|buf| &mut buf[start..start + payload])
                 .collect();

@@ -490,7 +490,7 @@ fn encrypt(session: &mut rustls::ServerConnection, slices: &[IoSlice<'_>]) -> io
         return session.writer().write_vectored(slices);
     }
     let count = session.writer().write(first)?;
-    let mut rest: SmallVec<[IoSlice<'_>; 16]> = slices.into();
+    let mut rest: SmallVec<IoSlice<'_>, 16> = slices.into();
     rest[0].advance(count);
     Ok(count + session.writer().write_vectored(&rest)?)
 }

@@ -14,7 +14,7 @@ use std::cell::{OnceCell, Ref, RefCell};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use self::class::ClassView;
 pub use self::class::DriveClass;
@@ -84,7 +84,7 @@ pub struct Policy {
 }
 
 /// For each drive of a layout, whether it may get a shard.
-type Usable = SmallVec<[bool; 64]>;
+type Usable = SmallVec<bool, 64>;
 
 /// How the blobs of one profile are placed while all active drives work.
 #[derive(Clone, Debug)]
@@ -348,7 +348,7 @@ impl Layout {
     /// Returns how many shards the `usable` drives can hold of a blob with this much parity.
     fn room(&self, parity: u8, usable: impl Fn(&LayoutDrive) -> bool) -> usize {
         let Limit { level, shards } = self.limit(parity);
-        let mut counts: SmallVec<[u16; 64]> = smallvec![0; self.drives.len()];
+        let mut counts: SmallVec<u16, 64> = std::iter::repeat_n(0, self.drives.len()).collect();
         for (drive, domains) in self.drives.iter().zip(&self.domains) {
             if usable(drive) {
                 counts[usize::from(domains[level])] += 1;
@@ -388,7 +388,7 @@ impl Layout {
     /// Returns the failures that a blob with this profile tolerates on these drives.
     fn tolerated_by(&self, (profile, drives): (Profile, &[DriveId])) -> Tolerated {
         let positions = drives.iter().filter_map(|id| self.position(*id));
-        let domains: SmallVec<[Domains; 8]> =
+        let domains: SmallVec<Domains, 8> =
             positions.map(|position| self.domains[position]).collect();
         spread::tolerated(&domains, domains.len().saturating_sub(profile.k.into()))
     }

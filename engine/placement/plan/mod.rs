@@ -568,7 +568,7 @@ impl<'a> Planner<'a> {
     /// the positions `others`.
     fn tolerated_with(&self, others: &[usize], position: usize) -> Tolerated {
         let positions = others.iter().copied().chain([position]);
-        let domains: SmallVec<[_; 8]> = positions
+        let domains: SmallVec<_, 8> = positions
             .map(|position| self.layout.domains(position))
             .collect();
         tolerated(&domains, self.group.profile.m.into())

@@ -234,7 +234,7 @@ impl Topology {
 
     fn tolerance(&self, group: &Group) -> Tolerance {
         let verified = group.intact().filter(|drive| self.is_verified(*drive));
-        let domains: SmallVec<[_; 8]> = verified
+        let domains: SmallVec<_, 8> = verified
             .filter_map(|drive| self.layout.position(drive))
             .map(|position| self.layout.domains(position))
             .collect();

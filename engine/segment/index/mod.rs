@@ -307,10 +307,10 @@ impl Index {
     }
 
     /// Returns all extents of one shard of a blob, in order.
-    pub fn shard(&self, data_id: DataId, shard: u8) -> SmallVec<[(u16, IndexSlot); 1]> {
+    pub fn shard(&self, data_id: DataId, shard: u8) -> SmallVec<(u16, IndexSlot), 1> {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
-        let mut extents: SmallVec<[(u16, IndexSlot); 1]> = table
+        let mut extents: SmallVec<(u16, IndexSlot), 1> = table
             .probe_run(hash)
             .map(|position| &table.slots[position])
             .filter(|entry| entry.id == data_id.0 && entry.shard == shard)
@@ -353,7 +353,7 @@ impl Index {
     }
 
     /// Removes all shards and extents of a blob and returns their locations.
-    pub fn remove_blob(&mut self, data_id: DataId) -> SmallVec<[(Key, IndexSlot); 1]> {
+    pub fn remove_blob(&mut self, data_id: DataId) -> SmallVec<(Key, IndexSlot), 1> {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
         let mut removed = SmallVec::new();
@@ -382,7 +382,7 @@ impl Index {
     pub fn mark(&mut self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
-        let positions: SmallVec<[usize; 8]> = table
+        let positions: SmallVec<usize, 8> = table
             .probe_run(hash)
             .filter(|&position| table.slots[position].id == data_id.0)
             .collect();

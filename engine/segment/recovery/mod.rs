@@ -366,7 +366,8 @@ pub fn decide(
 
 /// Returns the offset of the first batch in `bytes` with a number above `last_number`. `bytes` starts at `offset`.
 pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last_number: u32) -> Option<u64> {
-    let page_index = bytes.chunks_exact(PAGE_BYTES).position(
+    let (pages, _) = bytes.as_chunks::<PAGE_BYTES>();
+    let page_index = pages.iter().position(
         |page| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last_number),
     )?;
     Some(offset + (page_index * PAGE_BYTES) as u64)

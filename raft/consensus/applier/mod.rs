@@ -583,7 +583,7 @@ impl<K: Kv> ApplyThread<K> {
                 let origin = Origin::of(id.to_bytes()).map(|(origin, _)| origin);
                 // The arrivals list only the shards that other nodes have written here.
                 let is_foreign = origin.is_some_and(|origin| origin.node != self.drives.node);
-                let arrived_shards: SmallVec<[_; 2]> = shards
+                let arrived_shards: SmallVec<_, 2> = shards
                     .filter(|shard| is_foreign && shard.drive.node() == self.drives.node)
                     .collect();
                 let Some(outcome) = transaction.apply(command, &mut changes)? else {

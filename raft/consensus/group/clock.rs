@@ -42,17 +42,12 @@ impl Clocks {
     }
 
     /// Returns the clocks of the `voters` whose readings are at most `max_age` old, earliest first.
-    fn sorted(
-        &self,
-        voters: &BTreeSet<u64>,
-        max_age: Duration,
-        now: Instant,
-    ) -> SmallVec<[u64; 5]> {
+    fn sorted(&self, voters: &BTreeSet<u64>, max_age: Duration, now: Instant) -> SmallVec<u64, 5> {
         let readings = voters
             .iter()
             .filter_map(|voter| self.0.get(voter))
             .filter(|(_, arrived_at)| now - *arrived_at <= max_age);
-        let mut clocks: SmallVec<_> = readings
+        let mut clocks: SmallVec<_, _> = readings
             .map(|(unix_ms, arrived_at)| {
                 unix_ms.saturating_add((now - *arrived_at).as_millis() as u64)
             })

@@ -10,6 +10,7 @@ use futures_lite::future::BoxedLocal;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 
 use super::clock::ClusterTime;
 use super::deadline::SteadyTime;
@@ -197,7 +198,7 @@ impl RaftHandle {
         };
         let results = self
             .group
-            .client_write_many([proposal.stamped(stamp)])
+            .client_write_many([proposal.stamped(stamp)], WriteOption::default())
             .await;
         // The entry stays in the log even if the caller stops waiting, so a separate task awaits
         // the result.

@@ -44,7 +44,7 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
             .clone();
         raft.shared
             .learners
-            .replace(membership.membership().learner_ids().collect());
+            .replace(membership.membership().non_write_voter_ids().collect());
 
         if raft.leader() != Some(raft.id) {
             continue;

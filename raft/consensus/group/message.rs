@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use engine::io::unix_ms;
 use engine::transport::wire::Fault;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use crate::consensus::types::{Entry, LeaderId, LogId, TypeConfig, Vote, log_id};
+use crate::consensus::types::{AppendResult, Entry, LeaderId, LogId, TypeConfig, Vote, log_id};
 use crate::consensus::wal::record::{Cursor, entry_bytes, put_entry, take_entry};
 
 /// The type of a message. The values continue those of the cluster port's control calls.
@@ -192,27 +192,23 @@ impl Append {
     }
 }
 
-/// The result of an [`Append`]. Numbers are frozen.
+/// The result of an [`Append`]. Numbers are frozen, and 1 is reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 enum AppendStatus {
     /// All entries are in the log.
     Success = 0,
-    /// The entries up to `position` are in the log.
-    Partial = 1,
     /// The log does not contain the previous entry.
     Conflict = 2,
     /// The member has seen `vote`, which is higher.
     HigherVote = 3,
 }
 
-/// The response to an [`Append`].
+/// The response to an [`Append`]. Tag 2 is reserved.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct AppendReply {
     #[prost(enumeration = "AppendStatus", tag = "1")]
     status: i32,
-    #[prost(message, optional, tag = "2")]
-    position: Option<LogIdMessage>,
     #[prost(message, optional, tag = "3")]
     vote: Option<VoteMessage>,
     /// The member's clock, milliseconds since 1970.
@@ -223,21 +219,17 @@ pub struct AppendReply {
     pub monotonic: Option<ClockReading>,
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
-    fn from(response: AppendEntriesResponse<TypeConfig>) -> AppendReply {
-        let (status, position, vote) = match response {
-            AppendEntriesResponse::Success => (AppendStatus::Success, None, None),
-            AppendEntriesResponse::PartialSuccess(last) => {
-                (AppendStatus::Partial, last.map(LogIdMessage::from), None)
-            }
-            AppendEntriesResponse::Conflict => (AppendStatus::Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => {
-                (AppendStatus::HigherVote, None, Some(vote.into()))
-            }
+impl From<AppendResult> for AppendReply {
+    fn from(result: AppendResult) -> AppendReply {
+        let (status, vote) = match result {
+            Ok(_) => (AppendStatus::Success, None),
+            // Without the hint, the leader finds the last common entry by a binary search.
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => (AppendStatus::Conflict, None),
+            Err(AppendError::HigherVote(vote)) => (AppendStatus::HigherVote, Some(vote.into())),
         };
+
         AppendReply {
             status: status.into(),
-            position,
             vote,
             unix_ms: Some(unix_ms()),
             monotonic: None,
@@ -245,23 +237,38 @@ impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
     }
 }
 
-impl TryFrom<AppendReply> for AppendEntriesResponse<TypeConfig> {
-    type Error = Fault;
+impl AppendReply {
+    /// Returns the result of the request that this reply answers.
+    ///
+    /// # Errors
+    /// [`Fault::Body`] if the reply is incomplete, or reports a conflict for a request that names no previous entry.
+    pub fn result_of(
+        self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult, Fault> {
+        let status = AppendStatus::try_from(self.status).map_err(|_| Fault::Body)?;
 
-    fn try_from(reply: AppendReply) -> Result<Self, Fault> {
-        Ok(
-            match AppendStatus::try_from(reply.status).map_err(|_| Fault::Body)? {
-                AppendStatus::Success => AppendEntriesResponse::Success,
-                AppendStatus::Partial => {
-                    AppendEntriesResponse::PartialSuccess(reply.position.map(LogId::from))
-                }
-                AppendStatus::Conflict => AppendEntriesResponse::Conflict,
-                AppendStatus::HigherVote => {
-                    AppendEntriesResponse::HigherVote(reply.vote.ok_or(Fault::Body)?.into())
-                }
-            },
-        )
+        Ok(match status {
+            AppendStatus::Success => Ok(last_of(request)),
+            AppendStatus::Conflict => Err(AppendError::Conflict {
+                log_id: request.prev_log_id.ok_or(Fault::Body)?,
+                hint: None,
+            }),
+            AppendStatus::HigherVote => {
+                let vote = self.vote.ok_or(Fault::Body)?;
+                Err(AppendError::HigherVote(vote.into()))
+            }
+        })
     }
+}
+
+/// Returns the last entry that a member has if it accepts the request.
+pub fn last_of(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    request
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(request.prev_log_id)
 }
 
 /// Raft's RequestVote request.
@@ -274,6 +281,9 @@ pub struct RequestVote {
     /// The election is part of a leadership transfer.
     #[prost(bool, tag = "3")]
     transfer: bool,
+    /// The vote of the leader that has ordered the transfer. Versions up to 0.4 send none.
+    #[prost(message, optional, tag = "4")]
+    transfer_from: Option<VoteMessage>,
 }
 
 impl From<VoteRequest<TypeConfig>> for RequestVote {
@@ -281,28 +291,35 @@ impl From<VoteRequest<TypeConfig>> for RequestVote {
         let VoteRequest {
             vote,
             last_log_id,
-            leadership_transfer,
+            leadership_transfer_from,
         } = request;
         RequestVote {
             vote: vote.into(),
             last: last_log_id.map(LogIdMessage::from),
-            transfer: leadership_transfer,
+            transfer: leadership_transfer_from.is_some(),
+            transfer_from: leadership_transfer_from.map(VoteMessage::from),
         }
     }
 }
 
-impl From<RequestVote> for VoteRequest<TypeConfig> {
-    fn from(
-        RequestVote {
-            vote,
-            last,
-            transfer,
-        }: RequestVote,
-    ) -> Self {
+impl RequestVote {
+    /// Converts the request for a voter whose current vote is `own_vote`.
+    ///
+    /// A voter waives the lease only of the leader that has ordered the transfer. A candidate of version 0.4 does not name that
+    /// leader, but campaigns in the term after the leader's.
+    pub fn for_voter(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+        let vote = Vote::from(self.vote);
+        let follows_own_term = vote.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term);
+
+        let leadership_transfer_from = match self.transfer_from {
+            Some(leader) => Some(leader.into()),
+            None => (self.transfer && follows_own_term).then_some(own_vote),
+        };
+
         VoteRequest {
-            vote: vote.into(),
-            last_log_id: last.map(LogId::from),
-            leadership_transfer: transfer,
+            vote,
+            last_log_id: self.last.map(LogId::from),
+            leadership_transfer_from,
         }
     }
 }
@@ -531,4 +548,52 @@ pub struct LastSeen {
     /// The log index of the last membership that the sender has applied.
     #[prost(uint64, tag = "4")]
     pub membership: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the request of node 2 in term 5, after the leader of term 4 has ordered a transfer.
+    fn request_of_successor() -> RequestVote {
+        RequestVote::from(VoteRequest {
+            vote: Vote::new(5, 2),
+            last_log_id: None,
+            leadership_transfer_from: Some(Vote::new_committed(4, 1)),
+        })
+    }
+
+    #[test]
+    fn a_transfer_names_the_leader_that_ordered_it() {
+        let request = request_of_successor();
+
+        let received = request.for_voter(Vote::new_committed(4, 3));
+
+        assert!(request.transfer, "version 0.4 reads only this field");
+        assert_eq!(
+            received.leadership_transfer_from,
+            Some(Vote::new_committed(4, 1))
+        );
+    }
+
+    #[test]
+    fn a_transfer_of_version_0_4_waives_only_the_lease_of_the_previous_term() {
+        let transfer = RequestVote {
+            transfer_from: None,
+            ..request_of_successor()
+        };
+        let election = RequestVote {
+            transfer: false,
+            ..transfer
+        };
+        let previous = Vote::new_committed(4, 1);
+        let rival = Vote::new_committed(5, 1);
+
+        assert_eq!(
+            transfer.for_voter(previous).leadership_transfer_from,
+            Some(previous)
+        );
+        assert_eq!(transfer.for_voter(rival).leadership_transfer_from, None);
+        assert_eq!(election.for_voter(previous).leadership_transfer_from, None);
+    }
 }

@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -23,7 +23,7 @@ use super::message::{RequestVote, RpcKind, SnapshotAck, TransferLeader, VoteRepl
 use super::peers::{
     LEADER_CHECK_INTERVAL, RPC_TIMEOUT, SNAPSHOT_TIMEOUT, call, message, send, unreachable_error,
 };
-use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append};
+use super::pipeline::{RpcResult, pipeline, send_append, split_append};
 use super::protocol::ProtocolState;
 use super::snapshot_transfer::{Outbox, Outgoing};
 use super::validate;
@@ -215,29 +215,23 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         mut request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let is_whole = split_append(&mut request).is_none();
-        let last = last_of(&request);
+    ) -> RpcResult {
+        // The result names the last entry that was sent, and openraft sends the others again.
+        split_append(&mut request);
+
         let response = async {
             send_append(self.shared.clone(), self.number, request)
                 .await?
                 .await
         };
-        Ok(
-            match response.await.map_err(|error| unreachable_error(&error))? {
-                AppendEntriesResponse::Success if !is_whole => {
-                    AppendEntriesResponse::PartialSuccess(last)
-                }
-                response => response,
-            },
-        )
+        response.await.map_err(|error| unreachable_error(&error))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, RpcResult>, RPCError<TypeConfig>>>
     where
         S: futures_lite::Stream<Item = AppendEntriesRequest<TypeConfig>>
             + OptionalSend

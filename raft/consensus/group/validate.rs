@@ -7,10 +7,12 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::RangeInclusive;
 
 use engine::ids::Origin;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use crate::consensus::proposal::{Commands, Proposal, generation_of};
-use crate::consensus::types::{LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
+use crate::consensus::types::{
+    AppendResult, LeaderId, LogId, Membership, Payload, TypeConfig, Vote,
+};
 use crate::state::command::CommandKind;
 use crate::state::generation::OLDEST_GENERATION;
 
@@ -198,13 +200,11 @@ pub fn can_share_log(one: Option<LogId>, other: Option<LogId>) -> bool {
 /// Checks a follower's response to `request`.
 pub fn append_reply(
     request: &AppendEntriesRequest<TypeConfig>,
-    response: &AppendEntriesResponse<TypeConfig>,
+    result: &AppendResult,
 ) -> io::Result<()> {
-    let is_possible = match response {
-        AppendEntriesResponse::Success => true,
-        AppendEntriesResponse::PartialSuccess(_) => false,
-        AppendEntriesResponse::Conflict => request.prev_log_id.is_some(),
-        AppendEntriesResponse::HigherVote(vote) => term(vote).is_ok() && *vote > request.vote,
+    let is_possible = match result {
+        Ok(_) | Err(AppendError::Conflict { .. }) => true,
+        Err(AppendError::HigherVote(vote)) => term(vote).is_ok() && *vote > request.vote,
     };
     require(
         is_possible,

@@ -44,6 +44,14 @@ impl openraft_rt::Instant for Instant {
     fn now() -> Self {
         Instant(io::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Instant)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Instant)
+    }
 }
 
 impl std::ops::Add<Duration> for Instant {

@@ -24,7 +24,7 @@ const DISK_FULL_PAUSE: Duration = Duration::from_millis(500);
 struct Batch {
     records: Vec<LogRecord>,
     bytes: usize,
-    waiters: SmallVec<[Waiter; 1]>,
+    waiters: SmallVec<Waiter, 1>,
 }
 
 impl Wal {

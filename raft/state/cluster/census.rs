@@ -84,7 +84,7 @@ impl Census {
     pub(crate) fn rows_for(&mut self, changed: &[(Group, BlobCount)]) -> Vec<(Vec<u8>, Vec<u8>)> {
         // Count rows too, so that rows which hold only totals also trigger a checkpoint.
         let written = self.counts.max(self.rows as usize) + changed.len();
-        let counts: SmallVec<[&(Group, BlobCount); 4]> =
+        let counts: SmallVec<&(Group, BlobCount), 4> =
             if written > COUNTS_PER_GROUP * self.groups.len() + CENSUS_ROW_COUNTS {
                 engine::reach!("census-checkpoint");
                 self.checkpoint += 1;

@@ -176,8 +176,8 @@ impl<R: Reader> Transaction<'_, R> {
         &self,
         blob: &BlobRecord,
         shards: impl Iterator<Item = ShardAddress>,
-    ) -> SmallVec<[ReleasedBlob; 1]> {
-        let mut shards: SmallVec<[ShardAddress; 8]> = shards
+    ) -> SmallVec<ReleasedBlob, 1> {
+        let mut shards: SmallVec<ShardAddress, 8> = shards
             .filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive))
             .collect();
         shards.sort_by_key(|shard| shard.stored_as);

@@ -157,13 +157,8 @@ fn the_disk_store_meets_the_contract_and_survives_reopening() {
 }
 
 fn numbered(generation: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let keys = (0..3000_u32).map(|row| {
-        [
-            &[b'b', b'v'][row as usize % 2..][..1],
-            &row.to_be_bytes()[..],
-        ]
-        .concat()
-    });
+    let keys =
+        (0..3000_u32).map(|row| [&b"bv"[row as usize % 2..][..1], &row.to_be_bytes()[..]].concat());
     std::collections::BTreeSet::from_iter(keys.chain([key::APPLIED.to_vec()]))
         .into_iter()
         .map(|key| (key, vec![generation]))

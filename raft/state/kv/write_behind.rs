@@ -467,7 +467,7 @@ impl<S: Reader> Reader for Layers<S> {
 #[derive(Default)]
 struct MergedChanges<'a> {
     /// The remaining changes of each layer, oldest layer first.
-    runs: SmallVec<[&'a [RowChange]; 4]>,
+    runs: SmallVec<&'a [RowChange], 4>,
 }
 
 impl<'a> Iterator for MergedChanges<'a> {

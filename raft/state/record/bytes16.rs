@@ -60,8 +60,9 @@ impl Bytes16 {
     pub fn hex_digits(self) -> [u8; 32] {
         let mut digits = [0; 32];
         let words = [self.high >> 32, self.high, self.low >> 32, self.low];
-        for (eight, word) in digits.chunks_exact_mut(8).zip(words) {
-            eight.copy_from_slice(&hex_digits_of(word as u32));
+        let (groups, _) = digits.as_chunks_mut();
+        for (group, word) in groups.iter_mut().zip(words) {
+            *group = hex_digits_of(word as u32);
         }
         digits
     }

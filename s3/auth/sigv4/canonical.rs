@@ -35,7 +35,7 @@ pub(crate) fn check_signed_headers(
     signed_headers: &[u8],
     presigned: bool,
 ) -> Result<(), S3Error> {
-    let mut names: SmallVec<[&[u8]; 16]> = SmallVec::new();
+    let mut names: SmallVec<&[u8], 16> = SmallVec::new();
     for name in signed_headers.split(|b| *b == b';').take(HEADERS_MAX + 1) {
         names.push(name);
     }
@@ -157,7 +157,7 @@ fn query(head: &RequestHead, presigned: bool, order: ValueOrder, out: &mut Vec<u
     // The parameters are written one after the other into one buffer, and their positions are
     // sorted.
     let mut text = Vec::with_capacity(head.query().raw().len() + 64);
-    let mut spans: SmallVec<[(usize, usize, usize); 16]> = SmallVec::new();
+    let mut spans: SmallVec<(usize, usize, usize), 16> = SmallVec::new();
     for (name, value) in head.query().pairs() {
         if presigned && uri::name_is(name, "X-Amz-Signature") {
             continue;

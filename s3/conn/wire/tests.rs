@@ -10,6 +10,11 @@ use super::*;
 use crate::service::balancer::{Balancer, Destination};
 use crate::service::deadline::Deadlines;
 
+#[expect(deprecated, reason = "the node uses this provider")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 const STALL: Duration = Duration::from_secs(60);
 
 fn register(deadlines: &Deadlines, accepted: Accepted) -> (Rc<Deadline>, Stream) {
@@ -56,7 +61,9 @@ fn silent_tls_client(
     let (until, dropped) = std::sync::mpsc::channel::<()>();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate).unwrap();
-    let config = rustls::ClientConfig::builder()
+    let config = rustls::ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
     engine::io::spawn_thread("client", move || {
@@ -78,7 +85,10 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
     block_on(async {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-        let config = rustls::ServerConfig::builder().with_no_client_auth();
+        let config = rustls::ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
         let config = Arc::new(
             config
                 .with_single_cert(vec![made.cert.der().clone()], key)

@@ -200,8 +200,9 @@ impl RequestHead {
     /// an error the connection must be closed.
     pub fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, S3Error> {
         // Up to four empty lines before the request line are ignored (RFC 9112, 2.2).
-        let head_start = 2 * input
-            .chunks_exact(2)
+        let (pairs, _) = input.as_chunks::<2>();
+        let head_start = 2 * pairs
+            .iter()
             .take(4)
             .take_while(|pair| *pair == b"\r\n")
             .count();
@@ -334,7 +335,7 @@ impl RequestHead {
         let Some(scheme) = Presigned::of(self.query()) else {
             return Ok(());
         };
-        let mut query_headers: SmallVec<[(Vec<u8>, Vec<u8>); 4]> = SmallVec::new();
+        let mut query_headers: SmallVec<(Vec<u8>, Vec<u8>), 4> = SmallVec::new();
         for (name, value) in self.query().pairs() {
             let name = uri::decode(name, Plus::Space)?.to_ascii_lowercase();
             if scheme.is_header(&name) {

@@ -307,7 +307,7 @@ mod tests {
             "it misses only the node to stop"
         );
         assert!(after(|peer| peer.suspect_shards = 1).starts_with("n2 is verifying"));
-        assert!(after(|peer| peer.raft.as_mut().unwrap().voters.truncate(0)).is_empty());
+        assert!(after(|peer| peer.raft.as_mut().unwrap().voters.clear()).is_empty());
         assert!(
             after(|peer| peer.raft.as_mut().unwrap().voters = vec![2, 3])
                 .starts_with("1 of 2 voters")

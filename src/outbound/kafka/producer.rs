@@ -129,7 +129,7 @@ fn watch() {
             &mut [PollFd::new(&input, PollFlags::empty())],
             Some(&second),
         );
-        let age_s = CALL_AGE_S.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |age| {
+        let age_s = CALL_AGE_S.try_update(Ordering::Relaxed, Ordering::Relaxed, |age| {
             age.checked_add(1)
         });
         if events == Ok(1) || age_s == Ok(WATCHDOG_S) {

@@ -15,17 +15,16 @@ use engine::transport::link::Message;
 use engine::transport::wire::{self, Fault};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
 use super::decoder::Decoder;
 use super::message::{
     Append, AppendReply, LastSeen, Probe, ProposeReply, ReadIndex, ReadRequest, RequestVote,
-    RpcKind, SnapshotAck, SnapshotChunk, TransferLeader, VoteReply,
+    RpcKind, SnapshotAck, SnapshotChunk, TransferLeader, VoteReply, last_of,
 };
 use super::peers::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
-use super::pipeline::last_of;
 use super::read_index::Witness;
 use super::snapshot_transfer::Incoming;
 use super::validate::{Claims, SenderRole};
@@ -223,8 +222,9 @@ impl RpcHandler {
                 message(RpcKind::AppendReply, &reply, &[])
             }
             RpcKind::Vote | RpcKind::PreVote => {
-                let vote = decode::<RequestVote>(body)?;
-                let reply = self.vote(from, kind, vote.into()).await?;
+                let own_vote = raft.group.metrics().borrow_watched().vote;
+                let request = decode::<RequestVote>(body)?.for_voter(own_vote);
+                let reply = self.vote(from, kind, request).await?;
                 message(RpcKind::VoteReply, &reply, &[])
             }
             RpcKind::Snapshot => {
@@ -371,7 +371,7 @@ impl RpcHandler {
             .await
             .map_err(|error| raft_stopped(&error))?;
         let mut leader = self.0.leader.borrow_mut();
-        if response.is_success() && leader.vote == Some(vote) {
+        if response.is_ok() && leader.vote == Some(vote) {
             leader.claims.accepted(last);
         }
         let mut reply = AppendReply::from(response);
@@ -469,7 +469,7 @@ impl RpcHandler {
                 .await
                 .map_err(|error| raft_stopped(&error))?;
             return match response {
-                AppendEntriesResponse::HigherVote(higher) => Ok(SnapshotAck {
+                Err(AppendError::HigherVote(higher)) => Ok(SnapshotAck {
                     vote: Some(higher.into()),
                     ..ack
                 }),

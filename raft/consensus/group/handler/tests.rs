@@ -407,7 +407,7 @@ impl Generator {
                 let request = VoteRequest {
                     vote: Vote::new(term, 3),
                     last_log_id: last,
-                    leadership_transfer: true,
+                    leadership_transfer_from: Some(leader),
                 };
                 message(
                     if kind == 6 {

@@ -21,13 +21,13 @@ use engine::limits::LINK_BULK_BYTES;
 use futures_lite::future::BoxedLocal;
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::AppendEntriesRequest;
 
-use super::message::{Append, AppendReply, RpcKind};
+use super::message::{Append, AppendReply, RpcKind, last_of};
 use super::peers::{RPC_TIMEOUT, message, send, unreachable_error};
 use super::protocol::ProtocolState;
 use super::validate;
-use crate::consensus::types::{Entry, LogId, Payload, TypeConfig};
+use crate::consensus::types::{AppendResult, Entry, LogId, Payload, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
 use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND};
 
@@ -40,9 +40,9 @@ const CATCH_UP_ENTRIES: usize = 128;
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
-type PendingAppend = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
+type PendingAppend = BoxedLocal<io::Result<AppendResult>>;
 /// The result of one request, in the form that openraft expects.
-pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(super) type RpcResult = Result<AppendResult, RPCError<TypeConfig>>;
 
 /// Whether a member should learn at once that the entry is committed.
 fn is_awaited_by(entry: &Entry, member: u64) -> bool {
@@ -50,15 +50,6 @@ fn is_awaited_by(entry: &Entry, member: u64) -> bool {
         Payload::Normal(proposal) => proposal.is_proposed_by(member),
         Payload::Blank | Payload::Membership(_) => true,
     }
-}
-
-/// Returns the last entry that a member has if it accepts the request.
-pub(super) fn last_of(request: &AppendRequest) -> Option<LogId> {
-    request
-        .entries
-        .last()
-        .map(|entry| entry.log_id)
-        .or(request.prev_log_id)
 }
 
 /// Shortens a request to the entries that fit one message, and returns a request for the others.
@@ -103,7 +94,7 @@ pub(super) async fn send_append(
     .await?;
     Ok(Box::pin(async move {
         let reply = reply.await?;
-        let response = AppendEntriesResponse::try_from(reply)?;
+        let response = reply.result_of(&request)?;
         validate::append_reply(&request, &response)?;
         shared.record_clock(member, reply.unix_ms);
         shared.record_monotonic(member, reply.monotonic, sent);
@@ -117,7 +108,7 @@ pub(super) fn pipeline(
     shared: Rc<ProtocolState>,
     member: u64,
     input: impl Stream<Item = AppendRequest> + Unpin,
-) -> impl Stream<Item = AppendResult> {
+) -> impl Stream<Item = RpcResult> {
     let mut pipeline = Pipeline {
         shared,
         member,
@@ -143,7 +134,7 @@ struct Pipeline<S> {
     learner_due: Option<BoxedLocal<()>>,
     /// What the member knows once it has all requests so far; `None` before the first.
     sent: Option<Sent>,
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<Stage>,
 }
 
 /// A request that only announces a commit.
@@ -166,12 +157,7 @@ fn only_commits(request: &AppendRequest, sent: Sent) -> bool {
         && request.leader_commit > sent.committed
 }
 
-struct InFlight {
-    previous: Option<LogId>,
-    last: Option<LogId>,
-    stage: Stage,
-}
-
+/// A request in flight.
 enum Stage {
     /// The request is still being sent, so a later request could overtake it.
     Sending(BoxedLocal<io::Result<PendingAppend>>),
@@ -179,14 +165,10 @@ enum Stage {
 }
 
 impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
-    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
+    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<RpcResult>> {
         while self.poll_send(cx).is_ready() {}
-        let (previous, last, response) = match self.in_flight.front_mut() {
-            Some(InFlight {
-                previous,
-                last,
-                stage: Stage::Sent(response),
-            }) => (*previous, *last, ready!(response.poll(cx))),
+        let response = match self.in_flight.front_mut() {
+            Some(Stage::Sent(response)) => ready!(response.poll(cx)),
             None if self.input.is_none() => return Poll::Ready(None),
             _ => return Poll::Pending,
         };
@@ -200,14 +182,10 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         {
             tracing::warn!(%error, "cannot replicate to member {}: see that member's log", self.member);
         }
-        if !matches!(response, Ok(AppendEntriesResponse::Success)) {
+        if !matches!(response, Ok(Ok(_))) {
             self.stop();
         }
-        Poll::Ready(Some(
-            response
-                .map(|response| response.into_stream_result(previous, last))
-                .map_err(|error| unreachable_error(&error)),
-        ))
+        Poll::Ready(Some(response.map_err(|error| unreachable_error(&error))))
     }
 
     fn stop(&mut self) {
@@ -278,7 +256,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
 
     /// Starts sending the next request. Returns `Ready` if a request was started.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Some(InFlight { stage, .. }) = self.in_flight.back_mut()
+        if let Some(stage) = self.in_flight.back_mut()
             && let Stage::Sending(sending) = stage
         {
             *stage = Stage::Sent(match ready!(sending.poll(cx)) {
@@ -301,7 +279,6 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         };
         engine::reach!("appends-pipelined", !self.in_flight.is_empty());
         self.rest = split_append(&mut request);
-        let previous = request.prev_log_id;
         let last = last_of(&request);
         let sent = Sent {
             last,
@@ -325,11 +302,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
             self.member,
             request,
         )));
-        self.in_flight.push_back(InFlight {
-            previous,
-            last,
-            stage,
-        });
+        self.in_flight.push_back(stage);
         Poll::Ready(())
     }
 }

@@ -15,13 +15,23 @@ use crate::consensus::recovery::fence::Fence;
 use crate::consensus::types::{Vote, log_id};
 use crate::state::command::Stamp;
 
+/// A reply names no entry: the leader takes the entry from its request.
+const SUCCESS: AppendResult = Ok(None);
+
+fn conflict() -> AppendResult {
+    Err(openraft::raft::AppendError::Conflict {
+        log_id: log_id(1, 1, 2),
+        hint: None,
+    })
+}
+
 struct Member {
     round_trip: Duration,
     unanswered: RefCell<Vec<OneshotSender<Message>>>,
 }
 
 impl Member {
-    fn answer(&self, at: usize, response: AppendEntriesResponse<TypeConfig>) {
+    fn answer(&self, at: usize, response: AppendResult) {
         self.unanswered.borrow_mut().remove(at).send(message(
             RpcKind::AppendReply,
             &AppendReply::from(response),
@@ -59,7 +69,7 @@ impl Peers for Member {
     }
 }
 
-type Results = stream::BoxedLocal<AppendResult>;
+type Results = stream::BoxedLocal<RpcResult>;
 
 /// Runs a test with a function that queues the request after an index.
 fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64), &mut Results)) {
@@ -112,10 +122,10 @@ fn results_keep_their_order_and_end_at_the_first_conflict() {
             (1..=3).for_each(request);
             assert!(poll_once(results.next()).await.is_none());
             assert_eq!(member.count(), 3);
-            member.answer(2, AppendEntriesResponse::Success);
-            member.answer(1, AppendEntriesResponse::Conflict);
+            member.answer(2, SUCCESS);
+            member.answer(1, conflict());
             assert!(poll_once(results.next()).await.is_none());
-            member.answer(0, AppendEntriesResponse::Success);
+            member.answer(0, SUCCESS);
             assert!(matches!(results.next().await, Some(Ok(Ok(Some(id)))) if id.index == 1));
             assert!(matches!(results.next().await, Some(Ok(Err(_)))));
             assert!(results.next().await.is_none());
@@ -130,7 +140,7 @@ fn without_delay_one_request_is_in_flight() {
         request(1);
         assert!(poll_once(results.next()).await.is_none());
         assert_eq!(member.count(), 1);
-        member.answer(0, AppendEntriesResponse::Success);
+        member.answer(0, SUCCESS);
         assert!(matches!(results.next().await, Some(Ok(Ok(_)))));
         assert!(poll_once(results.next()).await.is_none());
         assert_eq!(member.count(), 1, "the second request follows");

@@ -38,7 +38,7 @@ const EMPTY_SHA256: &[u8; 64] = b"e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b93
 pub struct ChunkVerifier {
     key: SigningKey,
     /// `\ntimestamp\nscope\n`, which all strings to sign have in common.
-    context: SmallVec<[u8; 64]>,
+    context: SmallVec<u8, 64>,
     previous: [u8; 32],
 }
 
@@ -55,7 +55,7 @@ impl ChunkVerifier {
             region.as_bytes(),
             b"/s3/aws4_request\n",
         ] {
-            context.extend_from_slice(piece);
+            context.extend_from_slice_copy(piece);
         }
         ChunkVerifier {
             key,
@@ -129,8 +129,8 @@ pub struct AwsChunked {
     /// The part of `decoded_length` that the chunk headers so far have not covered.
     remaining_length: u64,
     /// The names announced by `x-amz-trailer`, in lower case.
-    announced: SmallVec<[String; 1]>,
-    trailers: SmallVec<[(String, String); 1]>,
+    announced: SmallVec<String, 1>,
+    trailers: SmallVec<(String, String), 1>,
     trailer_bytes: usize,
     /// The last trailer ended in LF alone.
     after_lf: bool,

@@ -467,6 +467,9 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         if target == AUDIT && level <= Level::INFO {
             return self.on_audit_event(event);
         }
+        if is_advice_on_cache_size(target, event) {
+            return;
+        }
 
         let limit = match level {
             Level::DEBUG | Level::TRACE => DEBUG_LIMIT,
@@ -488,6 +491,17 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         note_suppressed(&mut fields, suppressed);
         self.enqueue(Lane::Ordinary, self.render(level, target, &message, fields));
     }
+}
+
+/// Whether the event is lsm-tree's warning that its cache may be too small for whole filters. The warning does not apply to the
+/// metadata store, whose filters are pinned or partitioned, and an operator would see it at every start.
+fn is_advice_on_cache_size(target: &str, event: &Event<'_>) -> bool {
+    if target != "lsm_tree::tree" {
+        return false;
+    }
+
+    let (message, _) = content_of(event, FIELD_BYTES);
+    message.starts_with("Cache shard capacity")
 }
 
 /// Returns an event's message and its fields, each cut off at `field_bytes`.

@@ -101,6 +101,19 @@ fn libraries_log_only_warnings_unless_the_filter_names_them() {
 }
 
 #[test]
+fn lsm_tree_logs_its_warnings_but_not_its_advice_on_the_cache() {
+    let events = || {
+        tracing::warn!(target: "lsm_tree::tree", "Cache shard capacity is less than 1 MB");
+        tracing::warn!(target: "lsm_tree::tree", "Version GC failed");
+    };
+
+    let (lines, _) = logged(Format::Text, "info", events);
+
+    assert_eq!(lines.len(), 1);
+    assert!(lines[0].contains("Version GC failed"), "{}", lines[0]);
+}
+
+#[test]
 fn openraft_logs_only_errors_unless_the_filter_names_it() {
     let events = || {
         tracing::warn!(target: "openraft::core::heartbeat::worker", "no heartbeat");
