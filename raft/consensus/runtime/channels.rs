@@ -2,13 +2,13 @@
 //! forwards.
 
 use std::future::Future;
-use std::ops::Deref;
+use std::ops::{Deref, RangeInclusive};
 
 use openraft_rt::{
     Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Mutex, Oneshot, OneshotSender, OptionalSend,
     OptionalSync, RecvError, SendError, TryRecvError, Watch, WatchReceiver, WatchSender,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::watch;
 
@@ -41,6 +41,10 @@ impl Mpsc for Mailboxes {
     fn channel<T: OptionalSend>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         let (sender, receiver) = mpsc::channel(capacity);
         (Sender(sender), Receiver(receiver))
+    }
+
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        1..=Semaphore::MAX_PERMITS
     }
 }
 
