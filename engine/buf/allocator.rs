@@ -6,11 +6,26 @@
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::ffi::c_long;
 
 use libmimalloc_sys as mimalloc;
 
 /// mimalloc, for `#[global_allocator]`.
 pub struct Allocator;
+
+impl Allocator {
+    /// Makes the allocator return free memory to the kernel after a second, and in blocks of 64 KiB. By default it waits four
+    /// seconds, and keeps every block of 2 MiB that is partly in use, for which the memory budget has no room.
+    pub fn return_memory_promptly() {
+        const BLOCK_KIB: c_long = 64;
+
+        // SAFETY: the calls only store numbers, which mimalloc reads at each purge.
+        unsafe {
+            mimalloc::mi_option_set_default(mimalloc::mi_option_arena_purge_mult, 1);
+            mimalloc::mi_option_set_default(mimalloc::mi_option_arena_purge_min_size, BLOCK_KIB);
+        }
+    }
+}
 
 /// Whether every block of mimalloc has this alignment. Its blocks consist of whole words.
 fn is_word_aligned(layout: Layout) -> bool {

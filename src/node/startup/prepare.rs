@@ -77,6 +77,7 @@ pub fn prepare(
     let cores = config.cores.unwrap_or(default_cores(cpus));
     let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
     memory.limit_page_size();
+    engine::buf::Allocator::return_memory_promptly();
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
