@@ -28,6 +28,8 @@ pub struct ProtocolState {
     pub progress: Arc<Progress>,
     /// This node's permission to take part in Raft.
     pub fence: Fence,
+    /// Set before this node shuts Raft down. Any other end of Raft is a failure.
+    pub is_shut_down: Cell<bool>,
     /// The members' clocks.
     pub clocks: RefCell<Clocks>,
     /// The leader's rounds of confirmation for reads.
@@ -56,6 +58,7 @@ impl ProtocolState {
             alone,
             progress,
             fence,
+            is_shut_down: Cell::default(),
             clocks: RefCell::default(),
             confirmations: Confirmations::default(),
             awaited_commits: AwaitedCommits::default(),

@@ -273,7 +273,7 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         enable_elect: !config.resyncs,
         election_timeout_min: 600,
         election_timeout_max: 1000,
-        // A leader without a quorum pauses its heartbeats for this long. Otherwise the voters that it still reaches would
+        // A leader without a quorum pauses all its requests for this long. Otherwise the voters that it still reaches would
         // keep following it, and refuse to elect another.
         quorum_loss_probe_interval: Some(2500),
         snapshot_policy: SnapshotPolicy::Never,
@@ -494,8 +494,9 @@ async fn exit_on_raft_failure(raft: RaftHandle, on_fatal: OnFatal) {
         sleep(FAILURE_CHECK_INTERVAL).await;
     }
     let state = raft.group.metrics().borrow_watched().running_state.clone();
+    // openraft may also report a failure of the state machine as a stop.
     if let Err(error) = state
-        && !matches!(error, Fatal::Stopped)
+        && !(matches!(error, Fatal::Stopped) && raft.shared.is_shut_down.get())
     {
         on_fatal(&raft_error(&error).to_string());
     }
@@ -757,6 +758,7 @@ impl Node {
     /// # Errors
     /// The task of openraft cannot be joined.
     pub async fn stop_raft(&self) -> Result<()> {
+        self.0.raft.shared.is_shut_down.set(true);
         let stopped = self.0.raft.group.shutdown().await;
         stopped.map_err(|error| raft_error(&error))
     }
