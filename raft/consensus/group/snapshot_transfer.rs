@@ -8,7 +8,7 @@
 //! entries could be purged during a slow transfer, and the member would need one snapshot after
 //! another.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -34,6 +34,8 @@ pub struct Outgoing {
     number: u64,
     length: u64,
     rows: Spool,
+    /// When a transfer last asked for this snapshot.
+    last_requested: Cell<Instant>,
 }
 
 impl Outgoing {
@@ -146,6 +148,7 @@ impl Outbox {
     pub async fn snapshot(&self, last: Option<LogId>) -> io::Result<Rc<Outgoing>> {
         let latest = self.latest.borrow().clone();
         if let Some(latest) = latest.filter(|latest| latest.last() >= last) {
+            latest.last_requested.set(now());
             return Ok(latest);
         }
         let rows = Spool::create(&self.dir).await?;
@@ -156,6 +159,7 @@ impl Outbox {
             number: random_u64(),
             length,
             rows,
+            last_requested: Cell::new(now()),
         });
         *self.latest.borrow_mut() = Some(outgoing.clone());
         spawn(release(self.latest.clone(), outgoing.number));
@@ -171,7 +175,9 @@ async fn release(latest: Rc<RefCell<Option<Rc<Outgoing>>>>, number: u64) {
         let Some(rows) = latest.as_ref().filter(|rows| rows.number == number) else {
             return;
         };
-        if Rc::strong_count(rows) == 1 {
+        // A leader without a quorum interrupts its transfers for some seconds at a time.
+        let may_resume = rows.last_requested.get().elapsed() < CHECK_INTERVAL / 2;
+        if Rc::strong_count(rows) == 1 && !may_resume {
             *latest = None;
             return;
         }
