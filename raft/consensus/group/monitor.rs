@@ -336,6 +336,12 @@ impl Monitor {
         None
     }
 
+    /// Whether the log has entries that cannot become durable, because its disk hangs or has failed.
+    pub(super) fn is_log_stuck(&self) -> bool {
+        let wal = &self.raft.wal;
+        wal.last_durable() < wal.last() && self.disk.fault().is_some()
+    }
+
     async fn watch_peers(self: Rc<Self>) {
         let fence = &self.raft.shared.fence;
         while self.raft.is_running() {
@@ -351,7 +357,8 @@ impl Monitor {
             // openraft takes the voters from an entry before that entry is applied.
             if fence.note_log(self.raft.group.metrics().borrow_watched().last_applied) {
                 engine::reach!("resynchronised");
-                self.raft.group.runtime_config().elect(true);
+                let may_campaign = !self.is_stopping.get();
+                self.raft.group.runtime_config().elect(may_campaign);
             }
             let interval = if fence.is_open() {
                 PROBE_INTERVAL
@@ -395,6 +402,9 @@ impl Monitor {
     /// the clients of other nodes need not wait for an election timeout.
     pub async fn resign(self: &Rc<Self>) {
         self.is_stopping.set(true);
+        // After a transfer that takes too long, openraft would let this node campaign again.
+        self.raft.group.runtime_config().elect(false);
+
         let id = self.raft.id;
         if self.raft.leader() != Some(id) {
             return;

@@ -243,6 +243,22 @@ def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
 
 
 @pytest.mark.root
+def test_a_follower_whose_log_hangs_is_marked_out(lab):
+    """Raft answers a heartbeat without waiting for the log, so the node itself must refuse it."""
+    sick = add_node_with_own_disk(lab)
+    sick.set_up()
+    leader, _ = lab.cluster(2)
+    make_leader(lab, leader)
+    leader.does("tune", "--out-delay", "5s")
+
+    with hung(sick):
+        leader.does("tune", "--out-delay", "6s")
+        until(lambda: leader.member(sick)["state"] == "out", 90, "the node to be marked out")
+
+    until(lambda: leader.member(sick)["state"] == "active", what="the node to return")
+
+
+@pytest.mark.root
 def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
     busy = add_node_with_own_disk(lab)
     busy.set_up()

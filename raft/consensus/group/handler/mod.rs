@@ -374,6 +374,12 @@ impl RpcHandler {
         if response.is_ok() && leader.vote == Some(vote) {
             leader.claims.accepted(last);
         }
+
+        // openraft answers a heartbeat without waiting for the log. The leader would then count this node as up, and never replace it.
+        if response.is_ok() && self.0.monitor.is_log_stuck() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+
         let mut reply = AppendReply::from(response);
         reply.monotonic = Some(self.0.raft.shared.reading(now()));
         Ok(reply)
