@@ -1,5 +1,6 @@
 """With encryption at rest, the copies of the metadata on the drives are encrypted too, and still bring a node back."""
 
+import hashlib
 import os
 import shutil
 
@@ -49,7 +50,9 @@ def encrypted_server(lab, flags):
 
 
 def copies(node):
-    return {path: path.read_bytes() for path in node.stored("metadata/*/*")}
+    """Returns a digest of each file of the copies. The sync marker is left out, because it may catch up at the next startup."""
+    paths = [path for path in node.stored("metadata/*/*") if path.name != "synced"]
+    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in paths}
 
 
 @pytest.mark.ci
