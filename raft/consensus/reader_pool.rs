@@ -39,7 +39,7 @@ impl Reader for View<'_> {
 const READS_PER_SNAPSHOT: usize = 32;
 /// The limits on the threads that wait for the disk. An NVMe drive needs about a hundred reads at a time for its full speed.
 const COLD_THREADS_PER_CORE: usize = 16;
-const COLD_THREADS_MAX: usize = 128;
+pub(crate) const COLD_THREADS_MAX: usize = 128;
 
 /// A point read. It is given a view that was taken after it was queued, and the view's last applied log index.
 type PointJob = Box<dyn FnOnce(&View<'_>, Result<u64>, &Progress) + Send>;
@@ -54,18 +54,21 @@ pub struct Readers {
     background: Pool,
 }
 
-/// Starts the threads over a store, and returns a handle for each of the `cores`.
+/// Starts the threads over a store, and returns a handle for each of the `cores`. At most `cold_readers` further threads wait for
+/// the disk.
 ///
 /// # Errors
 /// No thread can be started.
 pub(crate) fn start<K: Kv>(
     kv: Arc<WriteBehind<K>>,
     cores: usize,
+    cold_readers: usize,
     progress: &Arc<Progress>,
 ) -> Result<Vec<Readers>> {
     let scans = Pool::start(&kv, progress, "scan", (cores / 2).clamp(2, 16))?;
     let background = Pool::start(&kv, progress, "job-scan", 1)?;
-    let cold = ColdPool::new(&kv, progress, cores);
+    let cold_threads = (cores * COLD_THREADS_PER_CORE).min(COLD_THREADS_MAX);
+    let cold = ColdPool::new(&kv, progress, cold_threads.min(cold_readers));
     let mut handles = Vec::with_capacity(cores);
     for core in 0..cores {
         let (point, queue) = flume::bounded(READ_QUEUE);
@@ -154,7 +157,11 @@ struct ColdPool<K> {
 }
 
 impl<K: Kv> ColdPool<K> {
-    fn new(kv: &Arc<WriteBehind<K>>, progress: &Arc<Progress>, cores: usize) -> Arc<ColdPool<K>> {
+    fn new(
+        kv: &Arc<WriteBehind<K>>,
+        progress: &Arc<Progress>,
+        threads_max: usize,
+    ) -> Arc<ColdPool<K>> {
         let (jobs, queue) = flume::bounded(READ_QUEUE);
         Arc::new(ColdPool {
             kv: kv.clone(),
@@ -163,7 +170,7 @@ impl<K: Kv> ColdPool<K> {
             queue,
             unfinished: Arc::default(),
             threads: AtomicUsize::new(0),
-            threads_max: (cores * COLD_THREADS_PER_CORE).min(COLD_THREADS_MAX),
+            threads_max,
         })
     }
 
@@ -366,7 +373,9 @@ mod tests {
     #[test]
     fn the_reads_behind_a_slow_one_wait_for_the_disk_together() {
         let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
-        let readers = start(kv, 1, &Arc::new(Progress::new(1))).unwrap().remove(0);
+        let readers = start(kv, 1, COLD_THREADS_MAX, &Arc::new(Progress::new(1)))
+            .unwrap()
+            .remove(0);
         let running = Arc::new(AtomicUsize::new(0));
 
         let start_read = |_| {
@@ -423,7 +432,7 @@ mod tests {
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
         let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
-        let readers = start(kv.clone(), 1, &Arc::new(Progress::new(1)))
+        let readers = start(kv.clone(), 1, COLD_THREADS_MAX, &Arc::new(Progress::new(1)))
             .unwrap()
             .remove(0);
         let test = async {

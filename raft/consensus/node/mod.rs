@@ -100,6 +100,8 @@ pub struct GroupConfig {
     pub drives: Arc<NodeDrives>,
     /// Bytes of version records that all cores together cache.
     pub row_cache_bytes: usize,
+    /// The number of threads that the memory allows for reads that wait for the disk.
+    pub cold_readers: usize,
     /// Called from any thread on a fatal error; must report the message and end the process.
     pub on_fatal: OnFatal,
     /// Like `on_fatal`, if the store of the running node cannot be rebuilt from its data directory.
@@ -129,6 +131,7 @@ impl GroupConfig {
             snapshot_every: 50_000,
             cores,
             row_cache_bytes: 64 << 20,
+            cold_readers: reader_pool::COLD_THREADS_MAX,
             provenance: Provenance::default(),
             master_keys: Arc::default(),
             on_lost: on_fatal.clone(),
@@ -210,7 +213,7 @@ pub(crate) fn start_threads<K: Kv>(
         on_fatal,
     )?;
     // Raft has a reader of its own, so that a handshake does not wait behind the reads of clients.
-    let readers = reader_pool::start(kv, config.cores + 1, &progress)?;
+    let readers = reader_pool::start(kv, config.cores + 1, config.cold_readers, &progress)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers

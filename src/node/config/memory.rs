@@ -21,6 +21,8 @@ const OVERHEAD_BYTES: u64 = 32 * MIB;
 const METADATA_MIN_BYTES: u64 = 32 * MIB;
 const REPLIES_MIN_BYTES: u64 = 12 * MIB;
 const REPLIES_MAX_BYTES: u64 = 256 * MIB;
+/// A thread that reads cold metadata keeps up to 2 MiB beyond the budget, so there is only one for this much of the budget.
+const BYTES_PER_COLD_READER: u64 = 32 * MIB;
 /// The default is this much for each core, and once more for the node.
 const DEFAULT_BYTES_PER_CORE: u64 = 256 * MIB;
 
@@ -39,6 +41,8 @@ pub struct MemoryPlan {
     pub row_cache: usize,
     /// The share of the metadata store.
     pub store: StoreMemory,
+    /// The limit on the threads that read metadata from the disk at the same time.
+    pub cold_readers: usize,
 }
 
 impl MemoryPlan {
@@ -116,6 +120,7 @@ impl MemoryPlan {
             replies: replies as usize,
             row_cache: (metadata / 4) as usize,
             store: StoreMemory::within(metadata / 4 * 3),
+            cold_readers: total.div_ceil(BYTES_PER_COLD_READER) as usize,
         })
     }
 

@@ -456,6 +456,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
     let keys = plan.identity.cluster_tls.clone();
     let group = GroupConfig {
         row_cache_bytes: memory.row_cache,
+        cold_readers: memory.cold_readers,
         member,
         legacy_signing,
         founds,
