@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the limits are for x86-64"),
 ]
 
-# The instructions and allocations that were measured with Rust 1.95. Lower them after a gain.
+# The instructions and allocations that were measured with Rust 1.95, and hold with Rust 1.100. Lower them after a gain.
 MEASURED = {
     "put1": (141_600, 139),
     "get1": (39_000, 15),

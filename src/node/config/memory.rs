@@ -10,6 +10,7 @@
 use std::fs::read_to_string;
 
 use engine::budget::CoreMemory;
+use engine::buf::Allocator;
 use raft::state::kv::StoreMemory;
 
 use crate::error::{Error, Result};
@@ -124,11 +125,17 @@ impl MemoryPlan {
         })
     }
 
-    /// Turns off transparent huge pages if the budget is small. The allocator asks for them, and partly used ones cost tens of MiB.
-    pub fn limit_page_size(&self) {
-        if self.total < 2 * DEFAULT_BYTES_PER_CORE
-            && let Err(error) = rustix::thread::disable_transparent_huge_pages(true)
-        {
+    /// Limits the free memory that the allocator keeps. With a small budget, the allocator gives up speed for this.
+    pub fn configure_allocator(&self) {
+        Allocator::return_memory_promptly();
+        if self.total >= 2 * DEFAULT_BYTES_PER_CORE {
+            return;
+        }
+
+        Allocator::return_large_ranges_at_once();
+
+        // The allocator asks for transparent huge pages, and partly used ones cost tens of MiB.
+        if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
             tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use more memory than --memory");
         }
     }

@@ -76,8 +76,7 @@ pub fn prepare(
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
     let cores = config.cores.unwrap_or(default_cores(cpus));
     let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
-    memory.limit_page_size();
-    engine::buf::Allocator::return_memory_promptly();
+    memory.configure_allocator();
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
