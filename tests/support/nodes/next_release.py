@@ -29,6 +29,7 @@ EDITS = [
     ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
     ("raft/state/command/table.rs", r"(\|command, transaction, changes\|)", rf"\1{ROW}"),
     ("raft/state/command/mod.rs", r"\Z", COMMAND),
+    ("raft/metadata/admission.rs", r"(\| Kind::Noop\(_\))", r"\1 | Kind::Next(_)"),
     ("s3/pipeline/write_checks.rs", r"(\| CommandKind::Noop\(_\))", r"\1 | CommandKind::Next(_)"),
     (
         "src/node/jobs/topology.rs",
