@@ -61,7 +61,9 @@ public class Calls {
 
   static String compose(String... keys) throws Exception {
     var sources = Arrays.stream(keys).map(key -> SourceObject.builder().bucket(BUCKET).object(key).build());
-    var args = ComposeObjectArgs.builder().bucket(BUCKET).object("composed").sources(sources.toList());
+    // minio-java changes the list.
+    var list = new ArrayList<>(sources.toList());
+    var args = ComposeObjectArgs.builder().bucket(BUCKET).object("composed").sources(list);
     return client.composeObject(args.build()).etag();
   }
 
