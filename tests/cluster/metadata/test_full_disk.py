@@ -74,8 +74,9 @@ def test_a_node_frees_its_spare_checkpoint_and_its_log_rather_than_refuse_new_ob
         node.does("scrub")
     assert len(checkpoints()) == 2
 
-    # Leave the log's own reserve, but not the room for a further checkpoint.
-    disk.fill(point, 128 * MIB + checkpoints()[-1].stat().st_size // 2)
+    # Leave the log's own reserve and the room for a merge of the store, but not the room for a further checkpoint.
+    store_bytes = sum(table.stat().st_size for table in node.data_dir.glob("meta/*/tables/*"))
+    disk.fill(point, 128 * MIB + store_bytes + checkpoints()[-1].stat().st_size // 2)
     until(lambda: len(checkpoints()) == 1)
     node.shows(lambda status: status["data"]["accepts_writes"])
     objects |= node.fill("later", 3, 5000)
