@@ -504,7 +504,9 @@ def test_secrets_are_never_shown_or_stored_in_clear_and_survive_a_new_root_crede
 
     old = {"HAMSTER_OLD_ACCESS_KEY_ID": node.access_key, "HAMSTER_OLD_SECRET_ACCESS_KEY": node.secret_key}
     node.access_key, node.secret_key = "NEWROOTAAAAAAAAAAAAA", "another-secret-of-the-root-credential-00"
-    node.restart()
+    assert node.stop() == 0
+    node.spawn()
+    node.wait_unready("previous root credential")
     until(lambda: "target hook" in (node.job("target-secrets")["last_error"] or ""))
     root(node).put_object(Bucket=BUCKET, Key="waits")
     node.extra_env = old
