@@ -187,10 +187,12 @@ pub(crate) fn start_threads<K: Kv>(
     if let Err(error) = kv.persist() {
         tracing::warn!(%error, "cannot persist the metadata store");
     }
+
     let kv = Arc::new(WriteBehind::new(kv));
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
+
     let node = u16::try_from(config.node_id).map_err(|_| {
         Error::Refused(format!(
             "node id {} exceeds the limit of 65535",
@@ -202,6 +204,7 @@ pub(crate) fn start_threads<K: Kv>(
         nonce: random_u64().max(1),
         number: OnceLock::new(),
     });
+
     let drives = config.drives.clone();
     let on_fatal = config.on_fatal.clone();
     let (applier, store) = applier::start(
@@ -212,8 +215,10 @@ pub(crate) fn start_threads<K: Kv>(
         config.generation.clone(),
         on_fatal,
     )?;
+
     // Raft has a reader of its own, so that a handshake does not wait behind the reads of clients.
     let readers = reader_pool::start(kv, config.cores + 1, config.cold_readers, &progress)?;
+
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers

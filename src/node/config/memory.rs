@@ -61,6 +61,7 @@ impl MemoryPlan {
         let cores = u64::from(cores);
         let machine_bytes = machine_bytes.unwrap_or(u64::MAX);
         let min_bytes = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
+
         let total = match requested {
             Some(requested) if requested < min_bytes => {
                 return Err(Error::usage(format!(
@@ -94,6 +95,7 @@ impl MemoryPlan {
                 .min(machine_bytes / 2)
                 .max(min_bytes),
         };
+
         let safe_bytes = machine_bytes / 3 * 2;
         if total > safe_bytes {
             tracing::warn!(
@@ -103,14 +105,17 @@ impl MemoryPlan {
                 machine_bytes / MIB
             );
         }
+
         let available = total - OVERHEAD_BYTES;
         let for_cores = (available / 5 * 3).min(available - METADATA_MIN_BYTES);
         let mut core = CoreMemory::within((for_cores / cores) as usize);
         // The cache of blocks gets half of all memory beyond twice the default of each core.
         core.block_cache += (total / 2 / cores).saturating_sub(DEFAULT_BYTES_PER_CORE) as usize;
+
         let rest = available - cores * core.total() as u64;
         let replies = (rest / 8).clamp(REPLIES_MIN_BYTES, REPLIES_MAX_BYTES);
         let metadata = rest - replies;
+
         Ok(MemoryPlan {
             total,
             index_allowance: match requested {
