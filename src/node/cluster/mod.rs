@@ -8,6 +8,7 @@
 //! A node that is not a member has no certificate. It can send one request per connection: to join ([`join_server`]),
 //! or for a token ([`discovery`]).
 
+mod address_book;
 pub mod client;
 pub mod dialler;
 pub mod discovery;
@@ -118,6 +119,10 @@ pub struct MemberList {
     /// The members by number.
     #[prost(btree_map = "uint32, message", tag = "1")]
     pub members: BTreeMap<u32, MemberRecord>,
+    /// The IP addresses of the members that advertise a host name and are connected to that node, by number. Version 0.4
+    /// sends none.
+    #[prost(btree_map = "uint32, string", tag = "2")]
+    pub ip_addresses: BTreeMap<u32, String>,
 }
 
 /// The identity that this node presents to other members.

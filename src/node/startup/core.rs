@@ -295,6 +295,7 @@ async fn start_raft(
     let metadata = &context.metadata;
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
+    spawn(peer_pool.clone().ask_for_addresses());
     let plan = &shared.plan;
     spawn(stop_when_log_is_lost(
         starting.node(),

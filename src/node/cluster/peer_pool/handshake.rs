@@ -304,6 +304,7 @@ impl PeerPool {
                 return Err(io::Error::other(DuplicateProcess));
             }
             self.bind_process(member, hello.nonce);
+            self.record_address(member, &stream);
             Ok(stream)
         };
         dialled

@@ -2,6 +2,7 @@
 //!
 //! Every core has data links, which carry shards. The Raft core also has Raft links.
 
+mod addresses;
 mod handshake;
 
 use std::cell::{OnceCell, RefCell};
@@ -23,6 +24,7 @@ use raft::state::record::SettingsRecord;
 use raft::state::record::{Member, MemberRecord, MemberState};
 use raft::{Peers, RpcHandler};
 
+use super::address_book::AddressBook;
 use super::dialler::Dialler;
 use super::roster::{REMOVED, Roster, Verdict};
 use super::tls;
@@ -40,12 +42,14 @@ pub struct ParkedConnection {
     connection: Parked,
 }
 
-/// What one core's pool shares with the others: mailboxes for moving accepted connections, and the health of the peers.
+/// What one core's pool shares with the others: mailboxes for moving accepted connections, and the health and the
+/// addresses of the peers.
 pub struct Handover {
     core: usize,
     inboxes: Arc<[Sender<ParkedConnection>]>,
     inbox: Receiver<ParkedConnection>,
     health: PeerHealthTable,
+    address_book: AddressBook,
 }
 
 impl Handover {
@@ -54,6 +58,7 @@ impl Handover {
         let (senders, inboxes) = mailboxes(cores, HANDOVER_QUEUE_MAX);
         let senders: Arc<[_]> = senders.into();
         let health = PeerHealthTable::default();
+        let address_book = AddressBook::default();
         inboxes
             .into_iter()
             .enumerate()
@@ -62,6 +67,7 @@ impl Handover {
                 inboxes: senders.clone(),
                 inbox,
                 health: health.clone(),
+                address_book: address_book.clone(),
             })
             .collect()
     }
@@ -79,6 +85,7 @@ pub struct PeerPool {
     raft_links: Links,
     data_links: Links,
     dialler: Rc<Dialler>,
+    address_book: AddressBook,
     /// The members that have not been removed.
     members: RefCell<Vec<Member>>,
     /// Handles Raft messages. Set only on the Raft core.
@@ -100,14 +107,18 @@ impl PeerPool {
             inboxes,
             inbox,
             health,
+            address_book,
         } = handover;
-        let dialler = Rc::new(Dialler::new(
+
+        let dialler = Dialler::new(
             local.cluster_tls.clone(),
             &local.record,
             core,
             inboxes.len(),
             nonce,
-        ));
+        );
+        let dialler = Rc::new(dialler.with_address_book(address_book.clone()));
+
         let raft_handler: Rc<OnceCell<RpcHandler>> = Rc::default();
         let handler_cell = raft_handler.clone();
         let serve_raft: Serve = Box::new(move |member, channel| {
@@ -119,6 +130,7 @@ impl PeerPool {
         let serve_data: Serve = Box::new(move |_, channel| {
             spawn(serve(store.clone(), channel));
         });
+
         let number = local.record.number();
         let pool = Rc::new_cyclic(|this| {
             let data_links = new_links(this.clone(), PURPOSE_DATA, serve_data, health.clone());
@@ -133,6 +145,7 @@ impl PeerPool {
                 cluster: ClusterView::new(shards.clone(), data_links.clone()),
                 data_links,
                 dialler,
+                address_book,
                 members: RefCell::default(),
                 raft_handler,
             }
@@ -172,6 +185,7 @@ impl PeerPool {
         let core = hello.core as usize % self.inboxes.len();
         if hello.purpose == PURPOSE_RAFT {
             self.bind_process(number, hello.nonce);
+            self.record_address(number, &stream);
             self.raft_links.adopt(number, stream);
         } else if core == self.core {
             self.data_links.adopt(number, stream);
@@ -252,6 +266,7 @@ impl PeerPool {
                 .into_iter()
                 .map(|member| (member.number.into(), member.record))
                 .collect(),
+            ip_addresses: self.addresses_of_connected_members(),
         }
     }
 
