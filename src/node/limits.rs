@@ -54,6 +54,8 @@ pub const HIDDEN_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 20 }
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 1 });
 /// Interval between health checks.
 pub const HEALTH_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 250 });
+/// The interval at which a node checks whether it has settled.
+pub const SETTLING_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 10_000 } else { 500 });
 /// A page of `hamster damaged` ends once it has this many blobs.
 pub const DAMAGED_PAGE_BLOBS: usize = if cfg!(sim) { 5 } else { 512 };
 /// The most stores of a new drive. Each has a log of its own, so more would only divide the group commits.

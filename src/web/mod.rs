@@ -5,7 +5,7 @@
 //! | `/metrics` | Prometheus text | |
 //! | `/health/live` | 200 while the process responds; 503 while a core is blocked | |
 //! | `/health/ready` | 200 when the node serves, else 503 with the reasons | |
-//! | `/health/opened` | the same, but 503 until the drives have opened | |
+//! | `/health/settled` | the same, but 503 while no other node should stop; also at `/health/opened` | |
 //! | those of `--s3-health` | the same, but 503 until the node has started | |
 //! | `/`, `/assets/` | the console's files | |
 //! | `/api/openapi.json` | the description of the routes below | |
@@ -109,7 +109,7 @@ pub(crate) fn start(port: Port) -> Result<()> {
         let router = monitoring_routes(&port).fallback(async || {
             text(
                 StatusCode::NOT_FOUND,
-                "this port serves only /metrics, /health/live, /health/ready and /health/opened\n"
+                "this port serves only /metrics, /health/live, /health/ready and /health/settled\n"
                     .to_owned(),
             )
         });
@@ -145,22 +145,23 @@ pub(crate) fn start(port: Port) -> Result<()> {
 fn monitoring_routes(port: &Port) -> Router {
     let metrics = get(serve_metrics).with_state((port.registry.clone(), port.health.clone()));
     let readiness = get(serve_readiness).with_state(port.health.clone());
-    let opened = get(serve_opened).with_state(port.health.clone());
+    let settled = get(serve_settled).with_state(port.health.clone());
     Router::new()
         .route("/metrics", metrics)
         .route("/health/live", get(serve_liveness))
         .route("/health/ready", readiness)
-        .route("/health/opened", opened)
+        .route("/health/settled", settled.clone())
+        // Version 0.4 recommended this path for rolling restarts.
+        .route("/health/opened", settled)
 }
 
-async fn serve_opened(State(health): State<Arc<NodeHealth>>) -> Response {
-    if health.has_opened_drives() {
-        serve_readiness(State(health)).await
-    } else {
-        text(
+async fn serve_settled(State(health): State<Arc<NodeHealth>>) -> Response {
+    match health.obstacle() {
+        Some(obstacle) if health.is_ready() => text(
             StatusCode::SERVICE_UNAVAILABLE,
-            "waiting for the drives to open\n".to_owned(),
-        )
+            format!("waiting for {obstacle}\n"),
+        ),
+        _ => serve_readiness(State(health)).await,
     }
 }
 

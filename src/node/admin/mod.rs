@@ -32,6 +32,7 @@ mod progress;
 mod quota;
 mod recovery;
 mod settings;
+mod settling;
 mod status;
 mod targets;
 mod token;
@@ -54,6 +55,7 @@ use raft::state::generation::ADMIN_AUTHORITY_GENERATION;
 use raft::state::record::{Caller, CallerKind, Member, MemberState};
 use s3::auth::sigv4::keys::Credentials;
 use s3::iam::principal::ROOT_NAME;
+pub(crate) use settling::SettlingMonitor;
 
 use crate::changes::destination::Connector;
 use crate::cluster::join_server::{Admission, Candidate};

@@ -11,6 +11,8 @@
 //! 4. `hamster status` and the console show the verdict. The cluster monitor exports it as metrics,
 //!    and logs each change.
 //!
+//! Apart from that, [`settling`] decides whether an orchestrator may go on to stop another node.
+//!
 //! To add a check:
 //! 1. Add a variant to [`CheckKind`], and report it with a message and a next step from a rule in `rules/`. In the next step,
 //!    write `--node NODE`, `--drive DRIVE` or `TARGET` instead of the name.
@@ -25,6 +27,7 @@ mod node;
 mod node_monitor;
 pub mod report;
 mod rules;
+pub mod settling;
 
 pub use check::{Check, CheckKind, Finding, Health, Severity};
 pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use raft::Unavailable;
 
 use super::report::Wait;
+use super::settling::Obstacle;
 use super::{Check, CheckKind};
 use crate::config::master_keys::format_fingerprint;
 use crate::telemetry::metrics::Readiness;
@@ -316,11 +317,20 @@ pub(super) struct Problems {
 #[derive(Default)]
 pub struct NodeHealth(Mutex<Latest>);
 
-#[derive(Default)]
 struct Latest {
     stage: Stage,
     problems: Problems,
-    has_opened_drives: bool,
+    obstacle: Option<Obstacle>,
+}
+
+impl Default for Latest {
+    fn default() -> Latest {
+        Latest {
+            stage: Stage::default(),
+            problems: Problems::default(),
+            obstacle: Some(Obstacle::FirstCheck),
+        }
+    }
 }
 
 impl NodeHealth {
@@ -365,13 +375,14 @@ impl NodeHealth {
         self.0.lock().stage = stage;
     }
 
-    /// Whether each drive with which the node has started is open, missing or hung.
-    pub fn has_opened_drives(&self) -> bool {
-        self.0.lock().has_opened_drives
+    /// Returns why the node has not [settled](super::settling); `None` if it has. The result is current only while the
+    /// node is ready.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.0.lock().obstacle.clone()
     }
 
-    pub(crate) fn note_drives_opened(&self) {
-        self.0.lock().has_opened_drives = true;
+    pub(crate) fn set_obstacle(&self, obstacle: Option<Obstacle>) {
+        self.0.lock().obstacle = obstacle;
     }
 
     pub(super) fn set_problems(&self, problems: Problems) {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use engine::drives::NodeDrive;
 use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
 use engine::segment::Config;
 use engine::shard::{ClusterView, ShardStore, ShardStoreInit};
@@ -21,7 +20,7 @@ use s3::service::{Port, ReplicaCheck, RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::{check_rescued, stats};
-use crate::admin::{self, Admin};
+use crate::admin::{self, Admin, SettlingMonitor};
 use crate::changes::Outlets;
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
@@ -178,7 +177,6 @@ async fn open_shard_store(
         }
         let health = &shared.plan.telemetry.health;
         health.set_stage(Stage::OpeningMetadata);
-        spawn(report_drives_opened(shared.clone()));
     }
     spawn(report_when_open(shared.clone(), shards.clone()));
     shards
@@ -195,15 +193,6 @@ async fn report_when_open(shared: Arc<NodeContext>, shards: ShardStore) {
         index_entries += home.segments().stats().index_entries;
     }
     shared.core_opened(index_entries);
-}
-
-/// Tells the health checks when no drive is left to wait for. The cluster does not count on one that hangs.
-async fn report_drives_opened(shared: Arc<NodeContext>) {
-    let is_awaited = |drive: &NodeDrive| drive.is_opening() && drive.fault().is_none();
-    while shared.drives.all().any(is_awaited) {
-        sleep(REPORT_INTERVAL).await;
-    }
-    shared.plan.telemetry.health.note_drives_opened();
 }
 
 fn exit_unopened(error: &engine::Error) -> ! {
@@ -301,15 +290,18 @@ async fn start_raft(
         starting.node(),
         plan.shutdown.clone(),
     ));
+
     let admin = new_admin(shared, context, peer_pool, starting.node());
     let raft_jobs = raft_jobs(&admin);
     spawn(admin.clone().monitor_cluster());
+    spawn(SettlingMonitor::new(admin.clone()).run());
     spawn(admin.clone().record_load());
     spawn(shared.minio_admin.clone().serve(admin.clone()));
     if let Some(admin_port) = &plan.outside.admin_port {
         let region = &plan.config.settings.region;
         admin_port.serve_calls(admin.clone(), region, shared.has_wrong_credential.clone());
     }
+
     let server = Server {
         record: plan.identity.record.clone(),
         cores: plan.telemetry.registry.cores.count(),
@@ -318,6 +310,7 @@ async fn start_raft(
         handler: admin,
     };
     spawn_urgent(server.run(bind("the cluster port", plan.ports.addresses.listen)));
+
     let node = starting.node();
     metadata.set_read_index_source(&node);
     let mut health = NodeMonitor::new(
@@ -336,6 +329,7 @@ async fn start_raft(
     if shared.start_cancelled.load(Ordering::Acquire) {
         return Ok(node);
     }
+
     let completed = phase::complete_start(&plan.config.data_dir).await;
     completed.map_err(|error| raft::Error::Refused(error.to_string()))?;
     peer_pool.set_started();

@@ -67,9 +67,9 @@ def test_a_node_serves_while_its_only_drive_opens(lab, drives):
         assert causes(status) == {"drive_opening"}
         assert "% done" in node.checks()["drive_opening"]
         assert node.blobs("lost") == 0
-        assert node.is_ready() and node.admin("/health/opened")[0] == 503
+        assert node.is_ready() and node.admin("/health/settled")[0] == 503
     lab.healed()
-    until(lambda: node.admin("/health/opened")[0] == 200)
+    until(lambda: node.admin("/health/settled")[0] == 200)
     node.check(objects)
     node.wait_for_metric("hamster_index_entries", len(objects))
 
@@ -112,7 +112,8 @@ def test_a_drive_whose_opening_stalls_is_rebuilt_elsewhere_and_returns_when_it_h
         until(lambda: node.drive(stalled)["fault"] == "hung", 120, "the opening to be overdue")
         until(lambda: node.drive(stalled)["shards"] == 0, what="the shards to be rebuilt")
         assert node.drive(stalled)["opening"] and node.blobs(*UNHEALTHY) == 0
-        assert "opens too slowly" in node.checks()["drive_fault"] and node.admin("/health/opened")[0] == 200
+        assert "opens too slowly" in node.checks()["drive_fault"]
+        until(lambda: node.admin("/health/settled")[0] == 200)
         node.check(objects)
     until(lambda: node.drive(stalled)["state"] == "active", 120, "the drive to return")
     lab.healed()

@@ -115,6 +115,13 @@ pub struct PeerStats {
     pub peer: Peer,
 }
 
+impl PeerStats {
+    /// Whether these are the links for object data to this member, and one of them works.
+    pub fn is_working_data_link_to(&self, member: u16) -> bool {
+        self.link == "data" && self.peer.node == member && self.peer.is_reachable
+    }
+}
+
 /// Finished requests of one operation with one status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestCount {

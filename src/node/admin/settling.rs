@@ -1,0 +1,299 @@
+//! Collects the facts for the [rules of `/health/settled`](crate::health::settling), and publishes the result. Runs on the
+//! Raft core.
+//!
+//! A node that has just started must meet all conditions. Once it has settled, it no longer waits for drives to open, and
+//! it tolerates a missing link for a few seconds, because every restart of a peer breaks one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use engine::drives::NodeDrive;
+use engine::io::{Instant, now, sleep};
+use engine::placement::plan::Topology;
+use engine::transport::wire;
+use prost::Message;
+use raft::state::record::{Member, MemberState};
+
+use super::Admin;
+use super::api::{GetStatus, Operation, StatusRequest};
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::health::report::Status;
+use crate::health::settling::{Debts, NODES_TO_STOP_ONE, Obstacle};
+use crate::limits::SETTLING_INTERVAL;
+
+/// A node that has settled tolerates a missing link for this long. It then asks the leader about it at this interval.
+const LINK_PATIENCE: Duration = Duration::from_secs(3);
+/// An obstacle is logged once the node has waited this long. An ordinary restart settles sooner.
+const LOG_DELAY: Duration = Duration::from_secs(10);
+
+/// Checks whether this node has settled.
+pub struct SettlingMonitor {
+    admin: Admin,
+    /// Whether the node has passed the check since its start.
+    has_settled: bool,
+    /// When a missing link is examined next; `None` while all links work.
+    examine_links_at: Option<Instant>,
+    /// The result of the last examination of the links.
+    link_obstacle: Option<Obstacle>,
+    last_scan: Option<Scan>,
+    /// Since when the node has had any obstacle.
+    waiting_since: Option<Instant>,
+    logged: Option<Obstacle>,
+}
+
+/// The result of a scan of the census, with the inputs for which it is valid.
+struct Scan {
+    topology: Topology,
+    groups_version: u64,
+    must_wait: bool,
+}
+
+impl SettlingMonitor {
+    /// Creates the monitor of this node.
+    pub fn new(admin: Admin) -> SettlingMonitor {
+        SettlingMonitor {
+            admin,
+            has_settled: false,
+            examine_links_at: None,
+            link_obstacle: None,
+            last_scan: None,
+            waiting_since: None,
+            logged: None,
+        }
+    }
+
+    /// Checks at every interval. Never returns.
+    pub async fn run(mut self) {
+        let health = self.admin.monitoring.health.clone();
+        loop {
+            sleep(SETTLING_INTERVAL).await;
+            // A node that cannot serve fails the check anyway.
+            if !health.is_ready() {
+                continue;
+            }
+
+            match self.find_obstacle().await {
+                Ok(obstacle) => {
+                    self.has_settled |= obstacle.is_none();
+                    self.log(obstacle.as_ref());
+                    health.set_obstacle(obstacle);
+                }
+                // The last result stays. The node monitor reports a missing quorum.
+                Err(error) => {
+                    tracing::debug!("cannot check whether this node has settled: {error}")
+                }
+            }
+        }
+    }
+
+    async fn find_obstacle(&mut self) -> RpcResult<Option<Obstacle>> {
+        // The cluster does not count on a drive that hangs while it opens.
+        let is_opening = |drive: &NodeDrive| drive.is_opening() && drive.fault().is_none();
+        if !self.has_settled && self.admin.drives().all().any(is_opening) {
+            return Ok(Some(Obstacle::OpeningDrive));
+        }
+
+        let members = self.admin.peers.members();
+        if let Some(obstacle) = self.membership_obstacle(&members) {
+            return Ok(Some(obstacle));
+        }
+        if let Some(obstacle) = self.link_obstacle(&members).await {
+            return Ok(Some(obstacle));
+        }
+
+        let must_wait = self.must_wait_for_shards(&members).await?;
+        Ok(must_wait.then_some(Obstacle::Shards))
+    }
+
+    fn membership_obstacle(&self, members: &[Member]) -> Option<Obstacle> {
+        let own_number = self.admin.peers.number();
+        let own = members.iter().find(|member| member.number == own_number);
+        let own_state = own.map_or(MemberState::Joining, |own| own.record.state());
+        if matches!(own_state, MemberState::Joining | MemberState::Out) {
+            return Some(Obstacle::Activation);
+        }
+
+        // The vote of a member that was replaced remains for a moment, and is of no use.
+        let voters = self.admin.group.stats().voters;
+        let counted = || members.iter().filter(|member| member.record.is_counted());
+        let useful_voters = counted().filter(|member| voters.contains(&member.number.into()));
+        let needs_vote = !voters.contains(&own_number.into())
+            && counted().count() >= NODES_TO_STOP_ONE
+            && useful_voters.count() < NODES_TO_STOP_ONE;
+        needs_vote.then_some(Obstacle::Vote)
+    }
+
+    /// Finds a member that the leader reaches, and this node does not.
+    async fn link_obstacle(&mut self, members: &[Member]) -> Option<Obstacle> {
+        let leader = self.admin.group.stats().leader;
+        let leader = members
+            .iter()
+            .find(|member| Some(member.number.into()) == leader);
+        let Some(leader) = leader else {
+            return self.link_obstacle.clone();
+        };
+
+        let is_missing = |member: &&Member| {
+            self.answers_for_link(member, leader) && !self.has_working_link(member)
+        };
+        let missing: Vec<&Member> = members.iter().filter(is_missing).collect();
+        if missing.is_empty() {
+            self.examine_links_at = None;
+            self.link_obstacle = None;
+            return None;
+        }
+
+        let due_at = *self.examine_links_at.get_or_insert(now() + LINK_PATIENCE);
+        if !self.has_settled || now() >= due_at {
+            self.link_obstacle = self.examine_links(leader, &missing).await;
+            self.examine_links_at = Some(now() + LINK_PATIENCE);
+        }
+        self.link_obstacle.clone()
+    }
+
+    /// Whether this node fails the check while its link to a member does not work. After the start, only one end of a
+    /// link does so, and never the leader.
+    fn answers_for_link(&self, member: &Member, leader: &Member) -> bool {
+        let own_number = self.admin.peers.number();
+        if member.number == own_number || !member.record.is_counted() {
+            return false;
+        }
+        if !self.has_settled {
+            return true;
+        }
+        own_number != leader.number
+            && (member.number == leader.number || member.number < own_number)
+    }
+
+    /// Whether every core has a data link to a member, and those links have no fault.
+    fn has_working_link(&self, member: &Member) -> bool {
+        let cluster = &self.admin.peers.cluster;
+        if !cluster.is_reachable(member.number) || cluster.link_fault(member.number).is_some() {
+            return false;
+        }
+
+        let cores = &self.admin.monitoring.stats.cores;
+        (0..cores.count()).all(|core| {
+            cores.window(core).is_some_and(|window| {
+                let mut links = window.latest.peers.iter();
+                links.any(|link| link.is_working_data_link_to(member.number))
+            })
+        })
+    }
+
+    /// Asks the leader whether it reaches one of the members that this node is `missing`.
+    async fn examine_links(&self, leader: &Member, missing: &[&Member]) -> Option<Obstacle> {
+        let obstacle = |member: &Member| Obstacle::Link(member.record.name.clone());
+        if missing.iter().any(|member| member.number == leader.number) {
+            return Some(obstacle(leader));
+        }
+
+        match self.members_reached_by(leader).await {
+            Ok(reached) => missing
+                .iter()
+                .find(|member| reached.contains(&member.number.into()))
+                .map(|member| obstacle(member)),
+            Err(error) => {
+                tracing::debug!("cannot ask the leader about its links: {error}");
+                // A busy leader must not unsettle its followers.
+                if self.has_settled {
+                    self.link_obstacle.clone()
+                } else {
+                    Some(obstacle(leader))
+                }
+            }
+        }
+    }
+
+    /// Returns the numbers of the members to which a node has a working link.
+    async fn members_reached_by(&self, node: &Member) -> RpcResult<BTreeSet<u64>> {
+        let peers = &self.admin.peers;
+        if node.number == peers.number() {
+            let raft_links = peers.peers();
+            let faulty = raft_links.faulty_links();
+            let connected = raft_links.connected().into_iter();
+            return Ok(connected.filter(|peer| !faulty.contains(peer)).collect());
+        }
+
+        let request = StatusRequest { local_only: true };
+        let message = wire::encode(GetStatus::KIND, |out| request.encode_raw(out));
+        let dialler = peers.dialler();
+        let call = dialler.call::<Status>(&node.record, &message, GetStatus::KIND + 1);
+        let status = call
+            .await
+            .map_err(|error| ErrorCode::Unavailable.with(error.to_string()))?;
+
+        let members = status.members.iter();
+        let reached = members.filter(|member| member.reachable && member.link_fault.is_none());
+        Ok(reached.map(|member| member.number.into()).collect())
+    }
+
+    async fn must_wait_for_shards(&mut self, members: &[Member]) -> RpcResult<bool> {
+        let counted = || members.iter().filter(|member| member.record.is_counted());
+        if counted().count() < NODES_TO_STOP_ONE {
+            return Ok(false);
+        }
+        if let Some(must_wait) = self.result_without_scan() {
+            return Ok(must_wait);
+        }
+
+        // The barrier makes sure that the census has the shards that a drive has reported as missing.
+        let topology = self.admin.current_topology().await?;
+        let census = self.admin.metadata.census();
+        let groups_version = census.versions().groups;
+
+        let cluster = &self.admin.peers.cluster;
+        let numbers = || counted().map(|member| member.number);
+        let running = numbers()
+            .filter(|number| cluster.is_reachable(*number))
+            .collect();
+        let mut debts = Debts::new(&topology, &running, numbers().max().unwrap_or_default());
+        census
+            .for_each(|_| true, |group, _| debts.add(&group))
+            .await;
+        let must_wait = debts.must_wait(cluster.number());
+
+        self.last_scan = Some(Scan {
+            topology,
+            groups_version,
+            must_wait,
+        });
+        Ok(must_wait)
+    }
+
+    /// Returns the result of the last scan if it is still valid.
+    fn result_without_scan(&self) -> Option<bool> {
+        let scan = self.last_scan.as_ref()?;
+
+        // The published redundancy is a second old. It may delay a wait, but must not end one.
+        let tolerance = self.admin.monitoring.stats.redundancy().tolerance;
+        let tolerates_a_node = tolerance.is_none_or(|tolerance| tolerance.nodes > 0);
+        if self.has_settled && !scan.must_wait && tolerates_a_node {
+            return Some(false);
+        }
+
+        let is_unchanged = scan.groups_version == self.admin.metadata.census().versions().groups
+            && scan.topology == self.admin.peers.cluster.topology();
+        is_unchanged.then_some(scan.must_wait)
+    }
+
+    /// Logs each obstacle of a long wait once, and the end of that wait.
+    fn log(&mut self, obstacle: Option<&Obstacle>) {
+        let Some(obstacle) = obstacle else {
+            self.waiting_since = None;
+            if self.logged.take().is_some() {
+                tracing::info!("this node has settled");
+            }
+            return;
+        };
+
+        let waiting_since = self.waiting_since.get_or_insert_with(now);
+        if waiting_since.elapsed() > LOG_DELAY && self.logged.as_ref() != Some(obstacle) {
+            tracing::info!(
+                "this node serves requests, but fails /health/settled so that no other node is \
+                 stopped: it waits for {obstacle}"
+            );
+            self.logged = Some(obstacle.clone());
+        }
+    }
+}
