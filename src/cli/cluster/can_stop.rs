@@ -1,11 +1,25 @@
 //! `hamster can-stop`: checks whether a node can be stopped, for example for an upgrade, without
 //! loss of availability.
 
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use engine::io::now;
 use hamster_node::admin::api::{CanStop, CanStopRequest, StopVerdict};
 use hamster_node::error::{Error, Result};
 
 use crate::cli::Out;
 use crate::cli::remote::Remote;
+use crate::cli::values::parse_duration;
+
+/// The pause between two questions of `--wait`. Each question makes the node ask all its peers.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// `--wait` gives its reason after this long, and then at every `REPORT_INTERVAL`.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(4);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// `--wait` gives up on a node that has not served for this long, because a restart may be its cure. An election takes
+/// less time.
+const UNREADY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The flags of `can-stop`.
 #[derive(clap::Args)]
@@ -18,30 +32,22 @@ pub struct Flags {
     /// The same as --node
     #[arg(value_name = "NODE", conflicts_with = "node")]
     operand: Option<String>,
+    /// Wait up to this long for the answer YES, such as 1h
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
 }
 
 /// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.
-pub fn run(
-    Flags {
-        remote,
-        node,
-        operand,
-    }: Flags,
-    out: Out<'_>,
-) -> Result<()> {
-    let node = node.or(operand);
-    // Exit code 1 means NO, so a failure must exit with another code.
-    let response = remote.connection.call::<CanStop>(&CanStopRequest { node });
-    let verdict = response.map_err(|error| match error {
-        Error::Failed(cause) => Error::Refused(cause),
-        other => other,
-    })?;
-    let StopVerdict {
-        can_stop,
-        node,
-        reason,
-    } = &verdict;
-    if *can_stop {
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let remote = &flags.remote;
+    let node = flags.node.or(flags.operand);
+    let verdict = match flags.wait {
+        Some(limit) => wait(remote, node.as_deref(), limit, out)?,
+        None => ask(remote, node.as_deref(), false)?,
+    };
+
+    let StopVerdict { node, reason, .. } = &verdict;
+    if verdict.can_stop {
         return remote.print(out, &verdict, &format!("YES: {node} can be stopped safely"));
     }
     remote.print(
@@ -50,4 +56,45 @@ pub fn run(
         &format!("NO: {node} cannot be stopped safely: {reason}"),
     )?;
     Err(Error::No)
+}
+
+fn ask(remote: &Remote, node: Option<&str>, logs_refusal: bool) -> Result<StopVerdict> {
+    let request = CanStopRequest {
+        node: node.map(str::to_owned),
+        logs_refusal,
+    };
+
+    // Exit code 1 means NO, so a failure must exit with another code.
+    let response = remote.connection.call::<CanStop>(&request);
+    response.map_err(|error| match error {
+        Error::Failed(cause) => Error::Refused(cause),
+        other => other,
+    })
+}
+
+/// Asks until the answer is yes, the time is up, or waiting is of no use. Returns the last answer.
+fn wait(remote: &Remote, node: Option<&str>, limit: Duration, out: Out<'_>) -> Result<StopVerdict> {
+    let began = now();
+    let mut served_at = began;
+    let mut report_at = began + FIRST_REPORT_DELAY;
+
+    loop {
+        let is_report_due = now() >= report_at;
+        let answer = ask(remote, node, is_report_due);
+        match &answer {
+            Ok(verdict) if verdict.can_stop || verdict.has_too_few_nodes => return answer,
+            Ok(verdict) if !verdict.is_node_unready => served_at = now(),
+            Err(Error::Usage(_)) => return answer,
+            Ok(_) | Err(_) => {}
+        }
+        if began.elapsed() >= limit || served_at.elapsed() >= UNREADY_TIMEOUT {
+            return answer;
+        }
+
+        if is_report_due && let Ok(verdict) = &answer {
+            remote.say(out, &format!("waiting: {}", verdict.reason))?;
+            report_at = now() + REPORT_INTERVAL;
+        }
+        park_timeout(POLL_INTERVAL);
+    }
 }

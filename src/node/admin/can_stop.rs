@@ -10,6 +10,7 @@ use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
 use crate::health::report::{Member, MemberState, Status};
+use crate::health::settling::NODES_TO_STOP_ONE;
 use crate::jobs::repair::awaits_readmission;
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
@@ -19,6 +20,10 @@ pub struct CanStopRequest {
     /// The node's name, number or id; by default the node that is asked.
     #[prost(string, optional, tag = "1")]
     pub node: Option<String>,
+    /// Whether a refusal is logged, because the caller is waiting to stop the node and nobody may read its output.
+    #[prost(bool, tag = "2")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub logs_refusal: bool,
 }
 
 /// The response of [`super::api::CanStop`]. Field numbers are frozen.
@@ -33,10 +38,17 @@ pub struct StopVerdict {
     /// Why the node cannot be stopped; empty if it can.
     #[prost(string, tag = "3")]
     pub reason: String,
+    /// Whether the cluster has so few nodes that none of them can ever be stopped safely.
+    #[prost(bool, tag = "4")]
+    pub has_too_few_nodes: bool,
+    /// Whether the node cannot serve requests anyway. It is known only if that node itself was asked.
+    #[prost(bool, tag = "5")]
+    pub is_node_unready: bool,
 }
 
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
     admin.wait_for_start().await?;
+
     // Check the members first: that needs no quorum, so a NO does not wait for one.
     let (node, mut risks) = check_members(admin, &request, &[]).await?;
     if risks.is_empty() {
@@ -52,10 +64,24 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
             (_, risks) = check_members(admin, &request, &verified_drives).await?;
         }
     }
+
+    let reason = describe(&risks);
+    if request.logs_refusal && !risks.is_empty() {
+        tracing::warn!(
+            "`hamster can-stop --wait` delays the stop of {}: {reason}",
+            node.name
+        );
+    }
+
+    let members = admin.peers.members();
+    let counted = members.iter().filter(|member| member.record.is_counted());
+    let is_this_node = node.number == u32::from(admin.peers.number());
     Ok(StopVerdict {
         can_stop: risks.is_empty(),
         node: node.name,
-        reason: describe(&risks),
+        reason,
+        has_too_few_nodes: counted.count() < NODES_TO_STOP_ONE,
+        is_node_unready: is_this_node && !admin.monitoring.health.is_ready(),
     })
 }
 

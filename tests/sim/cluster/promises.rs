@@ -56,6 +56,7 @@ fn tolerated(status: &Status, level: Level) -> usize {
 async fn can_stop(at: &Node, node: &Node) -> Option<bool> {
     let request = CanStopRequest {
         node: (at.id != node.id).then(|| node.number.to_string()),
+        ..CanStopRequest::default()
     };
     operator::call::<CanStop>(at, &request)
         .await
