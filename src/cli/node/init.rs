@@ -49,7 +49,7 @@ pub struct Labels {
     host: Option<String>,
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
     #[arg(long, value_name = "NAME")]
-    zone: Option<String>,
+    pub(super) zone: Option<String>,
     /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of
     /// its drives]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]

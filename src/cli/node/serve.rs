@@ -61,6 +61,9 @@ pub struct ServeFlags {
     /// Cluster port of a node to form a cluster with; repeat it for every node, including this one
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port, help_heading = "Joining")]
     peer: Vec<String>,
+    /// Kubernetes claim of one of the node's volumes; repeatable. A removed node names them as the ones to delete
+    #[arg(long, value_name = "NAME", help_heading = "Joining")]
+    volume_claim: Vec<String>,
     #[command(flatten)]
     labels: Labels,
 }
@@ -256,6 +259,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         serve,
         join: join_flags,
         peer: peers,
+        volume_claim: volume_claims,
         labels,
     } = flags;
     join_flags.check_force()?;
@@ -344,6 +348,8 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     )?;
     let mut launch = super::launch(on_ready);
     launch.cluster_secret = secret;
+    launch.volume_claims = volume_claims;
+    launch.zone = labels.zone;
     super::run(config, data, credentials, launch)
 }
 

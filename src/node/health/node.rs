@@ -178,6 +178,13 @@ pub enum Warning {
     OldCredentialAccepted,
     /// The members with these names have a different root credential, as during a rotation.
     CredentialDiffers(Vec<String>),
+    /// The node was started with another `--zone` than the one by which the cluster places its shards.
+    ZoneDiffers {
+        /// The value of the flag.
+        given: String,
+        /// The zone in the member's record.
+        recorded: String,
+    },
     /// The disk of the data directory is full.
     DataDirFull,
     /// That disk is too full to purge the Raft log.
@@ -218,6 +225,7 @@ impl Warning {
             Warning::ClockSkew { .. }
             | Warning::OldCredentialAccepted
             | Warning::CredentialDiffers(_)
+            | Warning::ZoneDiffers { .. }
             | Warning::DataDirFull
             | Warning::LogFull
             | Warning::IgnoredDriveFlag(_) => CheckKind::NodeWarning,
@@ -245,6 +253,11 @@ impl Warning {
                 format!(
                     "the root credential differs from that of {}",
                     peers.join(", ")
+                )
+            }
+            Warning::ZoneDiffers { given, recorded } => {
+                format!(
+                    "--zone is {given}, but shards are placed as if the node were in {recorded}"
                 )
             }
             Warning::DataDirFull => "the disk of the data directory is full".to_owned(),
@@ -281,6 +294,9 @@ impl Warning {
             }
             Warning::CredentialDiffers(_) => {
                 "restart all nodes with the same credentials before clients use them"
+            }
+            Warning::ZoneDiffers { .. } => {
+                "run `hamster tune --node NODE --zone ZONE` with the zone of the flag, or correct the flag"
             }
             Warning::DataDirFull => FREE_DATA_DIR,
             Warning::LogFull => "delete other files on that disk, or enlarge it",

@@ -48,6 +48,8 @@ pub struct NodeSetup {
     pub root_keys: RootKeys,
     /// The region of the S3 port.
     pub region: String,
+    /// The value of `--zone`, if it was given.
+    pub zone: Option<String>,
     /// This node's master keys.
     pub master_keys: Arc<KeyRing>,
     /// The drives, and the disk of the data directory.
@@ -272,6 +274,7 @@ impl NodeMonitor {
                 });
             }
         }
+
         let has_master_key = self.setup.master_keys.fingerprints().next().is_some();
         // A node that is behind may not know yet that encryption is on.
         let is_current = stats.unavailable.is_none();
@@ -285,6 +288,10 @@ impl NodeMonitor {
         if !differing.is_empty() {
             warnings.push(Warning::CredentialDiffers(differing));
         }
+        if is_current {
+            warnings.extend(self.zone_warning());
+        }
+
         let disk = &self.setup.drives.system;
         let is_stuck = |log: &FullLog| log.since.elapsed() > 2 * PURGE_WAIT;
         if self.full_log.as_ref().is_some_and(is_stuck) {
@@ -297,6 +304,7 @@ impl NodeMonitor {
             drives.index_bytes(),
             drives.index_limit_bytes(),
         ));
+
         for flag in self.setup.drive_source.notes().skipped {
             warnings.push(Warning::IgnoredDriveFlag(flag.to_string()));
         }
@@ -304,6 +312,17 @@ impl NodeMonitor {
             warnings.push(Warning::Fallback { fallback, advice });
         }
         warnings
+    }
+
+    fn zone_warning(&self) -> Option<Warning> {
+        let given = self.setup.zone.as_ref()?;
+        let mut members = self.members.iter();
+        let own = members.find(|member| member.number == self.peer_pool.number())?;
+
+        (own.record.zone != *given).then(|| Warning::ZoneDiffers {
+            given: given.clone(),
+            recorded: own.record.zone.clone(),
+        })
     }
 
     /// Returns the names of the active peers whose root credential differs from this node's.

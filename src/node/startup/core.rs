@@ -62,6 +62,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         parts.handover,
         &shards,
         metadata.nonce(),
+        &shared.plan.launch.volume_claims,
     );
     follow_cluster_changes(core, &shared, &metadata, peer_pool.clone());
     let context = Context {
@@ -453,6 +454,7 @@ fn monitor_setup(shared: &NodeContext) -> NodeSetup {
         serves_s3: plan.ports.credentials.is_some(),
         root_keys: plan.ports.root_keys(),
         region: plan.config.settings.region.clone(),
+        zone: plan.launch.zone.clone(),
         master_keys: plan.keys.clone(),
         drives: shared.drives.clone(),
         drive_source: shared.drive_source.clone(),

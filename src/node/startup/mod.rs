@@ -140,6 +140,10 @@ pub struct Telemetry {
 pub struct Launch {
     /// The secret with which new nodes obtain a join token.
     pub cluster_secret: Option<ClusterSecret>,
+    /// The Kubernetes claims of this node's volumes, for the error of a node that was removed.
+    pub volume_claims: Vec<String>,
+    /// The value of `--zone`. It takes effect only when the node joins, so a later difference is reported.
+    pub zone: Option<String>,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
     /// Default CORS rules to store before the node serves.
@@ -168,6 +172,8 @@ impl Launch {
     pub fn new(ready: Ready) -> Launch {
         Launch {
             cluster_secret: None,
+            volume_claims: Vec::new(),
+            zone: None,
             buckets: Vec::new(),
             default_cors: None,
             set_up: None,

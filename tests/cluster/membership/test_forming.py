@@ -215,3 +215,35 @@ def test_a_readmission_names_the_drive_that_was_left_out_and_can_be_repeated_for
     lab.healed()
     assert leader.job("repair")["done_blobs"] == 0
     node.check(objects)
+
+
+@pytest.mark.ci
+@pytest.mark.shape(cores=1, drives=0)
+def test_a_removed_node_names_the_claims_to_delete_and_then_joins_again(lab):
+    """Kubernetes gives the volumes of a pod that was scaled away to the next pod of its name."""
+    (first, _, _, fourth), objects = formed(lab, 4)
+    fourth.extra_env["HAMSTER_VOLUME_CLAIM"] = "data-hamster-3,drive-1-hamster-3"
+    first.does("drain", "--node", fourth.name, "--yes")
+    first.does("remove", "--node", fourth.name, "--yes")
+    fourth.process.wait(60)
+
+    assert "kubectl delete --wait=false pvc/data-hamster-3 pvc/drive-1-hamster-3 pod/" in fourth.refusal()
+
+    fourth.erase()
+    fourth.start()
+    lab.settle()
+    fourth.check(objects)
+
+
+@pytest.mark.ci
+@pytest.mark.shape(cores=1, drives=0)
+def test_a_zone_that_is_given_after_the_join_is_not_ignored_silently(lab):
+    (node,) = peers(lab, 1)
+    node.start()
+    node.joining += ["--zone", "east"]
+    node.restart()
+
+    node.shows(lambda _: "--zone is east" in node.checks().get("node_warning", ""))
+    assert f"hamster tune --node {node.name} --zone" in " ".join(node.screen().split())
+    node.does("tune", "--node", node.name, "--zone", "east")
+    until(lambda: "--zone" not in node.checks().get("node_warning", ""))

@@ -335,7 +335,7 @@ impl PeerPool {
     /// duplicate.
     fn report_failure(&self, member: u16, address: &str, error: &io::Error) {
         if RpcError::from_io(error).is_some_and(|error| error.code() == ErrorCode::Removed) {
-            fatal::exit(&Error::refused(REMOVED));
+            fatal::exit(&self.removal_error);
         }
         let previous = self.handshakes.failures.borrow_mut().remove(&member);
         let logged = error.to_string();

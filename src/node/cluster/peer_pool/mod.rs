@@ -30,8 +30,8 @@ use super::roster::{REMOVED, Roster, Verdict};
 use super::tls;
 use super::{Hello, LocalNode, MemberList, PURPOSE_DATA, PURPOSE_RAFT};
 use crate::error::Error;
-use crate::fatal;
 use crate::telemetry::metrics::PeerStats;
+use crate::{fatal, identity};
 
 /// The maximum number of connections queued for one core.
 const HANDOVER_QUEUE_MAX: usize = 64;
@@ -86,6 +86,8 @@ pub struct PeerPool {
     data_links: Links,
     dialler: Rc<Dialler>,
     address_book: AddressBook,
+    /// The error with which this node exits once it learns that it was removed.
+    removal_error: Error,
     /// The members that have not been removed.
     members: RefCell<Vec<Member>>,
     /// Handles Raft messages. Set only on the Raft core.
@@ -95,12 +97,14 @@ pub struct PeerPool {
 }
 
 impl PeerPool {
-    /// Starts the links of a core with this shard store.
+    /// Starts the links of a core with this shard store. `volume_claims` are named if the node exits because it was
+    /// removed.
     pub fn start(
         local: &LocalNode,
         handover: Handover,
         shards: &ShardStore,
         nonce: u64,
+        volume_claims: &[String],
     ) -> Rc<PeerPool> {
         let Handover {
             core,
@@ -146,6 +150,7 @@ impl PeerPool {
                 data_links,
                 dialler,
                 address_book,
+                removal_error: removal_error(volume_claims),
                 members: RefCell::default(),
                 raft_handler,
             }
@@ -213,7 +218,7 @@ impl PeerPool {
             .iter()
             .any(|member| member.number == self.number && is_removed(member))
         {
-            fatal::exit(&Error::refused(REMOVED));
+            fatal::exit(&self.removal_error);
         }
         self.evict_guests();
         self.sync_links();
@@ -301,6 +306,24 @@ fn new_links(pool: Weak<PeerPool>, purpose: u32, serve: Serve, health: PeerHealt
         })
     };
     Links::new(Box::new(dial), serve, health)
+}
+
+/// Tells a removed node how to start again as a new one. Kubernetes keeps the claims of a pod that was scaled away, and
+/// gives them to the next pod of that name.
+fn removal_error(volume_claims: &[String]) -> Error {
+    if volume_claims.is_empty() {
+        return Error::refused(REMOVED);
+    }
+
+    let claims: String = volume_claims
+        .iter()
+        .map(|claim| format!("pvc/{claim} "))
+        .collect();
+    let pod = identity::host_name();
+    Error::refused(format!(
+        "{REMOVED}. The cluster no longer uses this pod's volumes. To make the pod a new node, run \
+         `kubectl delete --wait=false {claims}pod/{pod}`; otherwise lower the number of replicas"
+    ))
 }
 
 fn is_removed(member: &Member) -> bool {
