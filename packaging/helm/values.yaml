@@ -6,7 +6,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Before you lower this number, drain and remove the nodes with the highest numbers.
+# Before you lower this number, drain and remove the nodes with the highest numbers. Before you raise it again, delete the
+# claims of the removed pods. A change restarts no other pod.
 replicas: 3
 
 # The name of a Secret with the keys access-key-id, secret-access-key and cluster-secret.
@@ -47,8 +48,27 @@ resources:
     memory: 1Gi
 
 # Further variables of `hamster serve`, such as HAMSTER_REGION: eu-west-1.
-# A pod whose volume is lost for good waits, and logs the id that HAMSTER_REPLACES needs. Other pods ignore that variable.
+# A pod whose volume is lost for good waits, and logs the id that HAMSTER_REPLACES needs. Other pods ignore that variable,
+# and setting it restarts none of them.
 env: {}
+# Further entries of the container's `env`, for values that come from a Secret or a ConfigMap.
+extraEnv: []
+
+# Further volumes of each pod and their mounts, such as a bundle of CA certificates. For object data, use `drives`.
+extraVolumes: []
+extraVolumeMounts: []
+
+podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+
+# Any user id works, but choose it before the first start: the files on the volumes belong to it.
+# Where the platform assigns the ids, as OpenShift does, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
 
 # The path of packaging/container/seccomp.json below the kubelet's seccomp directory, on every machine. If empty, the
 # runtime's default profile applies. That usually denies io_uring, and Hamster then uses epoll.
@@ -56,16 +76,33 @@ seccompProfile: ""
 
 # `required` puts each node on its own machine. `preferred` lets nodes share one, which then is a single point of failure.
 antiAffinity: required
+nodeAffinity: {}
 nodeSelector: {}
 tolerations: []
+# A constraint without a labelSelector selects the pods of this release.
+topologySpreadConstraints: []
 
-# With OnDelete, a change takes effect when you delete a pod, which you do after `hamster can-stop`.
-# RollingUpdate waits only until the previous pod is ready and its drives have opened, and not for repairs.
-updateStrategy: OnDelete
+zones:
+  # Spreads the pods evenly over the zones, and tells each node its zone, so that it spreads shards and voters too.
+  # An init container reads the label of its machine, for which the chart creates a ClusterRole that may get Nodes.
+  # A node keeps the zone with which it has joined. If the label differs later, `hamster status` says how to change it.
+  enabled: false
+  label: topology.kubernetes.io/zone
+
+# RollingUpdate restarts one pod at a time. With OnDelete, a change takes effect when you delete a pod.
+updateStrategy: RollingUpdate
+
+shutdown:
+  # How long a pod that is deleted waits until `hamster can-stop` says yes. After that time it stops anyway.
+  # The disruption budget holds back evictions without any limit, but it does not apply to updates or to `kubectl delete`.
+  waitSeconds: 3600
+  # How long the pod then goes on serving, until the Services and the Ingress no longer send it new connections.
+  delaySeconds: 5
 
 service:
   type: ClusterIP
   port: 9000
+  annotations: {}
 
 console:
   # Opens the console and the admin API to other pods, and adds the Service NAME-console. Without `tls`, passwords reach it

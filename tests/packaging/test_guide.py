@@ -26,7 +26,8 @@ HEADINGS = (
     "Replace MinIO's image",
     "Run three nodes with Compose",
     "Install on Kubernetes",
-    "Restart the pods after a change",
+    "Update the pods and drain machines",
+    "Change the number of pods",
     "If a node has lost its volume",
 )
 
@@ -90,10 +91,10 @@ def test_commands_run_inside_the_container(calls, network):
     node = network.container("node", args=args, env={**variables, **passed}).start().wait_healthy()
     (call,) = calls_of(calls, f"docker exec {values_of(start, '--name')[0]}")
     assert re.search(r"^health +OK", node.execute(*call["words"][3:]).stdout, re.MULTILINE)
-    status, can_stop = (call["words"][4:] for call in calls_of(calls, "kubectl exec hamster-0 --"))
+    status, can_stop, drain, remove = (call["words"][4:] for call in calls_of(calls, "kubectl exec"))
     assert node.execute(*status).returncode == 0
-    # A single node cannot be spared, so the guide would not delete its pod.
-    assert node.execute(*can_stop).returncode == 1
+    # A single node cannot be spared and has no member hamster-3. A wrong command line would give 2.
+    assert [node.execute(*command).returncode for command in (can_stop, drain, remove)] == [1, 1, 1]
 
 
 def test_compose_gets_its_secrets_and_the_id_of_a_lost_node(calls):
@@ -111,15 +112,16 @@ def test_compose_gets_its_secrets_and_the_id_of_a_lost_node(calls):
 def test_the_chart_uses_the_secret_and_has_the_pods_that_the_guide_names(calls):
     require("helm")
     (install,) = calls_of(calls, "helm install")
-    (upgrade,) = calls_of(calls, "helm upgrade")
-    assert upgrade["words"][2:4] == install["words"][2:4] and "--reuse-values" in upgrade["words"]
+    scale, upgrade = calls_of(calls, "helm upgrade")
+    for call in (scale, upgrade):
+        assert call["words"][2:4] == install["words"][2:4] and "--reuse-values" in call["words"]
     rendered = run("helm", "template", *install["words"][2:], "--set", *values_of(upgrade, "--set"), cwd=ROOT)
     objects = {(found["kind"], found["metadata"]["name"]): found for found in yaml.safe_load_all(rendered) if found}
     assert objects["Service", "hamster"]["spec"]["ports"][0]["port"] == 9000
     pod = objects["StatefulSet", "hamster"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     variables = {entry["name"]: entry.get("value", "") for entry in container["env"]}
-    assert variables["HAMSTER_REPLACES"] == "LOST_ID"
+    assert objects["ConfigMap", "hamster-members"]["data"]["replaces"] == "LOST_ID"
 
     (secret,) = calls_of(calls, "kubectl create secret generic")
     name, *literals = secret["words"][4:]

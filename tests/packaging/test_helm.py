@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 
 import pytest
 import yaml
@@ -29,6 +30,8 @@ OPTIONAL = {
     "antiAffinity": "preferred",
     "storage.className": "local",
     "env.HAMSTER_REGION": "eu-west-1",
+    "zones.enabled": "true",
+    "updateStrategy": "OnDelete",
 }
 FEATURES = {
     **REQUIRED,
@@ -43,7 +46,14 @@ FEATURES = {
     "ingress.className": "edge",
     "serviceMonitor.enabled": "true",
     "serviceMonitor.labels.release": "prometheus",
+    "podSecurityContext.runAsUser": 1000680000,
+    "podSecurityContext.runAsGroup": 0,
+    "podSecurityContext.fsGroup": 1000680000,
 }
+ADDED_SINCE_0_4 = (
+    *("extraEnv", "extraVolumes", "extraVolumeMounts", "nodeAffinity", "podAnnotations", "podLabels"),
+    *("podSecurityContext", "priorityClassName", "shutdown", "topologySpreadConstraints", "zones"),
+)
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +69,21 @@ def render(values):
     """Returns the objects by kind and name."""
     objects = yaml.safe_load_all(run("helm", "template", "s3", CHART, *flags(values)))
     return {(found["kind"], found["metadata"]["name"]): found for found in objects if found}
+
+
+def environment(container, objects, fields):
+    """Returns a container's variables as the kubelet computes them. `fields` are those of its pod."""
+    variables = {}
+    for entry in container["env"]:
+        match entry:
+            case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+                value = fields[path]
+            case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key}}}:
+                value = objects["ConfigMap", name]["data"][key]
+            case _:
+                value = re.sub(r"\$\((\w+)\)", lambda reference: variables[reference[1]], entry["value"])
+        variables[entry["name"]] = value
+    return variables
 
 
 def pods(network, objects, own_secrets=()):
@@ -88,11 +113,8 @@ def pods(network, objects, own_secrets=()):
             os.chown(secret / key, 0, security["fsGroup"])
             os.chmod(secret / key, volume["secret"]["defaultMode"])
     for number in range(stateful["replicas"]):
-        name, fields = f"s3-hamster-{number}", {"spec.nodeName": f"machine-{number}.example.com"}
-        env = {
-            entry["name"]: entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-            for entry in container["env"]
-        }
+        name = f"s3-hamster-{number}"
+        env = environment(container, objects, {"metadata.name": name, "spec.nodeName": f"machine-{number}.example.com"})
         yield network.container(
             name,
             name=f"{name}.{stateful['serviceName']}.{NAMESPACE}.svc.cluster.local",
@@ -113,7 +135,7 @@ def check_probes(node, objects):
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
         target = container[probe]["httpGet"]
-        assert node.request(ports[target["port"]], target["path"]).status == 200, probe
+        until(lambda: node.request(ports[target["port"]], target["path"]).status == 200, 60, probe)
     return ports
 
 
@@ -263,8 +285,77 @@ def test_a_hook_applies_the_file_with_secrets_from_a_secret(network, folder):
     assert node.s3(key=("app", "the-apps-secret")).list_objects_v2(Bucket="photos")["KeyCount"] == 0
 
 
-@pytest.mark.parametrize(("strategy", "path"), [("OnDelete", "/health/ready"), ("RollingUpdate", "/health/opened")])
-def test_a_rolling_update_waits_for_the_drives_to_open(strategy, path):
-    stateful = render({**REQUIRED, "updateStrategy": strategy})["StatefulSet", "s3-hamster"]["spec"]
-    (container,) = stateful["template"]["spec"]["containers"]
-    assert container["readinessProbe"]["httpGet"]["path"] == path
+def pod_of(objects, kind="StatefulSet", name="s3-hamster"):
+    return objects[kind, name]["spec"]["template"]
+
+
+def test_updates_roll_by_default_and_each_pod_waits_until_it_may_stop():
+    objects = render({**REQUIRED, "shutdown.waitSeconds": 600, "shutdown.delaySeconds": 0})
+    strategy = objects["StatefulSet", "s3-hamster"]["spec"]["updateStrategy"]
+    assert strategy == {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
+
+    pod = pod_of(objects)["spec"]
+    (container,) = pod["containers"]
+    assert container["readinessProbe"]["httpGet"]["path"] == "/health/settled"
+    assert container["lifecycle"]["preStop"]["exec"]["command"][-1] == "hamster can-stop --wait 600s; sleep 0"
+    assert pod["terminationGracePeriodSeconds"] == 720
+
+
+@pytest.mark.parametrize("change", [{"replicas": 4}, {"env.HAMSTER_REPLACES": "an-id"}], ids=["scale", "replace"])
+def test_scaling_and_replacing_restart_no_other_pod(change):
+    before = render(REQUIRED)
+    after = render({**REQUIRED, **change})
+    assert pod_of(after) == pod_of(before)
+    assert after["ConfigMap", "s3-hamster-members"] != before["ConfigMap", "s3-hamster-members"]
+
+
+def test_the_pods_get_the_operators_additions():
+    additions = {
+        "podAnnotations.team": "storage",
+        "podLabels.tier": "data",
+        "priorityClassName": "high",
+        "service.annotations.scheme": "internal",
+        "extraEnv[0].name": "SSL_CERT_FILE",
+        "extraEnv[0].value": "/etc/ca/ca.crt",
+        "extraVolumes[0].name": "ca",
+        "extraVolumes[0].configMap.name": "ca",
+        "extraVolumeMounts[0].name": "ca",
+        "extraVolumeMounts[0].mountPath": "/etc/ca",
+        "topologySpreadConstraints[0].topologyKey": "rack",
+        "zones.enabled": "true",
+    }
+    objects = render({**REQUIRED, **additions})
+    metadata = pod_of(objects)["metadata"]
+    selector = objects["StatefulSet", "s3-hamster"]["spec"]["selector"]
+    assert metadata["annotations"] == {"team": "storage"}
+    assert metadata["labels"] == {"tier": "data", **selector["matchLabels"]}
+    assert objects["Service", "s3-hamster"]["metadata"]["annotations"] == {"scheme": "internal"}
+
+    pod = pod_of(objects)["spec"]
+    (container,) = pod["containers"]
+    assert pod["priorityClassName"] == "high"
+    assert {"name": "ca", "configMap": {"name": "ca"}} in pod["volumes"]
+    assert {"name": "ca", "mountPath": "/etc/ca"} in container["volumeMounts"]
+    assert {"name": "SSL_CERT_FILE", "value": "/etc/ca/ca.crt"} in container["env"]
+
+    spread = {rule["topologyKey"]: rule["labelSelector"] for rule in pod["topologySpreadConstraints"]}
+    assert spread == {"rack": selector, "topology.kubernetes.io/zone": selector}
+    assert "api-access" not in (mount["name"] for mount in container["volumeMounts"])
+
+
+def test_the_ids_can_be_left_to_the_platform():
+    ids = {f"podSecurityContext.{name}": "null" for name in ("runAsUser", "runAsGroup", "fsGroup")}
+    objects = render({**REQUIRED, **ids, "console.enabled": "true", "apply.file": "#"})
+    for pod in (pod_of(objects), pod_of(objects, "Job", "s3-hamster-apply")):
+        assert pod["spec"]["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+
+
+def test_the_chart_renders_with_the_values_of_its_previous_version(folder):
+    """`helm upgrade --reuse-values` leaves out the defaults that are new."""
+    chart = shutil.copytree(CHART, folder / "chart")
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    for name in ADDED_SINCE_0_4:
+        del values[name]
+    (chart / "values.yaml").write_text(yaml.safe_dump(values))
+
+    assert run("helm", "template", chart, *flags(REQUIRED)) == run("helm", "template", CHART, *flags(REQUIRED))

@@ -42,12 +42,7 @@ spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {{ include "hamster.podSecurityContext" (list . "") }}
       containers:
         - name: apply
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
@@ -71,10 +66,7 @@ spec:
           {{- end }}
           resources:
             requests: {cpu: 50m, memory: 64Mi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{- include "hamster.containerSecurityContext" . | nindent 12 }}
           volumeMounts:
             - {name: file, mountPath: /etc/hamster-apply, readOnly: true}
             - {name: root, mountPath: /etc/hamster, readOnly: true}

@@ -3,6 +3,9 @@ kind: Service
 metadata:
   name: {{ include "hamster.name" . }}
   labels: {{- include "hamster.labels" . | nindent 4 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
   type: {{ .Values.service.type }}
   selector: {{- include "hamster.labels" . | nindent 4 }}

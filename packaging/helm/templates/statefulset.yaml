@@ -1,6 +1,10 @@
 {{- $name := include "hamster.name" . }}
 {{- $repository := required "set image.repository: there is no published image" .Values.image.repository }}
+{{- $image := printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion | toString) }}
 {{- /* The parentheses allow for missing values, as after `helm upgrade --reuse-values` from an earlier chart. */}}
+{{- $hasZones := (.Values.zones).enabled }}
+{{- $waitSeconds := dig "waitSeconds" 3600 (.Values.shutdown | default dict) | int }}
+{{- $delaySeconds := dig "delaySeconds" 5 (.Values.shutdown | default dict) | int }}
 {{- $drives := list }}
 {{- range $index := until (int (.Values.drives).count) }}
 {{- $drives = append $drives (printf "drive-%d" (add1 $index)) }}
@@ -19,21 +23,35 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: {{ .Values.updateStrategy }}
+    {{- if eq .Values.updateStrategy "RollingUpdate" }}
+    # Without a partition, a pod that is deleted during an update may return with the old template.
+    rollingUpdate: {partition: 0}
+    {{- end }}
   selector:
     matchLabels: {{- include "hamster.labels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "hamster.labels" . | nindent 8 }}
+      labels: {{ merge (include "hamster.labels" . | fromYaml) (.Values.podLabels | default dict) | toJson }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       automountServiceAccountToken: false
       # The variables of a Service named hamster would begin with HAMSTER_.
       enableServiceLinks: false
-      # Requests have 20 s to finish, and the node has up to 60 s to close its files.
-      terminationGracePeriodSeconds: 120
+      # After the preStop hook, requests have 20 s to finish, and the node has up to 60 s to close its files.
+      terminationGracePeriodSeconds: {{ add $waitSeconds $delaySeconds 120 }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
+      topologySpreadConstraints: {{ include "hamster.topologySpread" . }}
       affinity:
+        {{- with .Values.nodeAffinity }}
+        nodeAffinity: {{ toJson . }}
+        {{- end }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -50,28 +68,41 @@ spec:
           {{- else }}
           {{- fail "antiAffinity is required or preferred" }}
           {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        # Otherwise each mount opens the key files to the group, and the node refuses to start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          {{- if .Values.seccompProfile }}
-          type: Localhost
-          localhostProfile: {{ .Values.seccompProfile | quote }}
-          {{- else }}
-          type: RuntimeDefault
-          {{- end }}
+      securityContext: {{ include "hamster.podSecurityContext" (list . .Values.seccompProfile) }}
+      {{- if $hasZones }}
+      serviceAccountName: {{ $name }}
+      initContainers:
+        - name: zone
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [bash, -c, {{ .Files.Get "files/read-zone" | quote }}]
+          env:
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: LABEL, value: {{ include "hamster.zoneLabel" . | quote }}}
+          resources: {{ toJson .Values.resources }}
+          securityContext: {{- include "hamster.containerSecurityContext" . | nindent 12 }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: zone, mountPath: /run/hamster-zone}
+            # Only this container gets a token for the Kubernetes API.
+            - {name: api-access, mountPath: /run/api-access, readOnly: true}
+      {{- end }}
       containers:
         - name: hamster
-          image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ $image | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if $hasZones }}
+          command: [sh, -c, 'read -r HAMSTER_ZONE </run/hamster-zone/zone && export HAMSTER_ZONE && exec hamster "$@"', sh]
+          {{- end }}
           args: [serve]
           env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HAMSTER_LISTEN, value: "0.0.0.0:7946"}
-            - {name: HAMSTER_PEER, value: {{ include "hamster.peers" . | quote }}}
+            # A new pod cannot find itself among the peers while DNS still gives the address of its predecessor.
+            - {name: HAMSTER_ADVERTISE, value: "$(POD_NAME){{ include "hamster.peerSuffix" . }}"}
+            - {name: HAMSTER_PEER, valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: peers}}}
+            - {name: HAMSTER_REPLACES, valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: replaces}}}
+            - {name: HAMSTER_VOLUME_CLAIM, value: "data-$(POD_NAME){{ range $drives }},{{ . }}-$(POD_NAME){{ end }}"}
             - {name: HAMSTER_CORES, value: {{ .Values.cores | quote }}}
             - {name: HAMSTER_ACCESS_KEY_ID_FILE, value: /etc/hamster/access-key-id}
             - {name: HAMSTER_SECRET_ACCESS_KEY_FILE, value: /etc/hamster/secret-access-key}
@@ -93,8 +124,11 @@ spec:
             {{- if $drives }}
             - {name: HAMSTER_DRIVE, value: "{{ range $index, $drive := $drives }}{{ if $index }},{{ end }}/mnt/{{ $drive }}{{ end }}"}
             {{- end }}
-            {{- range $variable, $value := .Values.env }}
+            {{- range $variable, $value := omit (.Values.env | default dict) "HAMSTER_REPLACES" }}
             - {name: {{ $variable | quote }}, value: {{ $value | quote }}}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             - {name: s3, containerPort: 9000}
@@ -106,24 +140,26 @@ spec:
             httpGet: {path: /health/live, port: metrics}
             periodSeconds: 5
             failureThreshold: 720
+            terminationGracePeriodSeconds: 120
           livenessProbe:
             httpGet: {path: /health/live, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
+            # A node with a blocked core must not wait in the preStop hook.
+            terminationGracePeriodSeconds: 120
+          # The disruption budget and a rolling update stop the next pod once this probe passes.
           readinessProbe:
-            {{- if eq .Values.updateStrategy "RollingUpdate" }}
-            # The next pod must not stop while this one's drives are still opening.
-            httpGet: {path: /health/opened, port: metrics}
-            {{- else }}
-            httpGet: {path: /health/ready, port: metrics}
-            {{- end }}
-            periodSeconds: 5
+            httpGet: {path: /health/settled, port: metrics}
+            periodSeconds: 2
             timeoutSeconds: 3
+          # A rolling update begins even while another pod is not ready, so each pod also asks before it stops.
+          lifecycle:
+            preStop:
+              exec:
+                command: [sh, -c, "hamster can-stop --wait {{ $waitSeconds }}s; sleep {{ $delaySeconds }}"]
+          terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{- include "hamster.containerSecurityContext" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/hamster}
             - {name: secret, mountPath: /etc/hamster, readOnly: true}
@@ -134,6 +170,12 @@ spec:
             {{- end }}
             {{- range $drives }}
             - {name: {{ . }}, mountPath: /mnt/{{ . }}}
+            {{- end }}
+            {{- if $hasZones }}
+            - {name: zone, mountPath: /run/hamster-zone, readOnly: true}
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
             {{- end }}
       volumes:
         - name: secret
@@ -146,6 +188,17 @@ spec:
         - name: {{ $volume }}
           secret: {secretName: {{ quote $secret }}, defaultMode: 288}
         {{- end }}
+        {{- end }}
+        {{- if $hasZones }}
+        - {name: zone, emptyDir: {}}
+        - name: api-access
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     {{- include "hamster.claim" (list "data" .Values.storage) | nindent 4 }}
