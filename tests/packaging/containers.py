@@ -85,8 +85,11 @@ class Image:
         programs = (*BASE_PROGRAMS, *more_programs)
         libraries = re.findall(r"(/\S+) \(0x", run("ldd", binary(), *programs))
         for path in {*programs, *libraries}:
-            (tree / path[1:]).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(path, tree / path[1:])
+            # The image has no ld.so.cache, so it would not find the libraries of a compiler in /opt.
+            is_found = path in programs or path.startswith(("/lib", "/usr/lib"))
+            copy = tree / path[1:] if is_found else tree / "usr/lib" / os.path.basename(path)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, copy)
         (tree / "usr/bin/apt-get").symlink_to("true")
         (tree / "tmp").mkdir()
         (tree / "tmp").chmod(0o1777)
