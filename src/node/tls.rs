@@ -9,8 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 
 use crate::config::TlsFiles;
 use crate::data_dir::files::{self, Secrecy};
@@ -18,6 +19,7 @@ use crate::error::{Error, Result};
 
 /// How often the certificate and key files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+const DAMAGED_PEM: &str = "its PEM text is damaged or cut off: copy the file again";
 
 /// The current TLS configuration of a port.
 pub struct FileTls {
@@ -122,34 +124,103 @@ impl FileTls {
 }
 
 fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
-    let chain = certificates(&files::read(&files.certificate, Secrecy::Public)?).map_err(|_| {
-        invalid(
-            &files.certificate,
-            "no PEM certificate found: pass the chain to --tls-cert or --admin-tls-cert",
-        )
-    })?;
-    let key = zeroize::Zeroizing::new(files::read(&files.key, Secrecy::Public)?);
-    let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| {
-        invalid(
-            &files.key,
-            "no PEM private key found: pass the key to --tls-key or --admin-tls-key",
-        )
-    })?;
+    let chain = read_chain(&files.certificate)?;
+    let key = read_key(&files.key)?;
+    check_pair(files, &chain, key.as_ref())?;
+
+    // `with_single_cert` would check the pair again, with a parser that refuses certificates of version 1.
+    let pair = SingleCertAndKey::from(CertifiedKey::new(chain, key));
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-        .map_err(|error| {
-            invalid(
-                &files.certificate,
-                &format!("does not match its key ({error}): give a matching pair"),
-            )
-        })?;
+        .map_err(|error| Error::failed(format!("cannot set up TLS: {error}")))?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(pair));
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
+fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    certificates(&files::read(path, Secrecy::Public)?).map_err(|error| match error {
+        pem::Error::NoItemsFound => invalid(
+            path,
+            "it has no PEM certificate: give the chain to --tls-cert or a flag like it, and \
+             convert DER with `openssl x509 -inform der`",
+        ),
+        _ => invalid(path, DAMAGED_PEM),
+    })
+}
+
+fn read_key(path: &Path) -> Result<Arc<dyn SigningKey>> {
+    let text = zeroize::Zeroizing::new(files::read(path, Secrecy::Public)?);
+
+    // The parser's own error may quote a line of the key, so it is not shown.
+    let key = PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+        _ if is_encrypted(&text) => invalid(
+            path,
+            "the key is encrypted with a passphrase: decrypt it with `openssl pkey`",
+        ),
+        pem::Error::NoItemsFound => invalid(
+            path,
+            "it has no PEM private key: give the key to --tls-key or a flag like it, and convert \
+             DER with `openssl pkey -inform der`",
+        ),
+        _ => invalid(path, DAMAGED_PEM),
+    })?;
+
+    provider().key_provider.load_private_key(key).map_err(|_| {
+        invalid(
+            path,
+            "the key is damaged, or its type is not supported: use RSA with 2048, 3072 or 4096 \
+             bits, ECDSA with P-256 or P-384, or Ed25519",
+        )
+    })
+}
+
+/// Whether a PEM text has an encrypted key, as PKCS #8 or in OpenSSL's older format.
+fn is_encrypted(text: &[u8]) -> bool {
+    text.split(|byte| *byte == b'\n').any(|line| {
+        line.starts_with(b"-----BEGIN ENCRYPTED PRIVATE KEY")
+            || line.starts_with(b"Proc-Type: 4,ENCRYPTED")
+    })
+}
+
+/// Checks that the first certificate of the chain is that of the key.
+fn check_pair(files: &TlsFiles, chain: &[CertificateDer<'_>], key: &dyn SigningKey) -> Result<()> {
+    let public_key = key.public_key();
+    let public_key = public_key.as_deref();
+
+    for (index, der) in chain.iter().enumerate() {
+        let number = index + 1;
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|error| {
+            let problem =
+                format!("certificate {number} is not valid X.509 ({error}): issue it again");
+            invalid(&files.certificate, &problem)
+        })?;
+
+        if Some(certificate.public_key().raw) != public_key {
+            continue;
+        }
+        if index == 0 {
+            return Ok(());
+        }
+        let problem = format!(
+            "the key belongs to certificate {number} of the chain: put that certificate first"
+        );
+        return Err(invalid(&files.certificate, &problem));
+    }
+
+    let problem = format!(
+        "it does not match the key in {}: give a matching pair",
+        files.key.display()
+    );
+    Err(invalid(&files.certificate, &problem))
+}
+
 fn invalid(path: &Path, problem: &str) -> Error {
-    Error::refused(format!("{}: {problem}", path.display()))
+    Error::refused(format!(
+        "cannot serve TLS with {}: {problem}",
+        path.display()
+    ))
 }
 
 fn stamp(files: &TlsFiles) -> Result<Stamp> {
@@ -160,12 +231,10 @@ fn stamp(files: &TlsFiles) -> Result<Stamp> {
 }
 
 /// Parses the certificates in a PEM text. Fails if there are none.
-pub fn certificates(
-    pem: &[u8],
-) -> std::result::Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {
-    let chain = CertificateDer::pem_slice_iter(pem).collect::<std::result::Result<Vec<_>, _>>()?;
+pub fn certificates(text: &[u8]) -> std::result::Result<Vec<CertificateDer<'static>>, pem::Error> {
+    let chain = CertificateDer::pem_slice_iter(text).collect::<std::result::Result<Vec<_>, _>>()?;
     if chain.is_empty() {
-        Err(rustls::pki_types::pem::Error::NoItemsFound)
+        Err(pem::Error::NoItemsFound)
     } else {
         Ok(chain)
     }

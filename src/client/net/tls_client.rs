@@ -21,6 +21,7 @@ use ureq::unversioned::transport::{
     TcpConnector, Transport, TransportAdapter,
 };
 use x509_parser::certificate::X509Certificate;
+use x509_parser::x509::X509Version;
 
 use super::resolver::CachingResolver;
 
@@ -106,6 +107,10 @@ fn check_trusted(
     if has_only_common_name(&certificate, name) {
         return Ok(());
     }
+    // A certificate of version 1 has no other names.
+    if certificate.version() == X509Version::V1 {
+        return Err(CertificateError::NotValidForName.into());
+    }
     rustls::client::verify_server_name(&ParsedCertificate::try_from(der)?, name)
 }
 
@@ -153,8 +158,21 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains()?
-            .verify_tls13_signature(message, certificate, signature)
+        if !self.given.iter().any(|given| given == certificate) {
+            return self
+                .chains()?
+                .verify_tls13_signature(message, certificate, signature);
+        }
+
+        // webpki cannot read a certificate of version 1, so it gets only the key.
+        let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
+            .map_err(|_| CertificateError::BadEncoding)?;
+        rustls::crypto::verify_tls13_signature_with_raw_key(
+            message,
+            &certificate.public_key().raw.into(),
+            signature,
+            &provider().signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
