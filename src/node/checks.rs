@@ -6,18 +6,16 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self as unix, UnixListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use engine::io::{Backend, Fallback};
-use rustix::fs::{Access, AtFlags, CWD, accessat};
-use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 
 use crate::config::IoMode;
+use crate::data_dir::files;
 use crate::data_dir::space::Space;
-use crate::data_dir::{LOG_DIR, METADATA_DIR, files};
 use crate::error::{Error, Result};
 use crate::limits::FIRST_FILES_BYTES;
 
@@ -315,47 +313,6 @@ pub fn first_space(data_dir: &Path) -> Result<()> {
     )))
 }
 
-/// Checks that this user can write the files of the Raft log, the metadata store and the cores. A start as root may have left
-/// files that belong to root.
-pub fn file_access(data_dir: &Path) -> Result<()> {
-    let denied = entries(data_dir)
-        .map(|entry| entry.path())
-        .filter(|path| is_written_by_node(path))
-        .find_map(first_denied);
-    match denied {
-        Some(path) => Err(Error::refused(format!(
-            "this user cannot write {}: as root, run `chown -R {} {}`",
-            path.display(),
-            geteuid().as_raw(),
-            data_dir.display()
-        ))),
-        None => Ok(()),
-    }
-}
-
-/// Whether an entry of the data directory holds the Raft log, the metadata store or segments.
-fn is_written_by_node(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name == LOG_DIR || name == METADATA_DIR || name.starts_with("core-")
-}
-
-/// Lists a directory. Errors are ignored here, because the first use of the directory reports them.
-fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
-    std::fs::read_dir(directory).into_iter().flatten().flatten()
-}
-
-/// Returns a file at or below `path` that this user cannot read and write.
-fn first_denied(path: PathBuf) -> Option<PathBuf> {
-    let access = Access::READ_OK | Access::WRITE_OK;
-    if accessat(CWD, &path, access, AtFlags::EACCESS) == Err(Errno::ACCESS) {
-        return Some(path);
-    }
-    // Symbolic links are not followed, because they could form a loop.
-    let children =
-        entries(&path).filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
-    children.map(|entry| entry.path()).find_map(first_denied)
-}
-
 /// Whether some socket of this machine listens on a port, according to the kernel's tables (proc(5), `/proc/net/tcp`).
 fn is_listened_on(port: u16) -> bool {
     const LISTEN: &str = "0A";
@@ -432,7 +389,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             rustix::net::bind(&other, &free.address),
-            Err(Errno::ADDRINUSE)
+            Err(rustix::io::Errno::ADDRINUSE)
         );
         TcpListener::bind(free.address).unwrap();
     }

@@ -13,7 +13,7 @@ use hamster_node::config::{
     Config, IoMode, TlsFiles, cpus, credentials, parse_address, parse_bytes, parse_cores,
     parse_host_port,
 };
-use hamster_node::data_dir::{Addresses, DataDir, drives, user};
+use hamster_node::data_dir::{Addresses, DataDir, access, drives, user};
 use hamster_node::error::{Error, Result};
 use hamster_node::identity::{NodeRecord, Token};
 use hamster_node::recovery::automatic;
@@ -271,6 +271,10 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         return Err(Error::usage(
             "--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET",
         ));
+    }
+    // What follows would take a node that this user cannot read for a new or a damaged one.
+    if !identity::is_absent(&serve.data_dir) {
+        access::check_data_dir(&serve.data_dir)?;
     }
     // A lost data directory gets its labels back from the drives.
     let is_lost = identity::is_absent(&serve.data_dir) && drives::owner(&serve.drive)?.is_some();

@@ -196,7 +196,10 @@ pub fn touch(path: &Path) -> bool {
 /// Returns the error for a failed file operation, with advice for the common causes.
 pub fn cannot(operation: &str, path: &Path, error: &std::io::Error) -> Error {
     let advice = match error.kind() {
-        ErrorKind::PermissionDenied => ": run as the user that owns it, or give that user access",
+        ErrorKind::PermissionDenied => &format!(
+            ": give the user {} access, or run as the user that owns it",
+            rustix::process::geteuid().as_raw()
+        ),
         ErrorKind::NotFound => ": check the path",
         ErrorKind::StorageFull => ": free some space",
         ErrorKind::ReadOnlyFilesystem => ": the file system is mounted read-only",

@@ -37,6 +37,7 @@
 //! | D14 | `generation`, truncated, altered or unreadable    | corruption                           | log it, and record the generation of the metadata     |
 //! | D15 | `drive`                                           | it is a drive                        | refuse, before anything is changed                    |
 
+pub mod access;
 pub mod drives;
 pub mod files;
 pub mod lock;
@@ -65,6 +66,7 @@ use crate::error::{Error, Result};
 /// The maximum number of cores of a node.
 pub const CORES_MAX: u16 = 256;
 
+const LOCK_FILE: &str = "lock";
 const DRIVES_FILE: &str = "drives";
 const GENERATION_FILE: &str = "generation";
 const GENERATION_RECORD: RecordType = RecordType {
@@ -106,18 +108,19 @@ pub struct Addresses {
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs another version, and
-    /// refuses root in the directory of another user, and a disk whose sectors are too large.
+    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs another version or that this
+    /// user cannot write, root in the directory of another user, and a disk whose sectors are too large.
     pub fn lock(path: &Path) -> Result<Self> {
         user::refuse_root(path, &[])?;
         refuse_drive(path)?;
+        access::check_data_dir(path)?;
         check_generation(path)?;
         sectors::check(path).map_err(|cause| {
             let path = path.display();
             Error::refused(format!("cannot use {path} as the data directory: {cause}"))
         })?;
         files::make_private_dir(path)?;
-        let lock_path = path.join("lock");
+        let lock_path = path.join(LOCK_FILE);
         let file = OpenOptions::new()
             .read(true)
             .write(true)

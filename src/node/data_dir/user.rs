@@ -64,8 +64,9 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     Err(Error::refused(format!(
         "cannot run as root, because {} belongs to the user {uid}, who could not open the files \
          that root would create: run as that user (`systemctl start hamster` or `runuser -u USER \
-         --`), or give the directory to root with `chown -R`",
-        path.display()
+         --`), or give the node to root with `chown -R 0 {}`, and likewise each drive",
+        path.display(),
+        data_dir.display()
     )))
 }
 

@@ -31,7 +31,7 @@ use crate::checks;
 use crate::config::master_keys::{self, KeySource};
 use crate::config::{IoMode, LISTEN_ADDRESS};
 use crate::data_dir::lock::FileLock;
-use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
+use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, access, drives, files};
 use crate::error::{Error, Result, note};
 use crate::identity::{self, Identity, NodeRecord};
 use crate::recovery::phase::Phase;
@@ -293,7 +293,7 @@ impl<'a> Recovery<'a> {
     /// Builds the best store that the node's remains allow, which may be empty.
     fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
-        checks::file_access(data.path())?;
+        access::check_stored_files(data.path())?;
 
         let paths = [options.drives, &data.drive_paths()].concat();
         let drive_locks = drives::lock_all(&paths)?;

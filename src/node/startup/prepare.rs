@@ -16,7 +16,7 @@ use crate::cluster::tls::ClusterKeys;
 use crate::config::credentials::Credentials;
 use crate::config::memory::{self, MemoryPlan};
 use crate::config::{Config, cpus, master_keys};
-use crate::data_dir::{Addresses, DataDir, LOG_DIR, reserve};
+use crate::data_dir::{Addresses, DataDir, LOG_DIR, access, reserve};
 use crate::error::Result;
 use crate::identity::{self, Identity, NodeRecord};
 use crate::startup::{Launch, Outside, Plan, Ports, Sizing, Telemetry};
@@ -79,7 +79,7 @@ pub fn prepare(
     memory.configure_allocator();
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
-    checks::file_access(data.path())?;
+    access::check_stored_files(data.path())?;
     if !data.path().join(LOG_DIR).exists() {
         checks::first_space(data.path())?;
     }

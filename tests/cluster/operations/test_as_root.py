@@ -164,6 +164,6 @@ def test_files_that_root_has_left_are_taken_neither_for_a_bad_disk_nor_for_lost_
         assert all(f"run `chown -R {SERVICE} {node.data_dir}`" in each for each in said), said
         os.chown(path, SERVICE, SERVICE)
     os.chown(node.data_dir / "identity", 0, 0)
-    assert "Permission denied" in node.refusal()
+    assert f"run `chown -R {SERVICE} {node.data_dir}`" in node.refusal()
     os.chown(node.data_dir / "identity", SERVICE, SERVICE)
     node.start()

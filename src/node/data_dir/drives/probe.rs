@@ -11,6 +11,7 @@ use engine::drives::PROBE_FILE;
 use engine::io::copy_on_write;
 
 use super::Volume;
+use crate::data_dir::access::{self, Denial};
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::lock::FileLock;
 use crate::data_dir::mirrored;
@@ -141,7 +142,10 @@ pub fn examine(
         .and_then(|names| names.map(|name| Ok(name?.file_name())).collect())
     {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Absent),
-        names => names.map_err(|error| format!("it cannot be listed: {error}"))?,
+        names => names.map_err(|error| match denial(path, path) {
+            Some(denial) => denial.to_string(),
+            None => format!("it cannot be listed: {error}"),
+        })?,
     };
     let Some(marker) = read_marker(path)? else {
         return match names
@@ -162,6 +166,9 @@ pub fn examine(
                 .to_owned(),
         );
     }
+    if let Some(denial) = denial(path, &path.join(PROBE_FILE)) {
+        return Err(denial.to_string());
+    }
     check(marker.number)?;
     let opened = open(path)?;
     mirrored::mend(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
@@ -178,8 +185,13 @@ pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
             "its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing \
              ({damage})"
         ),
-        other => other.to_string(),
+        other => denial(path, &file).map_or_else(|| other.to_string(), |denial| denial.to_string()),
     })
+}
+
+/// Returns the permission that this user lacks for a drive or for one of its files. A read-only drive is still used.
+fn denial(drive: &Path, file: &Path) -> Option<Denial> {
+    Denial::of_file(drive, file).filter(|denial| !denial.is_read_only())
 }
 
 /// Removes a probe file that has a bad sector, because a partial write would have to read it first.
@@ -265,6 +277,10 @@ fn cannot_query(error: std::io::Error) -> String {
 /// Makes an empty directory a drive.
 pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     sectors::check(path)?;
+    if let Some(denial) = access::drive_denial(path) {
+        return Err(denial.to_string());
+    }
+
     files::make_private_dir(path).map_err(|error| error.to_string())?;
     files::sync_dir(path.parent().unwrap_or(path)).map_err(|error| error.to_string())?;
     let directory = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
