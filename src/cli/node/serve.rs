@@ -179,7 +179,7 @@ struct AdminFlags {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Performance")]
 struct PerformanceFlags {
-    /// Number of worker threads [default: one per CPU, less one above 8]
+    /// Number of worker threads [default: one per CPU, less one above 8, and no more than fit the memory]
     #[arg(long, value_name = "N", value_parser = parse_cores)]
     cores: Option<u16>,
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all]

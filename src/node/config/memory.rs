@@ -8,6 +8,7 @@
 //! identities, or messages from other nodes that wait for a slow disk.
 
 use std::fs::read_to_string;
+use std::path::Path;
 
 use engine::budget::CoreMemory;
 use engine::buf::Allocator;
@@ -61,12 +62,17 @@ impl MemoryPlan {
         let cores = u64::from(cores);
         let machine_bytes = machine_bytes.unwrap_or(u64::MAX);
         let min_bytes = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
+        let or_fewer_cores = if cores > 1 {
+            ", or use fewer cores"
+        } else {
+            ""
+        };
 
         let total = match requested {
             Some(requested) if requested < min_bytes => {
                 return Err(Error::usage(format!(
-                    "--memory {} is too little with --cores {cores}: give at least {}MiB, or use \
-                     fewer cores",
+                    "--memory {} is too little with --cores {cores}: give at least \
+                     {}MiB{or_fewer_cores}",
                     if requested < MIB {
                         format!("{requested} (bytes)")
                     } else {
@@ -86,7 +92,7 @@ impl MemoryPlan {
             None if min_bytes > machine_bytes => {
                 return Err(Error::refused(format!(
                     "with --cores {cores} this node needs {}MiB of memory, but this machine or \
-                     container has {}MiB: give it more, or use fewer cores",
+                     container has {}MiB: give it more{or_fewer_cores}",
                     min_bytes.div_ceil(MIB),
                     machine_bytes / MIB
                 )));
@@ -146,6 +152,14 @@ impl MemoryPlan {
     }
 }
 
+/// Returns the most cores that the `requested` bytes, or else the default budget, have room for. That is at least one,
+/// for which [`MemoryPlan::new`] takes more than half of a very small machine.
+pub fn cores_that_fit(requested: Option<u64>, machine_bytes: Option<u64>) -> u16 {
+    let budget_bytes = requested.unwrap_or(machine_bytes.unwrap_or(u64::MAX) / 2);
+    let for_cores = budget_bytes.saturating_sub(OVERHEAD_BYTES + METADATA_MIN_BYTES);
+    (for_cores / CoreMemory::MIN_BYTES as u64).clamp(1, u16::MAX.into()) as u16
+}
+
 /// Returns the machine's memory in bytes, or the lowest limit of this process's control groups if that is less.
 pub fn of_machine() -> Option<u64> {
     let info = read_to_string("/proc/meminfo").ok()?;
@@ -155,19 +169,34 @@ pub fn of_machine() -> Option<u64> {
         .next()?
         .parse()
         .ok()?;
+
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let group = groups
-        .lines()
-        .find_map(|line| line.strip_prefix("0::/"))
-        .unwrap_or_default();
-    let group = std::path::Path::new("/sys/fs/cgroup").join(group);
-    // Version 2 has a limit at each level. With version 1, a container sees its own group as the root.
-    let files = group.ancestors().map(|group| group.join("memory.max"));
-    let files = files.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
-    files
-        .filter_map(|file| read_to_string(file).ok()?.trim().parse().ok())
-        .chain([kib << 10])
-        .min()
+    let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups);
+    Some(limit.unwrap_or(u64::MAX).min(kib << 10))
+}
+
+/// Returns the lowest memory limit in bytes of the control groups that are mounted at `root`. `groups` is the text of
+/// `/proc/self/cgroup`.
+fn group_limit(root: &Path, groups: &str) -> Option<u64> {
+    // Version 2 names no controller. A container may see its own group as the root, so every level is read.
+    let limits = |mount: &Path, controller: &str, file: &str| {
+        let group = groups.lines().find_map(|line| {
+            let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+            controllers
+                .split(',')
+                .any(|name| name == controller)
+                .then_some(group)
+        });
+        Path::new(group.unwrap_or_default())
+            .ancestors()
+            .filter_map(|level| read_to_string(mount.join(level).join(file)).ok())
+            .filter_map(|text| text.trim().parse::<u64>().ok())
+            .min()
+    };
+
+    let version_1 = limits(&root.join("memory"), "memory", "memory.limit_in_bytes");
+    let version_2 = limits(root, "", "memory.max");
+    version_1.into_iter().chain(version_2).min()
 }
 
 #[cfg(test)]
@@ -184,6 +213,44 @@ mod tests {
         assert_eq!(plan(2, 512).total, 256 * MIB);
         assert_eq!(plan(2, 128).total, 116 * MIB);
         assert!(of_machine().is_some_and(|bytes| bytes > 64 * MIB));
+    }
+
+    #[test]
+    fn the_default_cores_fit_half_of_the_machine_or_all_of_the_requested_memory() {
+        let on_machine = |mib| cores_that_fit(None, Some(mib * MIB));
+        assert_eq!([50, 100, 256, 512, 4096].map(on_machine), [1, 1, 2, 7, 76]);
+        assert_eq!(cores_that_fit(Some(128 * MIB), Some(4096 * MIB)), 2);
+        assert_eq!(cores_that_fit(None, None), u16::MAX);
+    }
+
+    #[test]
+    fn the_lowest_limit_of_any_level_and_version_of_the_control_groups_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let limit_with = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            group_limit(
+                root.path(),
+                "5:cpu:/other\n4:memory:/slice/unit\n0::/pod/node\n",
+            )
+        };
+
+        assert_eq!(limit_with("pod/node/memory.max", "max\n"), None);
+        assert_eq!(
+            limit_with("memory/other/memory.limit_in_bytes", "1\n"),
+            None
+        );
+        assert_eq!(limit_with("memory.max", "900\n"), Some(900));
+        assert_eq!(limit_with("pod/memory.max", "800\n"), Some(800));
+        assert_eq!(
+            limit_with("memory/memory.limit_in_bytes", "700\n"),
+            Some(700)
+        );
+        assert_eq!(
+            limit_with("memory/slice/memory.limit_in_bytes", "600\n"),
+            Some(600)
+        );
     }
 
     #[test]
@@ -221,6 +288,14 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_default_cores_always_have_a_plan(mib in 90_u64..10_000, cpus in 1_u16..=256, is_requested: bool) {
+            let bytes = Some(mib * MIB);
+            let requested = bytes.filter(|_| is_requested);
+            let cores = cpus.min(cores_that_fit(requested, bytes));
+            prop_assert!(MemoryPlan::new(requested, cores, bytes).is_ok());
+        }
+
         #[test]
         fn the_parts_never_exceed_the_budget(mib in 90_u64..100_000, cores in 1_u16..200) {
             if let Ok(plan) = MemoryPlan::new(Some(mib * MIB), cores, None) {

@@ -53,8 +53,24 @@ pub fn begin(config: &Config) -> Result<()> {
     event_log::start(&config.event_log)
 }
 
+/// Returns as many cores as the CPUs and the memory allow. `requested_bytes` is the value of `--memory`.
+fn default_cores(requested_bytes: Option<u64>, machine_bytes: Option<u64>) -> u16 {
+    // This counts the CPUs of the affinity mask, and honours a control group's CPU quota.
+    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    let wanted = cores_for_cpus(cpus);
+
+    let cores = wanted.min(memory::cores_that_fit(requested_bytes, machine_bytes));
+    if cores < wanted {
+        tracing::info!(
+            "the memory has room for only {cores} of {wanted} cores: for more, raise the memory \
+             limit or --memory"
+        );
+    }
+    cores
+}
+
 /// Returns one core for each CPU. A large machine keeps a CPU free for apply, through which every write passes.
-fn default_cores(cpus: usize) -> u16 {
+fn cores_for_cpus(cpus: usize) -> u16 {
     let mut cores = cpus;
     if engine::placement::is_raft_core_reserved(cpus - 1) {
         cores -= 1;
@@ -73,9 +89,11 @@ pub fn prepare(
     let identity = check_directory(&data)?;
     let record = identity.record.clone();
     let open_files = checks::open_files()?;
-    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
-    let cores = config.cores.unwrap_or(default_cores(cpus));
-    let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
+    let machine_bytes = memory::of_machine();
+    let cores = config
+        .cores
+        .unwrap_or_else(|| default_cores(config.memory, machine_bytes));
+    let memory = MemoryPlan::new(config.memory, cores, machine_bytes)?;
     memory.configure_allocator();
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
@@ -228,6 +246,6 @@ mod tests {
 
     #[test]
     fn a_large_machine_keeps_a_cpu_free() {
-        assert_eq!([1, 8, 9, 64, 512].map(default_cores), [1, 8, 8, 63, 256]);
+        assert_eq!([1, 8, 9, 64, 512].map(cores_for_cpus), [1, 8, 8, 63, 256]);
     }
 }
