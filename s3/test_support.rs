@@ -65,6 +65,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             tls: Box::new(|_| None),
             log: Box::new(|_| {}),
             ready: Box::new(|| true),
+            public_metrics: None,
             check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
             minio_admin: Box::new(|_| {
                 Box::pin(async { Err(crate::error::Code::NotImplemented.into()) })

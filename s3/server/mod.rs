@@ -7,6 +7,7 @@
 
 mod accept;
 mod minio_admin;
+mod minio_metrics;
 mod other_clients;
 mod probe;
 mod website;
@@ -407,6 +408,8 @@ async fn handle(
         .await;
     } else if let Some(answer) = other_clients::answer(&service.settings, head) {
         return answer;
+    } else if let Some(reply) = minio_metrics::answer(service, access, head) {
+        return Ok(reply);
     } else {
         service.route(head)
     };

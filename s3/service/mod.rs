@@ -65,6 +65,9 @@ pub type ReplicaCheck =
 /// Returns whether the node is ready for requests.
 pub type Readiness = Box<dyn Fn() -> bool>;
 
+/// Returns the node's metrics in the Prometheus text format. Anyone can cause a call, so it must be cheap.
+pub type MetricsSource = Box<dyn Fn() -> String>;
+
 /// A node's S3 settings, validated once and shared by all cores.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
@@ -128,6 +131,8 @@ pub struct ServiceConfig {
     pub log: LogSink,
     /// See [`Readiness`].
     pub ready: Readiness,
+    /// The metrics that anyone may read at MinIO's paths; `None` keeps them off the S3 port.
+    pub public_metrics: Option<MetricsSource>,
     /// See [`ReplicaCheck`].
     pub check_replica: ReplicaCheck,
     /// Runs the requests of `mc admin`.
@@ -169,6 +174,7 @@ pub struct Service {
     tls: TlsSource,
     log: LogSink,
     ready: Readiness,
+    pub(crate) public_metrics: Option<MetricsSource>,
     pub(crate) check_replica: ReplicaCheck,
     pub(crate) minio_admin: minio::admin::Handler,
     has_wrong_credential: Arc<AtomicBool>,
@@ -220,6 +226,7 @@ impl Service {
             tls: config.tls,
             log: config.log,
             ready: config.ready,
+            public_metrics: config.public_metrics,
             check_replica: config.check_replica,
             minio_admin: config.minio_admin,
             has_wrong_credential: config.has_wrong_credential,

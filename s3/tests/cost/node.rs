@@ -142,6 +142,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         tls: Box::new(|_| None),
         log: Box::new(|_| {}),
         ready: Box::new(|| true),
+        public_metrics: None,
         check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
         minio_admin: Box::new(|_| Box::pin(async { Err(s3::error::Code::NotImplemented.into()) })),
         has_wrong_credential: Arc::default(),

@@ -204,6 +204,9 @@ struct TelemetryFlags {
     /// Address of an extra port for metrics and health checks, so that --admin can stay private
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     metrics: Option<SocketAddr>,
+    /// Also serve the metrics on the S3 port, to anyone, at MinIO's paths such as /minio/v2/metrics/cluster
+    #[arg(long, conflicts_with = "no_s3")]
+    minio_metrics: bool,
     /// Format of the event log, which goes to standard error
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: event_log::Format,
@@ -463,6 +466,7 @@ pub fn config(flags: Flags) -> Result<Config> {
         advertise: cluster.advertise,
         admin: admin.admin,
         metrics: telemetry.metrics,
+        has_minio_metrics: telemetry.minio_metrics,
         sso,
         settings: Arc::new(Settings {
             region,

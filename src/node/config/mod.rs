@@ -62,6 +62,8 @@ pub struct Config {
     pub admin: SocketAddr,
     /// The port that serves only metrics and health checks, if there is one.
     pub metrics: Option<SocketAddr>,
+    /// Whether the S3 port serves the metrics to anyone, at MinIO's paths.
+    pub has_minio_metrics: bool,
     /// The provider through which people sign in to the console, if there is one.
     pub sso: Option<SsoConfig>,
     /// The settings of the S3 front end.
@@ -100,6 +102,7 @@ impl Default for Config {
             advertise: None,
             admin: ADMIN_ADDRESS,
             metrics: None,
+            has_minio_metrics: false,
             sso: None,
             settings: Arc::new(Settings {
                 region: REGION.to_owned(),

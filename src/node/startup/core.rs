@@ -537,6 +537,7 @@ fn open_s3(
         tls: Box::new(tls),
         log: Box::new(log),
         ready: Box::new(move || health.is_ready()),
+        public_metrics: stats::public_metrics(plan),
         check_replica: replica_check(plan, metadata),
         minio_admin: shared.minio_admin.handler(),
         has_wrong_credential: shared.has_wrong_credential.clone(),

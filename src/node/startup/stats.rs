@@ -1,6 +1,7 @@
 //! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log
 //! line per request.
 
+use std::cell::RefCell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use engine::shard::ShardStore;
 use hdrhistogram::Histogram;
 use raft::Metadata;
 use s3::service::counters::Class;
-use s3::service::{RequestRecord, Service};
+use s3::service::{MetricsSource, RequestRecord, Service};
 
 use crate::cluster::peer_pool::PeerPool;
-use crate::startup::NodeContext;
+use crate::startup::{NodeContext, Plan};
 use crate::telemetry::access_log::{Entry, Logger};
-use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
+use crate::telemetry::metrics::{self, CoreStats, Latency, RequestCount, SystemStats};
 
 /// The components that a core's statistics are read from.
 pub struct Sources {
@@ -30,6 +31,27 @@ pub struct Sources {
 
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
+/// How long a core reuses the text of the metrics. Requests without a signature can then take little of its time.
+const PUBLIC_METRICS_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Returns one core's source of the metrics for the S3 port; `None` unless the operator has made them public there.
+pub fn public_metrics(plan: &Plan) -> Option<MetricsSource> {
+    if !plan.config.has_minio_metrics {
+        return None;
+    }
+
+    let registry = plan.telemetry.registry.clone();
+    let health = plan.telemetry.health.clone();
+    let cache = RefCell::new((io::now(), String::new()));
+    Some(Box::new(move || {
+        let (expiry, text) = &mut *cache.borrow_mut();
+        if io::now() >= *expiry {
+            *text = metrics::render(&registry, health.readiness());
+            *expiry = io::now() + PUBLIC_METRICS_LIFETIME;
+        }
+        text.clone()
+    }))
+}
 
 /// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the
 /// process, and the last core the traffic of all cores.
