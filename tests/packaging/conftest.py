@@ -28,7 +28,7 @@ def image():
 
 @pytest.fixture(scope="module")
 def minio_image():
-    require("buildah", "crun", "curl", "ip", "nsenter", "unshare", root=True)
+    require("buildah", "crun", "curl", "wget", "ip", "nsenter", "unshare", root=True)
     return Image(temp_dir("minio-image"), "minio")
 
 

@@ -36,10 +36,8 @@ GATEWAY = "10.78.0.254"
 CLONE_NEWNET = 0x40000000
 # Debian's smallest image has all of these. Only the tests use `unshare`.
 BASE_PROGRAMS = ("/bin/sh", "/bin/bash", "/usr/bin/install", "/usr/bin/rm", "/usr/bin/true", "/usr/bin/unshare")
-# What the image for MinIO's users and its tests also need. It installs curl, and Debian's smallest image has the rest.
-MINIO_PROGRAMS = tuple(
-    f"/usr/bin/{name}" for name in ("curl", "getent", "grep", "ln", "mkdir", "rmdir", "chmod", "sleep")
-)
+# What the image for MinIO's users and its tests also need of Debian's smallest image.
+MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chmod", "chown", "sleep")
 
 
 class Image:
@@ -52,7 +50,12 @@ class Image:
         self.buildah = ["unshare", "--mount", "buildah", *self.storage_flags]
         containerfile = PACKAGING / "container" / "Containerfile"
         (base,) = re.findall(r"^FROM (\S+) AS common$", containerfile.read_text(), re.M)
-        self._commit_base(folder / "base", base, MINIO_PROGRAMS if target else ())
+        # Each package that this stage installs is one program of the same name.
+        (packages,) = re.findall(
+            r" AS minio$.*?--no-install-recommends (.*?) &&", containerfile.read_text(), re.M | re.S
+        )
+        programs = [*MINIO_PROGRAMS, *packages.split()] if target else []
+        self._commit_base(folder / "base", base, [f"/usr/bin/{name}" for name in programs])
         (folder / "build").mkdir()
         run("strip", "-o", folder / "build" / "hamster", binary())
         run(PACKAGING / "collect-licences", folder / "build" / "third-party-licences")
@@ -175,6 +178,7 @@ class Container:
         entrypoint=None,
         drives=(),
         read_only=True,
+        capabilities=(),
     ):
         config = network.image.config
         self.network, self.hostname, self.name = network, hostname, name or hostname
@@ -217,7 +221,7 @@ class Container:
                         "env": [f"{variable}={value}" for variable, value in variables.items()],
                         "cwd": config.get("WorkingDir") or "/",
                         "user": {"uid": uid, "gid": gid, "additionalGids": [fs_group] if fs_group else []},
-                        "capabilities": {},
+                        "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), list(capabilities)),
                         "noNewPrivileges": no_new_privileges,
                         "rlimits": [{"type": "RLIMIT_MEMLOCK", "soft": memlock, "hard": memlock}],
                     },
@@ -320,6 +324,11 @@ class Container:
         with contextlib.suppress(FileNotFoundError):
             return (self.folder / "log").read_text()
         return ""
+
+    def run_cure(self):
+        """Runs the last command that the log names for root, on the directory of the container's first volume."""
+        command = re.findall(r"As root, run `(.*?)`", self.log())[-1]
+        run("sh", "-c", command.replace(f" {next(iter(self.volumes))}", f" {self.volume}"))
 
     def execute(self, *command):
         self.assert_alive()

@@ -42,6 +42,14 @@ def test_the_documented_example_publishes_the_console(network):
     network.container("node", args=args, env={**CREDENTIAL, **env}).start().wait_healthy().check_console(9001)
 
 
+def test_a_volume_of_another_user_is_reported_with_the_user_and_the_cure(network):
+    node = network.container("node", env=CREDENTIAL, user=(1234, 1234))
+    assert node.start().wait() == 3
+    assert "the user 1234 may not enter /var/lib/hamster, which belongs to the user 10001" in node.log()
+    node.run_cure()
+    node.start().wait_healthy()
+
+
 def test_a_profile_without_io_uring_makes_the_node_use_epoll(network, folder):
     profile = json.loads(SECCOMP.read_text())
     profile["syscalls"] = [rule for rule in profile["syscalls"] if "io_uring_setup" not in rule["names"]]

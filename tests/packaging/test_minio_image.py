@@ -104,6 +104,82 @@ def test_s3_works_as_soon_as_a_health_check_is_answered(minio):
     assert minio().start().execute("sh", "-c", script).stdout.split()[-1] == "403"
 
 
+def test_health_checks_with_the_flags_of_gnus_and_busyboxs_wget_work(minio):
+    node = serving(minio([*SERVER, "--console-address", ":9001"]))
+    for flags in (
+        "",
+        "--spider",
+        "-q --spider",
+        "-qO-",
+        "-q -O /dev/null",
+        "--no-verbose --tries=1 --spider",
+        "--quiet --timeout=30 --output-document=- --no-check-certificate",
+        "-S -T 30 -t 1 -Y off -U probe --spider",
+    ):
+        statuses = [
+            node.execute("wget", *flags.split(), f"http://localhost:{rest}").returncode
+            for rest in ("9000/minio/health/live", "9000/minio/health/ready", "9001", "9000/minio/health/other")
+        ]
+        assert statuses == [0, 0, 0, 8], flags
+
+
+@pytest.mark.parametrize("auth_type", ["", "jwt", "public"])
+def test_minios_metrics_paths_serve_the_metrics_only_if_they_are_public(minio, auth_type):
+    node = serving(minio(env={"MINIO_PROMETHEUS_AUTH_TYPE": auth_type}))
+    for path in ("v2/metrics/cluster", "v2/metrics/node", "metrics/v3", "metrics/v3/api?list", "prometheus/metrics"):
+        for headers in ({}, {"Authorization": "Bearer token"}):
+            answer = node.request(9000, f"/minio/{path}", headers=headers)
+            if auth_type == "public":
+                assert answer.status == 200 and b"\nhamster_ready " in answer.body
+                assert answer.getheader("Content-Type").startswith("text/plain; version=0.0.4")
+            else:
+                assert answer.status == 404 and b"/metrics on the console's port" in answer.body
+                assert b"hamster_" not in answer.body
+    assert len(warnings(node)) == (auth_type == "jwt")
+
+    # Signed requests still reach a bucket with the name minio.
+    s3, place = node.s3(), {"Bucket": "minio", "Key": "v2/metrics/cluster"}
+    s3.create_bucket(Bucket="minio")
+    s3.put_object(**place, Body=b"object")
+    assert s3.get_object(**place)["Body"].read() == b"object"
+    assert node.request(9000, s3.generate_presigned_url("get_object", place).partition(":9000")[2]).body == b"object"
+
+
+def test_an_unwritable_volume_is_reported_with_the_user_and_the_cure(minio):
+    node = minio(user=(1234, 1234))
+    node.volume.mkdir(0o755)
+    assert node.start().wait() == 3
+    assert "the user 1234 may not write /data, which belongs to the user 0" in node.log()
+    node.run_cure()
+    serving(node)
+
+
+def test_an_unwritable_drive_is_reported_with_the_user_and_the_cure(minio):
+    node = minio(["server", "/data", "/second", "/third"], drives=["/second", "/third"], user=(1234, 1234))
+    for point, volume in node.volumes.items():
+        volume.mkdir(0o755)
+        os.chown(volume, 0 if point == "/third" else 1234, 0)
+    assert node.start().wait() != 0
+    assert "`chown 1234 /third`" in warnings(node)[0]
+    os.chown(node.volumes["/third"], 1234, 0)
+    serving(node)
+
+
+def test_a_read_only_volume_is_reported_as_such(minio, folder):
+    node = minio(["server", "/fixed"], files={"/fixed": directory_with(folder / "fixed", {".keep": ""})})
+    assert node.start().wait() == 3
+    assert "the user 0 must write there, but the file system is read-only" in node.log()
+
+
+def test_as_root_it_takes_over_the_files_of_another_user(minio):
+    node = serving(minio(capabilities=["CAP_CHOWN", "CAP_DAC_OVERRIDE"]))
+    node.s3().create_bucket(Bucket="photos")
+    assert node.kill("TERM") == 0
+    run("chown", "-R", "1234:1234", node.volume)
+    assert bucket_names(serving(node).s3()) == ["photos"]
+    assert "now belongs to root" in warnings(node)[0] and node.volume.stat().st_uid == 1234
+
+
 def test_it_runs_as_any_user_with_a_read_only_root_and_the_seccomp_profile(minio):
     node = serving(
         minio(entrypoint=["/usr/bin/docker-entrypoint.sh"], user=(1000, 1000), read_only=True, seccomp=SECCOMP)
@@ -394,8 +470,9 @@ def test_what_cannot_be_honoured_is_refused_before_anything_is_written(minio, ar
     assert os.listdir(node.volume) == []
 
 
-def test_the_version_is_hamsters(minio):
-    node = minio(["--version"])
+@pytest.mark.parametrize("program", ["minio", "/opt/bin/minio"])
+def test_the_version_is_hamsters(minio, program):
+    node = minio(["--version"], entrypoint=[program])
     assert node.start().wait() == 0 and node.log().startswith("hamster ")
 
 

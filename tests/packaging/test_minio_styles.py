@@ -165,7 +165,8 @@ def test_loki_finds_its_two_buckets(up):
     s3 = node.s3(key=node.key, region="dummy")
     check(s3, "chunks", fill(s3, "chunks"))
     assert bucket_names(s3) == ["chunks", "rules"]
-    assert "MINIO_PROMETHEUS_AUTH_TYPE" in node.log() and "MINIO_UPDATE" in node.log()
+    assert "MINIO_UPDATE" in node.log()
+    assert b"hamster_ready 1" in node.request(9000, "/minio/v2/metrics/cluster").body
 
 
 def test_supabase_signs_for_a_region_that_does_not_exist(up):
@@ -218,8 +219,8 @@ def test_lobechat_creates_its_bucket_beside_the_server_and_uploads_from_a_browse
     node = up("lobechat")
     until(lambda: node.assert_alive() or "Bucket created" in node.log(), 120, "the bucket")
     upload_from_a_browser(node.s3(key=node.key), "chat")
-    # Its application checks this with `wget --spider`.
-    assert node.request(9000, "/minio/health/live", "HEAD").status == 200
+    # Its application checks this.
+    assert node.execute("wget", "--spider", "http://localhost:9000/minio/health/live").returncode == 0
     assert node.execute("hamster", "status").returncode == 0
 
 

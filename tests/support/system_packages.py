@@ -44,6 +44,7 @@ FULL = {
     "ssh": "openssh-client",
     "systemd-nspawn": "systemd-container",
     "valgrind": "valgrind",
+    "wget": "wget",
 }
 BY_TIER = {"ci": CI, "torture": TORTURE, "full": FULL}
 # The full tier also needs these. Debian's packages of them are too old, so the user must install them.

@@ -1,4 +1,4 @@
-# In the style of Loki: a script makes two directories, there is no console address, and two variables have no effect.
+# In the style of Loki: a script makes two directories, there is no console address, and the metrics are public.
 services:
   minio:
     image: hamster-minio
