@@ -1,4 +1,4 @@
-"""Runs compose files that use MinIO's image as ten well-known projects do, with the image that stands in for it.
+"""Runs compose files that use MinIO's image as well-known projects do, with the image that stands in for it.
 
 The files in minio_styles/ were written for these tests. The applications are not run: each test sends requests like theirs.
 """
@@ -42,6 +42,8 @@ def up(minio_network):
             args=args,
             env=service.get("environment", {}),
             volume=volume,
+            user=tuple(map(int, service["user"].split(":"))) if "user" in service else None,
+            fs_group=service.get("x-fs-group"),
             **like_docker(minio_network),
         ).start()
 
@@ -49,11 +51,11 @@ def up(minio_network):
         done = parse_compose(STYLES / f"{style}.yaml")
         assert done.returncode == 0, done.stderr
         services = json.loads(done.stdout)["services"]
-        service, env = services["minio"], services["minio"]["environment"]
+        service, env = services["minio"], services["minio"].get("environment", {})
         node = start("minio", service)
         node.key = (
-            env.get("MINIO_ROOT_USER") or env["MINIO_ACCESS_KEY"],
-            env.get("MINIO_ROOT_PASSWORD") or env["MINIO_SECRET_KEY"],
+            env.get("MINIO_ROOT_USER") or env.get("MINIO_ACCESS_KEY", "minioadmin"),
+            env.get("MINIO_ROOT_PASSWORD") or env.get("MINIO_SECRET_KEY", "minioadmin"),
         )
         for alias in (service["networks"]["default"] or {}).get("aliases", ()):
             minio_network.addresses[alias] = node.address
@@ -231,3 +233,24 @@ def test_spark_reaches_its_public_bucket_by_host_name(up):
     assert done.returncode == 0 and "Host: tables.minio:9000" in done.stdout + done.stderr, done.stderr
     assert node.execute("curl", "-fs", "http://tables.minio:9000/data").stdout == "rows\n"
     assert node.request(9000, "/tables/anonymous", "PUT", b"rows").status == 200
+
+
+@pytest.mark.parametrize(
+    "style, region, buckets",
+    [
+        ("argo", "us-east-1", ["artifacts", "logs"]),
+        ("huly", "us-east-1", []),
+        ("kubeflow", "us-east-1", []),
+        ("trigger", "auto", ["payloads"]),
+    ],
+)
+def test_a_setup_has_its_buckets_and_keeps_its_objects_through_a_crash(up, style, region, buckets):
+    node = up(style)
+    s3 = node.s3(key=node.key, region=region)
+    until(lambda: bucket_names(s3) == buckets, what="the buckets")
+    s3.create_bucket(Bucket="application")
+    objects = fill(s3, "application")
+
+    node.kill()
+    assert node.start().execute("mc", "ready", "local").returncode == 0
+    check(node.s3(key=node.key, region=region), "application", objects)
