@@ -37,7 +37,7 @@ CLONE_NEWNET = 0x40000000
 # Debian's smallest image has all of these. Only the tests use `unshare`.
 BASE_PROGRAMS = ("/bin/sh", "/bin/bash", "/usr/bin/install", "/usr/bin/rm", "/usr/bin/true", "/usr/bin/unshare")
 # What the image for MinIO's users and its tests also need of Debian's smallest image.
-MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chmod", "chown", "sleep")
+MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chmod", "chown", "flock", "sleep")
 
 
 class Image:

@@ -1,6 +1,7 @@
 """The entry point of the image that stands in for MinIO's: what it translates, what it refuses, and what it reports."""
 
 import base64
+import fcntl
 import http.server
 import json
 import os
@@ -176,6 +177,9 @@ def test_as_root_it_takes_over_the_files_of_another_user(minio):
     node.s3().create_bucket(Bucket="photos")
     assert node.kill("TERM") == 0
     run("chown", "-R", "1234:1234", node.volume)
+    with open(node.volume / ".hamster/lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert node.start().wait() == 3 and (node.volume / ".hamster").stat().st_uid == 1234
     assert bucket_names(serving(node).s3()) == ["photos"]
     assert "now belongs to root" in warnings(node)[0] and node.volume.stat().st_uid == 1234
 
@@ -305,7 +309,9 @@ def test_ignored_settings_are_named_without_their_values(minio):
         "MINIO_KMS_AUTO_ENCRYPTION",
         "MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN_A",
     ]
-    assert "hidden" not in node.log() and " INFO " not in node.log()
+    assert "hidden" not in node.log()
+    # No filter hides the audit log.
+    assert all("hamster::audit" in line for line in node.log().splitlines() if " INFO " in line)
     with pytest.raises(ConnectionRefusedError):
         node.request(9002, "/")
 
