@@ -54,5 +54,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             )
         }
     };
-    remote.print(out, &report, &format!("profile {profile} ({origin})"))
+
+    let mut text = format!("profile {profile} ({origin})");
+    for (class, profile) in &report.classes {
+        text += &format!("\nlarge objects of the class {class} use {profile}");
+    }
+    remote.print(out, &report, &text)
 }

@@ -23,6 +23,8 @@ and latencies cover the last 5 to 10 seconds.
   tolerates  how many more failures of one kind leave every object readable; for nodes, hosts and
              zones, the cluster must also keep its quorum
   used       space that shards occupy on the node
+  room       size of the large objects that still fit on a class of drives
+  small      profile of the small objects of a class, which are stored as copies
   traffic    bytes that clients send and receive
   busy       share of time in which the cores ran tasks
   4xx/s      client errors per second; 5xx/s are server errors
@@ -206,7 +208,10 @@ Exit code: 0 everything is intact, 1 something is damaged or was not read.",
         description: "\
 An object is stored as K data and M parity shards, and survives the loss of any M. By default the
 profile depends on the number of nodes and drives. If the new profile has more parity, existing
-objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-encode them.",
+objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-encode them.
+
+A class of drives that is too small for the profile has fewer data shards. The command shows the
+profile of each class.",
         examples: &[
             "hamster profile",
             "hamster profile 8+3",

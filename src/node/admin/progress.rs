@@ -305,10 +305,14 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
         ));
     }
     if weakened.blobs > 0 {
+        let profile = if layout.uses_classes() {
+            "of their class".to_owned()
+        } else {
+            layout.profile().to_string()
+        };
         reasons.push(format!(
-            "{} would tolerate fewer failures with the profile {}",
-            Count::from(weakened),
-            layout.profile()
+            "{} would tolerate fewer failures with the profile {profile}",
+            Count::from(weakened)
         ));
     }
     if reasons.is_empty() {

@@ -1,11 +1,12 @@
 //! The handlers of `tune` and `profile`, whose settings live in the metadata.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use engine::placement::Profile;
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::layout::{Layout, Policy};
+use engine::placement::layout::{DriveClass, Layout, Policy};
 use engine::placement::plan::reencode_reason;
 use raft::state::audit::LIMIT_BYTES_MIN;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
@@ -230,6 +231,9 @@ pub struct ProfileReport {
     /// What the operator must agree to; empty if nothing.
     #[prost(string, tag = "5")]
     pub question: String,
+    /// The profile that the large objects of each class of drives get; empty unless objects are placed by class.
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub classes: BTreeMap<String, String>,
 }
 
 impl Admin {
@@ -554,7 +558,19 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         pinned: pinned.map(|pinned| pinned.to_string()),
         facts,
         question,
+        classes: class_profiles(&after),
     })
+}
+
+fn class_profiles(layout: &Layout) -> BTreeMap<String, String> {
+    let mut profiles = BTreeMap::new();
+    if layout.uses_classes() {
+        for class in DriveClass::ALL {
+            let profile = layout.for_class(class, false).profile();
+            profiles.insert(class.name().to_owned(), profile.to_string());
+        }
+    }
+    profiles
 }
 
 /// Parses `K+M`, or `auto` as `None`.

@@ -2,6 +2,7 @@
 
 import datetime
 import os
+import re
 import shutil
 import threading
 
@@ -28,6 +29,19 @@ def mixed_cluster(lab):
         set_classes(node, "ssd", "hdd", "hdd")
     lab.healed()
     return lab.follower()
+
+
+def profile_of(node, key):
+    """Returns the profile with which an object was really stored."""
+    (blob,) = call(node, "locate-object", bucket=BUCKET, key=key)[1]["blobs"]
+    return f"{blob['data_shards']}+{len(blob['shards']) - blob['data_shards']}"
+
+
+def class_rows(node):
+    """Returns the cells of each class in the text of `hamster status`."""
+    rows = [re.split(r"\s{2,}", line) for line in node.screen().splitlines()]
+    heads = next(row for row in rows if row[0] == "class")
+    return {row[0]: dict(zip(heads, row)) for row in rows if row[0] in ("ssd", "hdd")}
 
 
 def classes_of(node, key, bucket=BUCKET):
@@ -211,3 +225,96 @@ def test_drive_add_asks_before_the_first_hard_drives_double_the_space(lab):
         node.does("drive", "add", path, "--yes")
         node.does("drive", "class", path, "hdd", "--yes")
     assert "from 4+2 to 1+2" in nodes[2].refuses("drive", "add", paths[2])
+
+
+@pytest.mark.parametrize(
+    "classes, too_small",
+    [
+        pytest.param([("ssd", "ssd", "hdd")] * 3, [], id="few-hard-drives", marks=pytest.mark.ci),
+        pytest.param([("ssd", "hdd", "hdd")] * 3, [], id="few-ssds"),
+        pytest.param([("ssd", "hdd"), ("hdd", "hdd"), ("hdd", "hdd")], ["ssd"], id="ssds-on-one-node"),
+        pytest.param([("ssd", "hdd"), ("ssd", "ssd"), ("ssd", "ssd")], ["hdd"], id="hard-drives-on-one-node"),
+        pytest.param([("ssd", "ssd", "ssd", "hdd", "hdd", "hdd")], [], id="one-node"),
+    ],
+)
+def test_the_profiles_that_are_shown_are_used_and_the_rooms_add_up(lab, classes, too_small):
+    for node, own_classes in zip(lab.cluster(len(classes), drives=len(classes[0]), cores=1), classes):
+        set_classes(node, *own_classes)
+    lab.healed()
+    node = lab.nodes[0]
+
+    s3 = node.s3(6)
+    s3.put_object(Bucket=BUCKET, Key="default", Body=bytes(LARGE))
+    for name, storage_class in (("ssd", "EXPRESS_ONEZONE"), ("hdd", "STANDARD_IA")):
+        s3.put_object(Bucket=BUCKET, Key=f"large-{name}", Body=bytes(LARGE), StorageClass=storage_class)
+        s3.put_object(Bucket=BUCKET, Key=f"small-{name}", Body=bytes(SMALL), StorageClass=storage_class)
+
+    data, rows = lab.healed(), class_rows(node)
+    assert data["profile"] == profile_of(node, "default")
+    assert f"of objects, profile {data['profile']}" in node.screen()
+    for it in data["classes"]:
+        name = it["name"]
+        assert it["profile"] == rows[name]["profile"] == profile_of(node, f"large-{name}")
+        assert it["small_profile"] == rows[name]["small"] == profile_of(node, f"small-{name}")
+        assert f"of the class {name} use {it['profile']}" in node.does("profile")
+        assert it["is_too_small"] == (rows[name]["room"] == "shared") == (name in too_small)
+
+    # All drives share a file system, whose space must count only once.
+    assert sum(it["free_bytes"] for it in data["classes"]) == data["free_bytes"]
+    rooms = sum(it["usable_bytes"] or 0 for it in data["classes"])
+    assert 0 < rooms <= data["usable_bytes"] < data["free_bytes"]
+    assert rooms == data["usable_bytes"] or "hdd" in too_small
+
+
+def test_a_drain_and_a_new_profile_forecast_the_profiles_of_the_classes(lab):
+    for node in lab.cluster(3, drives=3, cores=1):
+        set_classes(node, "ssd", "ssd", "hdd")
+    lab.healed()
+    node = lab.nodes[0]
+
+    said = node.refuses("profile", "2+1")
+    assert "profile on hdd drives: 1+2 -> 2+1" in said and "profile: 4+2" not in said
+
+    said = node.does("drain", "--node", "node3", "--yes")
+    assert "class hdd: 1+2 -> 2+2; storage overhead: 3.00x -> 2.00x" in said and "profile: 4+2" not in said
+    lab.healed()
+    node.fill("k", 1, LARGE)
+    assert profile_of(node, "k0") == "2+2"
+
+
+def test_there_is_room_while_both_classes_need_each_other(lab):
+    for node in lab.cluster(3, cores=1):
+        set_classes(node, "ssd", "hdd")
+    lab.healed()
+
+    with lab.without(lab.nodes[2]) as node:
+        node.fill("k", 1, LARGE)
+        data = node.status()["data"]
+        assert classes_of(node, "k0") == {"ssd", "hdd"} and profile_of(node, "k0") == data["profile"] == "1+2"
+        assert data["usable_bytes"] > 0 and [it["usable_bytes"] for it in data["classes"]] == [None, None]
+
+
+@pytest.mark.root
+def test_a_full_class_has_no_room_and_shows_the_profile_of_what_spills(lab):
+    for number in range(3):
+        node = lab.node(drives=0, cores=1)
+        node.drives = [disk.mounted(400) for _ in range(3)]
+        node.start()
+        if number == 0:
+            node.set_up()
+    lab.settle()
+    for node in lab.nodes:
+        set_classes(node, "ssd", "hdd", "hdd")
+    data = lab.healed()
+    assert data["usable_bytes"] == sum(it["usable_bytes"] for it in data["classes"])
+
+    for node in lab.nodes:
+        for point in node.drives[1:]:
+            disk.fill(point, 20 * MIB)
+    data = node.shows(lambda status: status["data"]["classes"][1].get("narrowed_profile") == "1+2")["data"]
+    ssd, hdd = data["classes"]
+    assert hdd["usable_bytes"] == 0 and data["usable_bytes"] == ssd["usable_bytes"] > 0
+    assert class_rows(node)["hdd"]["profile"] == "4+2, now 1+2"
+
+    node.fill("k", 1, LARGE)
+    assert (classes_of(node, "k0"), profile_of(node, "k0")) == ({"ssd"}, "1+2")

@@ -28,13 +28,14 @@ const DRIVE_HEADS: [&str; 8] = [
 const CLASSED_DRIVE_HEADS: [&str; 9] = [
     "node", "drive", "class", "path", "state", "shards", "used", "free", "capacity",
 ];
-const CLASS_HEADS: [&str; 7] = [
+const CLASS_HEADS: [&str; 8] = [
     "class",
     "drives",
     "used",
     "free",
     "room",
     "profile",
+    "small",
     "tolerates",
 ];
 
@@ -108,13 +109,19 @@ fn write_classes(page: &mut Page, classes: &[Class]) {
         return;
     }
     let rows = classes.iter().map(|class| {
+        let mut profile = class.profile.clone().unwrap_or("-".to_owned());
+        if let Some(narrowed) = &class.narrowed_profile {
+            profile += &format!(", now {narrowed}");
+        }
+
         let row = [
             class.name.clone(),
             class.drives.to_string(),
             bytes(class.used_bytes),
             bytes(class.free_bytes),
-            class.usable_bytes.map_or("-".to_owned(), bytes),
-            class.profile.clone().unwrap_or("-".to_owned()),
+            class.usable_bytes.map_or("shared".to_owned(), bytes),
+            profile,
+            class.small_profile.clone().unwrap_or("-".to_owned()),
             format!(
                 "{} or {}",
                 counted(class.tolerates.drives, "drive"),

@@ -13,6 +13,8 @@ pub struct Space {
     pub free_bytes: u64,
     /// The bytes of large objects that fit with the full profile.
     pub usable_bytes: u64,
+    /// The number of drives whose room was counted.
+    pub drives: usize,
 }
 
 /// What the shards of a blob are spread over.
@@ -23,8 +25,9 @@ enum Domain {
     FileSystem(u64),
 }
 
-/// Sums the space of the active drives whose nodes have reported it.
-pub fn of(members: &[Member], profile: Profile) -> Space {
+/// Sums the space of the active drives that `is_counted` selects, and whose nodes have reported it. A drive gets only
+/// its share of a file system, so the spaces of two classes add up.
+pub fn of(members: &[Member], profile: Profile, is_counted: impl Fn(&Drive) -> bool) -> Space {
     fn active_drives(member: &Member) -> impl Iterator<Item = &Drive> {
         member
             .drives
@@ -56,7 +59,7 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
         == 1;
     let mut domains: BTreeMap<Domain, Vec<u64>> = BTreeMap::new();
     for member in members {
-        for drive in active_drives(member).filter(|drive| !drive.corrupting) {
+        for drive in active_drives(member).filter(|drive| is_counted(drive) && !drive.corrupting) {
             let domain = match drive.disk_group {
                 _ if !is_single_node => Domain::Node(member.number),
                 0 => Domain::FileSystem(drive.file_system_id),
@@ -71,9 +74,11 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
         free_bytes: members
             .iter()
             .flat_map(active_drives)
+            .filter(|drive| is_counted(drive))
             .map(|drive| share(drive, drive.free_bytes))
             .sum(),
         usable_bytes: usable_bytes(&nodes, profile),
+        drives: nodes.iter().map(Vec::len).sum(),
     }
 }
 
@@ -152,7 +157,7 @@ mod tests {
             .iter_mut()
             .for_each(|member| member.drives[0].file_system_id = 7);
         assert!(
-            of(&members, Profile { k: 1, m: 0 })
+            of(&members, Profile { k: 1, m: 0 }, |_| true)
                 .free_bytes
                 .abs_diff(2 << 40)
                 < 3

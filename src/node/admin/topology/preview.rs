@@ -66,38 +66,50 @@ pub fn storage_overhead(profile: Profile) -> f64 {
 /// cluster has no classes afterwards.
 pub fn class_profile_changes(before: &Layout, after: &Layout) -> Vec<String> {
     let mut facts = Vec::new();
+    if !after.uses_classes() {
+        return facts;
+    }
+
     for class in DriveClass::ALL {
+        let has_own_profile = after.class_profile(class).is_some();
+        if !has_own_profile && before.class_profile(class).is_some() {
+            facts.push(format!(
+                "the {class} drives alone would tolerate fewer failures, so objects of that \
+                 class will also use other drives"
+            ));
+        }
+
         let old = before.for_class(class, false).profile();
-        match after.class_profile(class) {
-            Some(new) if new != old => facts.push(format!(
-                "profile on {class} drives: {old} -> {new}; storage overhead: {:.2}x -> {:.2}x",
-                storage_overhead(old),
-                storage_overhead(new)
-            )),
-            None if after.uses_classes() && before.class_profile(class).is_some() => {
-                facts.push(format!(
-                    "the {class} drives alone would tolerate fewer failures, so objects of that \
-                     class will also use other drives"
-                ))
-            }
-            _ => {}
+        let new = after.for_class(class, false).profile();
+        if old != new && has_own_profile {
+            facts.push(format!(
+                "profile on {class} drives: {}",
+                describe_change(old, new)
+            ));
+        } else if old != new {
+            facts.push(format!(
+                "profile of the class {class}: {}",
+                describe_change(old, new)
+            ));
         }
     }
     facts
+}
+
+fn describe_change(old: Profile, new: Profile) -> String {
+    let old_overhead = storage_overhead(old);
+    let new_overhead = storage_overhead(new);
+    format!("{old} -> {new}; storage overhead: {old_overhead:.2}x -> {new_overhead:.2}x")
 }
 
 /// Describes how the profile and the tolerated failures of new blobs change; nothing if they do
 /// not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
-    let old = before.profile();
-    let new = after.profile();
-    if old != new {
-        let old_overhead = storage_overhead(old);
-        let new_overhead = storage_overhead(new);
-        facts.push(format!(
-            "profile: {old} -> {new}; storage overhead: {old_overhead:.2}x -> {new_overhead:.2}x"
-        ));
+    let old = before.for_blob(None, None).profile();
+    let new = after.for_blob(None, None).profile();
+    if old != new && !after.uses_classes() {
+        facts.push(format!("profile: {}", describe_change(old, new)));
     }
     facts.extend(class_profile_changes(before, after));
     let tolerance = ToleranceChange::between(before, after);

@@ -171,11 +171,11 @@ pub struct Data {
     /// Whether enough drives work and have room for a new blob.
     #[prost(bool, tag = "2")]
     pub accepts_writes: bool,
-    /// The profile of new large blobs while all drives work, as `K+M`.
+    /// The profile of new large blobs without a storage class while all drives work, as `K+M`.
     #[prost(string, tag = "3")]
     pub profile: String,
-    /// The profile that an operator has pinned. It differs from `profile` if the drives cannot hold
-    /// it.
+    /// The profile that an operator has pinned. It differs from `cluster_profile` if the drives
+    /// cannot hold it.
     #[prost(string, optional, tag = "4")]
     pub pinned_profile: Option<String>,
     /// Buckets.
@@ -240,7 +240,7 @@ pub struct Data {
     #[prost(string, optional, tag = "23")]
     pub weaker_default: Option<String>,
     /// An estimate of the large objects that still fit on the active drives, after parity and
-    /// reserves, bytes.
+    /// reserves, bytes. If the hard drives have a room of their own, it is the sum over `classes`.
     #[prost(uint64, tag = "24")]
     pub usable_bytes: u64,
     /// The blobs with another profile that repair re-encodes, such as those written while drives
@@ -258,6 +258,9 @@ pub struct Data {
     /// The histories of all buckets; absent if no bucket has one.
     #[prost(message, optional, tag = "28")]
     pub history: Option<History>,
+    /// The profile that `hamster profile` sets. A class with too few drives for it has fewer data shards.
+    #[prost(string, tag = "29")]
+    pub cluster_profile: String,
 }
 
 /// The histories of all buckets, a few seconds ago at most. Field numbers are frozen.
@@ -310,11 +313,12 @@ pub struct Class {
     /// The free space of the active ones whose nodes have reported it, bytes.
     #[prost(uint64, tag = "4")]
     pub free_bytes: u64,
-    /// An estimate of the large objects that still fit on them, bytes; absent without a `profile`.
+    /// An estimate of the large objects that still fit on them, bytes; absent if these drives alone cannot
+    /// hold any, because they are too few or too few of them work.
     #[prost(uint64, optional, tag = "5")]
     pub usable_bytes: Option<u64>,
-    /// The profile of the class's large blobs, as `K+M`; absent if its drives alone would tolerate
-    /// fewer failures than the cluster does. Such blobs then use all drives.
+    /// The profile of the class's new large blobs while all drives work, as `K+M`. Version 0.4 omits it for a class
+    /// that is too small.
     #[prost(string, optional, tag = "6")]
     pub profile: Option<String>,
     /// The blobs that belong on the class, wherever they are.
@@ -326,6 +330,16 @@ pub struct Class {
     /// The failures that all of the class's blobs tolerate now.
     #[prost(message, required, tag = "9")]
     pub tolerates: Tolerates,
+    /// The profile that new large blobs get instead, because drives are full or down; absent if they get `profile`.
+    #[prost(string, optional, tag = "10")]
+    pub narrowed_profile: Option<String>,
+    /// The profile of the class's small blobs, which are stored as copies; absent in version 0.4.
+    #[prost(string, optional, tag = "11")]
+    pub small_profile: Option<String>,
+    /// Whether these drives alone would tolerate fewer failures than the cluster does. The class's large blobs then
+    /// use all drives.
+    #[prost(bool, tag = "12")]
+    pub is_too_small: bool,
 }
 
 /// A drive's committed state, which includes its node's state. Numbers are frozen.

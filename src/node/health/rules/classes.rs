@@ -31,10 +31,10 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                      drives are full or down",
                     class.spilled
                 ),
-                format!("bring back the drives that are down, or add {name} drives"),
+                format!("bring back or replace the drives that are down, or add {name} drives"),
             );
         }
-        if class.profile.is_none() {
+        if class.is_too_small {
             found.add(
                 CheckKind::ClassTooSmall,
                 format!(
@@ -46,7 +46,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
         }
         // Only the hard drives get large objects without being asked.
         if let Some(profile) = &class.profile
-            && *profile != data.profile
+            && *profile != data.cluster_profile
             && name == DriveClass::Hdd.name()
         {
             found.add(
@@ -54,7 +54,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                 format!(
                     "the {name} drives are too few for the profile {}, so large objects use \
                      {profile}, which takes more space",
-                    data.profile
+                    data.cluster_profile
                 ),
                 format!("add {name} drives, or choose less parity with `hamster profile`"),
             );

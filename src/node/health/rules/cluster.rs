@@ -162,7 +162,7 @@ pub(super) fn check_profile(found: &mut Observations, status: &Status) {
         return;
     }
     let data = &status.data;
-    let profile = &data.profile;
+    let profile = &data.cluster_profile;
     if let Some(pinned) = &data.pinned_profile
         && pinned != profile
     {

@@ -201,19 +201,40 @@ function driveClasses(classes) {
     number(kind.drives),
     bytes(kind.used_bytes),
     bytes(kind.free_bytes),
-    kind.profile ?? "shared",
+    kind.usable_bytes == null ? "shared" : bytes(kind.usable_bytes),
+    kind.narrowed_profile ? `${kind.profile}, now ${kind.narrowed_profile}` : kind.profile,
+    kind.small_profile,
     `${counted(kind.tolerates.nodes, "node")} or ${counted(kind.tolerates.drives, "drive")}`,
   ];
-  return table(
-    ["Class", "Drives|number", "Used|number", "Free|number", "Profile", "Tolerates the loss of"],
-    classes.map(row),
+  const heads = [
+    "Class",
+    "Drives|number|wide",
+    "Used|number|wide",
+    "Free|number|wide",
+    "Room|number",
+    "Large objects",
+    "Small objects",
+    "Tolerates the loss of|wide",
+  ];
+  return h(
+    ".stack",
+    table(heads, classes.map(row)),
+    h(
+      "small",
+      "Profiles give data + parity shards. The room is for large objects, after parity and reserves.",
+      classes.some((kind) => kind.usable_bytes == null) &&
+        " A class whose room is shared needs the other drives too.",
+    ),
   );
 }
 
 const identity = (status) =>
   facts([
     ["Name", status.cluster_name],
-    ["Profile", `${status.data.profile} (data + parity shards)`],
+    [
+      status.data.classes.length > 0 ? "Profile of large objects" : "Profile",
+      `${status.data.profile} (data + parity shards)`,
+    ],
     ["Leader", status.members.find((member) => member.role === "leader")?.name ?? "none"],
     ["Encryption at rest", status.encryption ? "on" : "off"],
     ...Object.entries(status.data.pending)

@@ -16,7 +16,7 @@ use futures_lite::future;
 use prost::Message;
 use raft::state::record;
 
-use super::{classes, cores, space, tolerance};
+use super::{classes, cores, tolerance};
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
 use crate::admin::{Admin, Monitoring};
 use crate::cluster::RpcResult;
@@ -504,15 +504,16 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         State::ALL.map(|state| redundancy.count(state).into());
     let [repair, drain, spread, transition, optimize, rebalance] = redundancy.work.map(Into::into);
     let drives = members.iter().flat_map(|member| &member.drives);
-    let large_blobs = topology.layout.for_blob(None, None);
-    let space = space::of(members, large_blobs.profile());
+    let classes = classes::of(topology, redundancy, members);
+    let space = classes::total_space(&topology.layout, members, &classes);
     Data {
         is_current: false,
         // The layout is empty only before a new node has read its metadata.
         accepts_writes: !admin.drives().is_metadata_full()
             && (topology.layout.drives().is_empty() || tolerance::attempts_writes(topology)),
         skips_drives: topology.conditions.contains(&Condition::Skipped),
-        profile: topology.layout.profile().to_string(),
+        profile: topology.layout.for_blob(None, None).profile().to_string(),
+        cluster_profile: topology.layout.profile().to_string(),
         pinned_profile: settings
             .profile
             .and_then(|pinned| pinned.profile())
@@ -545,7 +546,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
             rebalance,
             transition,
         },
-        classes: classes::of(topology, redundancy, members),
+        classes,
         class_use: class_use(&topology.layout).into(),
         history: history(&admin.monitoring.stats.histories()),
         out_delay_ms: settings.out_delay().as_millis() as u64,
