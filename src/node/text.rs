@@ -72,6 +72,16 @@ pub fn quoted(text: &str) -> String {
     quoted
 }
 
+/// Writes a text as one word of a shell command, in single quotes if it needs them.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+:@,".contains(letter);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,6 +9,7 @@ use super::forecast::{self, Remedy, Risk};
 use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
+use crate::health::awaited_replacement;
 use crate::health::report::{Member, MemberState, Status};
 use crate::health::settling::NODES_TO_STOP_ONE;
 use crate::jobs::repair::awaits_readmission;
@@ -104,12 +105,15 @@ async fn data_objection(
             Remedy::Readmission
         } else if topology.conditions.contains(&Condition::Skipped) {
             Remedy::WorkingLink
-        } else if topology.conditions.contains(&Condition::Corrupting) {
-            Remedy::NewDrive
         } else if topology.conditions.contains(&Condition::Opening) {
             Remedy::OpenDrives
         } else {
-            Remedy::Repair
+            // Waiting helps only if repair has somewhere to put the shards.
+            let status = status::with_current_counts(admin).await;
+            match awaited_replacement(&status, node) {
+                Some(advice) if status.data.stuck.blobs > 0 => Remedy::NewDrive(advice),
+                _ => Remedy::Repair,
+            }
         };
         return Ok(Some(Risk::Unreadable {
             node: node.name.clone(),
@@ -119,7 +123,9 @@ async fn data_objection(
     }
     let accepts_writes_now = tolerance::accepts_writes(topology, |_| false);
     if accepts_writes_now && !tolerance::accepts_writes(topology, on_node) {
-        return Ok(Some(Risk::NoRoom));
+        let status = status::with_peers(admin).await;
+        let remedy = awaited_replacement(&status, node).map(Remedy::NewDrive);
+        return Ok(Some(Risk::NoRoom { remedy }));
     }
     Ok(None)
 }

@@ -64,16 +64,16 @@ pub enum Risk {
         objects: Dependents,
         remedy: Remedy,
     },
-    /// Too few of the remaining drives have room.
-    NoRoom,
+    /// Too few of the remaining drives work and have room.
+    NoRoom { remedy: Option<Remedy> },
 }
 
 /// What makes objects independent of a node.
-#[derive(Clone, Copy)]
 pub enum Remedy {
     Readmission,
     WorkingLink,
-    NewDrive,
+    /// The replacement of a dead drive, with the advice that names the drive and the command.
+    NewDrive(String),
     OpenDrives,
     Repair,
 }
@@ -229,7 +229,12 @@ impl fmt::Display for Risk {
             } => {
                 write!(out, "{objects} cannot be read without {node}; {remedy}")
             }
-            Risk::NoRoom => out.write_str("too few drives with room would be left for new objects"),
+            Risk::NoRoom { remedy } => {
+                out.write_str("too few drives with room would be left for new objects")?;
+                remedy
+                    .iter()
+                    .try_for_each(|remedy| write!(out, "; {remedy}"))
+            }
         }
     }
 }
@@ -241,7 +246,7 @@ impl fmt::Display for Remedy {
                 "first readmit or remove the nodes that the recovery left out: repair waits for that"
             }
             Remedy::WorkingLink => "fix the failing link first",
-            Remedy::NewDrive => "replace the drive that keeps corrupting shards first",
+            Remedy::NewDrive(advice) => advice.as_str(),
             Remedy::OpenDrives => "wait for the drives to open",
             Remedy::Repair => "wait for repair to finish",
         })

@@ -15,7 +15,7 @@
 //!
 //! To add a check:
 //! 1. Add a variant to [`CheckKind`], and report it with a message and a next step from a rule in `rules/`. In the next step,
-//!    write `--node NODE`, `--drive DRIVE` or `TARGET` instead of the name.
+//!    write placeholders such as `--node NODE`, `--drive DRIVE` or `TARGET` instead of names: see `Subject::fill_in`.
 //! 2. If it results from another check, add an arm to `rules/causes.rs`. If it is an error, give it a headline in the console's
 //!    `overview.js`.
 //! 3. Test it in `rules/tests.rs`, and describe it in `docs/reference/health.md`.
@@ -34,4 +34,4 @@ pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};
 pub(crate) use links::{Links, bad_links, count_badly_linked, faulty_links};
 pub use node::{Need, NodeHealth, Stage, Warning};
 pub(crate) use node_monitor::{NodeMonitor, NodeSetup};
-pub use rules::{RECENT_ERROR, verdict, why_stuck};
+pub use rules::{RECENT_ERROR, awaited_replacement, dead_drive_step, verdict, why_stuck};

@@ -214,6 +214,9 @@ pub fn drives_of(member: &Member) -> String {
         if let Some(cause) = &drive.cause {
             page.paragraph(&label, cause);
         }
+        if let Some(step) = &drive.next_step {
+            page.paragraph(&label, &format!("next: {step}"));
+        }
     }
     page.text.trim_start().to_owned()
 }

@@ -8,4 +8,4 @@ mod space;
 pub(super) mod tolerance;
 pub(super) mod traffic;
 
-pub(super) use collect::{get, local, with_peers};
+pub(super) use collect::{get, local, with_current_counts, with_peers};

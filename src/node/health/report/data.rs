@@ -446,6 +446,12 @@ pub struct Drive {
     /// Why the drive's unnamed shards are not deleted; absent unless its node has reported that they are held.
     #[prost(message, optional, tag = "32")]
     pub held_sweep: Option<HeldSweep>,
+    /// Whether another drive has replaced this one, which is removed once it holds no shards.
+    #[prost(bool, tag = "33")]
+    pub replaced: bool,
+    /// What the operator should do; absent unless the drive has a fault or keeps corrupting shards.
+    #[prost(string, optional, tag = "34")]
+    pub next_step: Option<String>,
 }
 
 /// The findings for which the orphan sweep of a drive is held. Field numbers are frozen.

@@ -174,7 +174,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     } else if any_corrupting {
         Obstacle {
             cause: "a drive keeps corrupting shards, and no other drive may take them".to_owned(),
-            next_step: "replace it, or add a drive or a node",
+            next_step: "replace it with `hamster drive replace`, or add a drive or a node",
             reported_by: &[CheckKind::DriveCorrupting],
         }
     } else if any_full {
@@ -192,8 +192,9 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     } else {
         Obstacle {
             cause: "no drive is left that may take the shards".to_owned(),
-            next_step: "bring back or replace the nodes or drives that are out, run \
-                        `hamster drain` on them to lower the profile, or add a drive or a node",
+            next_step: "bring back the nodes or drives that are out, replace them with `hamster join --replaces` or \
+                        `hamster drive replace`, run `hamster drain` on them to lower the profile, or add a drive \
+                        or a node",
             reported_by: OUTAGES,
         }
     }
@@ -203,7 +204,8 @@ pub fn why_stuck(status: &Status) -> Obstacle {
 fn outage_obstacle(data: &Data) -> Obstacle {
     let delay = duration(Duration::from_millis(data.out_delay_ms));
     let repairable = data.awaiting_out_delay;
-    let replace = "bring back or replace the node or drive that is down, or add a drive or a node";
+    let replace = "bring back the node or drive that is down, replace it with `hamster join --replaces` or \
+                   `hamster drive replace`, or add a drive or a node";
     let (cause, next_step) = if repairable.blobs == 0 {
         (
             "no other drive may take the missing shards".to_owned(),

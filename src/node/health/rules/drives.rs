@@ -3,6 +3,7 @@
 use engine::limits::RESERVE_BYTES;
 
 use super::Observations;
+use super::replacement::{AWAIT_REMOVAL, cure, inspection};
 use crate::health::CheckKind;
 use crate::health::node::FREE_DATA_DIR;
 use crate::health::report::{DiskFault, Drive, DriveState, HeldSweep, Member, MemberState, Status};
@@ -18,8 +19,6 @@ const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 /// Reports a drive's past corruption, a hold on its sweep, and its most serious current problem.
 pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, drive: &Drive) {
     let name = drive_name(member, drive);
-    let inspect = "check dmesg and its SMART data; if it is failing, run `hamster drain --node NODE \
-                   --drive DRIVE` and replace it";
     let make_room = "add a drive or a node, enlarge it, or delete objects";
 
     if let Some(counts) = drive.counts
@@ -30,7 +29,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         found.add(
             CheckKind::DriveHadCorruption,
             format!("{name} has had {shards}"),
-            inspect,
+            inspection(drive),
         );
     }
 
@@ -39,7 +38,11 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
     }
 
     if drive.fault.is_some() {
-        report_fault(found, drive, &name);
+        found.add(
+            CheckKind::DriveFault,
+            describe_fault(drive, &name),
+            cure(status, member, drive),
+        );
     } else if drive.opening {
         let progress = match drive.opened_percent {
             Some(percent) => format!(" ({percent} % done)"),
@@ -56,8 +59,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
             format!(
                 "{name} keeps corrupting shards, so they move to other drives where there is room"
             ),
-            "replace it, or run `hamster drain --node NODE --drive DRIVE` and remove it. If you have \
-             fixed the cause, run `hamster scrub` and then `hamster drive add` on its node",
+            cure(status, member, drive),
         );
     } else if is_unverified(status, member, drive) {
         found.add(
@@ -79,21 +81,31 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
                     "{name} is draining, and holds {}",
                     counted(drive.shards, "shard")
                 ),
-                "run `hamster remove --node NODE --drive DRIVE` once it holds none",
+                if drive.replaced {
+                    AWAIT_REMOVAL
+                } else {
+                    "run `hamster remove --node NODE --drive DRIVE` once it holds none"
+                },
             );
         }
     } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
+        // An unstable drive stays out, however well it works between its faults.
+        let next_step = if drive.unstable {
+            inspection(drive)
+        } else {
+            "wait: it is working again, and will become active shortly".to_owned()
+        };
         found.add(
             CheckKind::DriveOut,
             format!("{name} is marked out"),
-            "wait: it is working again, and will become active shortly",
+            next_step,
         );
     } else if drive.unstable {
         let message = format!("{name} hangs or fails repeatedly: requests prefer other drives");
-        found.add(CheckKind::DriveUnstable, message, inspect);
+        found.add(CheckKind::DriveUnstable, message, inspection(drive));
     } else if drive.slow {
         let message = format!("{name} is slow: requests prefer other drives");
-        found.add(CheckKind::DriveSlow, message, inspect);
+        found.add(CheckKind::DriveSlow, message, inspection(drive));
     } else if drive.full
         && status
             .of(member)
@@ -131,26 +143,18 @@ fn report_held_sweep(found: &mut Observations, status: &Status, held: &HeldSweep
     found.add(CheckKind::SweepHeld, message, next_step);
 }
 
-fn report_fault(found: &mut Observations, drive: &Drive, name: &str) {
-    let (fault, action) = match drive.fault() {
-        DiskFault::Missing => (
-            "missing",
-            "mount it, or fix the cause given above. If it has moved, pass its new path to \
-             `hamster drive add` on its node",
-        ),
-        DiskFault::Hung if drive.opening => ("hung, because it opens too slowly", "check dmesg"),
-        DiskFault::Hung => ("hung", "check dmesg"),
-        DiskFault::Failing => ("failing or read-only", "check dmesg"),
+fn describe_fault(drive: &Drive, name: &str) -> String {
+    let fault = match drive.fault() {
+        DiskFault::Missing => "missing",
+        DiskFault::Hung if drive.opening => "hung, because it opens too slowly",
+        DiskFault::Hung => "hung",
+        DiskFault::Failing => "failing or read-only",
     };
-    let message = match &drive.cause {
+
+    match &drive.cause {
         Some(cause) => format!("{name} is {fault}: {cause}"),
         None => format!("{name} is {fault}"),
-    };
-    let next_step = format!(
-        "{action}. If the drive is lost, replace it, or run `hamster drain --node NODE --drive \
-         DRIVE` and remove it"
-    );
-    found.add(CheckKind::DriveFault, message, next_step);
+    }
 }
 
 fn is_almost_full(drive: &Drive, free_bytes: u64) -> bool {

@@ -18,15 +18,18 @@ mod grouping;
 mod history;
 mod metadata;
 mod nodes;
+mod replacement;
 mod targets;
 
 use std::time::Duration;
 
 pub use blobs::why_stuck;
+pub use replacement::{awaited_replacement, dead_drive_step};
 
 use super::report::{Drive, Member, Status, TargetLoad};
 use super::{Check, CheckKind, Health};
 use crate::limits::JOB_BACKOFF;
+use crate::text::shell_word;
 
 /// A job's error is reported for this long. A job that keeps failing fails again within this time.
 pub const RECENT_ERROR: Duration = JOB_BACKOFF.longest.saturating_mul(2);
@@ -149,14 +152,21 @@ impl Subject<'_> {
             .is_some_and(|member| other.involves(&member.name))
     }
 
-    /// Replaces the placeholders in `--node NODE`, `--drive DRIVE` and `TARGET` in a next step.
+    /// Replaces the placeholders in `--node NODE`, `--drive DRIVE`, `on NODE`, `replace DRIVE PATH` and `TARGET` in a
+    /// next step. `NEW_PATH` stays, because the operator chooses it.
     fn fill_in(&self, step: &str) -> String {
         let mut step = step.to_owned();
         if let Some(member) = self.member() {
             step = step.replace("--node NODE", &format!("--node {}", member.name));
+            step = step.replace("on NODE", &format!("on {}", member.name));
         }
         if let Subject::Drive(_, drive) = self {
             step = step.replace("--drive DRIVE", &format!("--drive {}", drive.number));
+            step = step.replace("DRIVE NEW_PATH", &format!("{} NEW_PATH", drive.number));
+            step = step.replace(
+                "DRIVE PATH",
+                &format!("{} {}", drive.number, shell_word(&drive.path)),
+            );
         }
         if let Some(target) = self.target() {
             step = step.replace("TARGET", target);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::replacement::CHECK_DATA_DIR;
 use super::{Observations, Subject};
 use crate::health::links::{faulty_links, most_frequent_end};
 use crate::health::report::{LinkFault, Member, MemberState, Status, Wait};
@@ -154,9 +155,7 @@ pub(super) fn check_own_report(found: &mut Observations, member: &Member, report
     let name = &member.name;
     if !report.waits_for.is_empty() {
         let next_step = match report.wait() {
-            Wait::Fault if member.disk_fault.is_some() => {
-                "check dmesg, and the disk of its data directory; if that disk is lost, replace the node"
-            }
+            Wait::Fault if member.disk_fault.is_some() => CHECK_DATA_DIR,
             Wait::Fault => "see its log if this lasts",
             Wait::Quorum | Wait::Start => "wait; if this lasts, see its log",
         };

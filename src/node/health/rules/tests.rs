@@ -5,7 +5,7 @@ use super::*;
 use crate::health::Severity::{Error, Warn};
 use crate::health::report::examples::{cluster, kill, report};
 use crate::health::report::{
-    Count, DiskFault, DriveState, HeldSweep, History, Job, LinkFault, MemberState,
+    Count, Data, DiskFault, DriveState, HeldSweep, History, Job, LinkFault, MemberState,
 };
 use crate::health::{Finding, Need, Severity, Warning};
 
@@ -430,4 +430,73 @@ fn only_the_links_of_this_node_explain_its_counts() {
     };
     assert_eq!(with_faulty_link(1, 0), ["link_faulty: degraded"]);
     assert_eq!(with_faulty_link(1, 2), ["degraded: ", "link_faulty: "]);
+}
+
+/// Returns the step for a second drive of n2 after a change. The drive and its finding must agree on it.
+fn drive_step(change: impl FnOnce(&mut Drive, &mut Data)) -> String {
+    let mut status = cluster(3);
+    let mut drive = Drive {
+        number: 2,
+        path: "/mnt/o'disk 2".into(),
+        shards: 2,
+        ..status.members[1].drives[0].clone()
+    };
+    change(&mut drive, &mut status.data);
+    status.members[1].drives.push(drive);
+
+    let member = &status.members[1];
+    let step = dead_drive_step(&status, member, &member.drives[1]).expect("the drive is dead");
+    assert!(verdict(&status).checks[0].next_step.starts_with(&step));
+    step
+}
+
+#[test]
+fn a_drive_is_replaced_at_its_own_path_only_if_it_can_be_closed_without_harm() {
+    let in_place = r"`hamster drive replace 2 '/mnt/o'\''disk 2'` on n2";
+    let elsewhere = "`hamster drive replace 2 NEW_PATH` on n2";
+
+    assert!(drive_step(|drive, _| drive.set_fault(DiskFault::Missing)).contains(in_place));
+    assert!(drive_step(|drive, _| drive.set_fault(DiskFault::Failing)).contains(in_place));
+    assert!(drive_step(|drive, _| drive.set_fault(DiskFault::Hung)).contains(elsewhere));
+    assert!(drive_step(|drive, _| drive.corrupting = true).contains(elsewhere));
+
+    let while_needed = drive_step(|drive, data| {
+        drive.set_fault(DiskFault::Failing);
+        data.unavailable = SOME;
+    });
+    assert!(while_needed.contains(elsewhere) && !while_needed.contains("drain"));
+}
+
+#[test]
+fn a_drain_is_offered_only_if_other_drives_can_take_the_shards() {
+    for (movable, is_offered) in [(SOME, true), (Count::default(), false)] {
+        let step = drive_step(|drive, data| {
+            drive.set_fault(DiskFault::Missing);
+            data.stuck = SOME;
+            data.awaiting_out_delay = movable;
+        });
+        assert_eq!(
+            step.contains("`hamster drain --node n2 --drive 2`"),
+            is_offered,
+            "{step}"
+        );
+    }
+}
+
+#[test]
+fn a_drive_that_is_leaving_is_not_replaced_or_drained_again() {
+    let leaving = |replaced, unavailable| {
+        drive_step(|drive, data| {
+            drive.set_fault(DiskFault::Missing);
+            drive.set_state(DriveState::Draining);
+            drive.replaced = replaced;
+            data.unavailable = unavailable;
+        })
+    };
+
+    assert!(leaving(true, Count::default()).starts_with("wait: it has been replaced"));
+    assert!(leaving(true, SOME).contains("--drive 2 --force"));
+    assert!(
+        leaving(false, Count::default()).starts_with("run `hamster remove --node n2 --drive 2`")
+    );
 }

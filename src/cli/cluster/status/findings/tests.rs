@@ -159,8 +159,8 @@ health    WARN
           - degraded: 21 objects or parts (21.0 MiB) with less than full redundancy
           - nothing can be repaired or moved now: missing shards are rebuilt elsewhere only after
             10m of downtime
-          next: check dmesg. If the drive is lost, replace it, or run `hamster drain --node n2
-                --drive 0` and remove it
+          next: check dmesg. If its disk is lost, mount a new disk at another path, and run `hamster
+                drive replace 0 NEW_PATH` on n2
 ";
     assert_shows(&status, expected);
 }
@@ -185,8 +185,8 @@ health    ERROR
   and     drive 3 of n2 (/data) is hung
   and     21 more of this kind, which --json lists
           - new objects cannot be stored: too few drives work and have room
-          next: for each of them: check dmesg. If the drive is lost, replace it, or run `hamster
-                drain --node NODE --drive DRIVE` and remove it
+          next: for each of them: check dmesg. If its disk is lost, mount a new disk at another
+                path, and run `hamster drive replace DRIVE NEW_PATH` on NODE
 ";
     assert_shows(&status, expected);
 }
@@ -323,8 +323,8 @@ health    ERROR
           next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
                 run `hamster remove --node n6`
   WARN    drive 0 of n2 (/data) is failing or read-only
-          next: check dmesg. If the drive is lost, replace it, or run `hamster drain --node n2
-                --drive 0` and remove it
+          next: check dmesg. If its disk is lost, mount a new disk at another path, and run `hamster
+                drive replace 0 NEW_PATH` on n2
   ERROR   critical: 21 objects or parts (21.0 MiB) with no redundancy left
           next: this results from the findings above, so take their next steps. Do not stop another
                 node

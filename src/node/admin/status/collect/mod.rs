@@ -26,7 +26,7 @@ use crate::health::report::{
     LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status,
     TargetLoad, Tolerates, WritePath, eta_seconds,
 };
-use crate::health::verdict;
+use crate::health::{dead_drive_step, verdict};
 use crate::telemetry::metrics::HistoryStats;
 use crate::telemetry::metrics::JobStats;
 
@@ -75,7 +75,7 @@ pub async fn with_peers(admin: &Admin) -> Status {
 
 /// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in
 /// time.
-async fn with_current_counts(admin: &Admin) -> Status {
+pub async fn with_current_counts(admin: &Admin) -> Status {
     let current = async {
         if !admin.start.is_open() {
             return None;
@@ -256,8 +256,30 @@ fn build(
         class.tolerates = with_quorum_and_metadata(&status, class.tolerates);
     }
     status.data.classes = classes;
+    add_drive_steps(&mut status);
     status.health = verdict(&status);
     status
+}
+
+/// Gives each dead drive its next step, for those who look at the drive rather than at the verdict.
+fn add_drive_steps(status: &mut Status) {
+    let mut steps = Vec::new();
+    for member in &status.members {
+        steps.extend(
+            member
+                .drives
+                .iter()
+                .map(|drive| dead_drive_step(status, member, drive)),
+        );
+    }
+
+    let drives = status
+        .members
+        .iter_mut()
+        .flat_map(|member| &mut member.drives);
+    for (drive, step) in drives.zip(steps) {
+        drive.next_step = step;
+    }
 }
 
 fn with_quorum_and_metadata(status: &Status, of_blobs: Tolerates) -> Tolerates {
@@ -420,11 +442,17 @@ fn drives(
         } else {
             record.chosen_class().class()
         };
+        // The last ping does not list a drive that was added since, which makes that drive look missing.
+        let is_reported = reported_drive(reports, id).is_some();
+        let pinged_fault = status
+            .fault
+            .filter(|fault| !(is_reported && matches!(fault, engine::drives::DiskFault::Missing)));
         drives.push(Drive {
             number: record.number,
             path: record.path.clone(),
             state: state.into(),
-            fault: owner_report.fault.or(status.fault.map(fault_number)),
+            fault: owner_report.fault.or(pinged_fault.map(fault_number)),
+            replaced: record.is_retired,
             verified,
             opening: status.is_opening || owner_report.opening,
             full: status.is_full || owner_report.full,
