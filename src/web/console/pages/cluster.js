@@ -165,6 +165,7 @@ function worstTone(status, member) {
   return ["error", "warn", "ok"].find((tone) => tones.includes(tone));
 }
 
+const hasClasses = (member) => member.drives.some((drive) => drive.class);
 const conditionBadge = ({ state, tone }) => badge(state, tone);
 const percent = (fraction) => `${Math.round(100 * (fraction || 0))} %`;
 const level = (fraction) =>
@@ -179,7 +180,7 @@ function usedFraction(drive) {
 /** A square that fills up with the drive. The node's details offer the same choice by keyboard. */
 function driveCell(member, drive, selection) {
   const { state, tone } = driveCondition(member, drive);
-  const label = `Drive ${drive.number} of ${member.name}`;
+  const label = `Drive ${drive.number} of ${member.name}${drive.class ? ` (${drive.class})` : ""}`;
   return h(
     `button.cell.${tone}`,
     {
@@ -194,6 +195,26 @@ function driveCell(member, drive, selection) {
     level(usedFraction(drive)),
     tone !== "ok" && h("b", tone === "error" ? "×" : "!"),
   );
+}
+
+/** The squares of a node's drives. If any has a class, each class gets a labelled row. */
+function driveCells(member, selection) {
+  const cells = (drives) =>
+    h(
+      ".cells",
+      drives.map((drive) => driveCell(member, drive, selection)),
+    );
+  if (!hasClasses(member)) return cells(member.drives);
+
+  const byClass = Map.groupBy(member.drives, (drive) => drive.class ?? "other");
+  const row = (kind) =>
+    h(
+      ".class",
+      { role: "group", "aria-label": `${kind} drives of ${member.name}`, "data-key": kind },
+      h("small", kind),
+      cells(byClass.get(kind)),
+    );
+  return ["ssd", "hdd", "other"].filter((kind) => byClass.has(kind)).map(row);
 }
 
 /** A bar for each core, as high as its load. */
@@ -226,10 +247,7 @@ function nodeTile(status, member, selection) {
         ? member.role === "leader" && badge("leader")
         : conditionBadge(condition),
     ),
-    h(
-      ".cells",
-      member.drives.map((drive) => driveCell(member, drive, selection)),
-    ),
+    driveCells(member, selection),
     report && coreStrip(member, report.cores),
   );
 }
@@ -268,7 +286,8 @@ function driveDetails(member, drive) {
     drive.device &&
       h("small", drive.serial ? `${drive.device} · serial number ${drive.serial}` : drive.device),
     drive.counts && driveCounts(drive.counts),
-    drive.cause && h("small", drive.cause),
+    drive.cause && h("small", prose(drive.cause)),
+    drive.next_step && notice("warn", ["Next: ", prose(drive.next_step)]),
     member.drives.length > 1 &&
       h(
         ".actions",
@@ -280,17 +299,20 @@ function driveDetails(member, drive) {
 }
 
 function driveTable(member, selection) {
+  const showsClass = hasClasses(member);
   const row = (drive) => {
     const choose = () => selection.choose(member, drive);
     const cells = [
       button(`Drive ${drive.number}`, choose, "link"),
+      ...(showsClass ? [drive.class ?? "–"] : []),
       conditionBadge(driveCondition(member, drive)),
       bytes(drive.used_bytes),
       percent(usedFraction(drive)),
     ];
     return Object.assign(cells, { key: drive.number });
   };
-  return table(["Drive", "State", "Used|number", "Full|number"], member.drives.map(row));
+  const heads = ["Drive", ...(showsClass ? ["Class"] : []), "State", "Used|number", "Full|number"];
+  return table(heads, member.drives.map(row));
 }
 
 function coreTable(cores) {
