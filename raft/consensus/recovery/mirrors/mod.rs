@@ -55,7 +55,7 @@ use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::{DURABILITY_INTERVAL, MIRROR_STALL_TIMEOUT};
 use crate::state::cluster::topology::layout;
-use crate::state::record::{Member, SettingsRecord};
+use crate::state::record::{DriveState, Member, SettingsRecord};
 use crate::{Error, Result};
 
 /// How long the only voter waits for its mirrors before it serves without them.
@@ -451,9 +451,13 @@ impl Mirrors {
             Some(*class) != class_of_data_dir
                 && drives.any(|drive| topology.class_of(drive) == Some(*class))
         };
+
+        // A drive that hangs cannot be closed, so the node still has it after its removal.
+        let drives = separate_drives(&self.drives)
+            .filter(|drive| drive.disk.fault().is_none() || !topology.is_removed(drive));
         Demand {
             parity: topology.layout.profile().m.into(),
-            drives: separate_drives(&self.drives).count(),
+            drives: drives.count(),
             is_data_dir_a_drive: data_dir.is_some(),
             classes: DriveClass::ALL.into_iter().filter(needs_mirror).collect(),
         }
@@ -686,6 +690,19 @@ impl Topology {
     fn is_leaving(&self, drive: &NodeDrive) -> bool {
         let recorded = self.layout.drive(drive.id);
         recorded.is_some_and(|drive| drive.role == Role::Draining)
+    }
+
+    fn is_removed(&self, drive: &NodeDrive) -> bool {
+        let owner = self
+            .members
+            .iter()
+            .filter(|member| member.number == drive.id.node());
+        owner
+            .flat_map(|member| &member.record.drives)
+            .any(|record| {
+                record.number == u32::from(drive.id.number())
+                    && record.state() == DriveState::Removed
+            })
     }
 
     fn class_of(&self, drive: &NodeDrive) -> Option<DriveClass> {
