@@ -110,8 +110,11 @@ async fn data_objection(
         } else {
             // Waiting helps only if repair has somewhere to put the shards.
             let status = status::with_current_counts(admin).await;
+            let has_corrupting_drive = topology.conditions.contains(&Condition::Corrupting);
+            let is_stuck = status.data.stuck.blobs > 0
+                || (has_corrupting_drive && status.data.pending.drain.blobs == 0);
             match awaited_replacement(&status, node) {
-                Some(advice) if status.data.stuck.blobs > 0 => Remedy::NewDrive(advice),
+                Some(advice) if is_stuck => Remedy::NewDrive(advice),
                 _ => Remedy::Repair,
             }
         };

@@ -154,6 +154,7 @@ def test_the_advice_on_a_dead_disk_restores_the_health(lab, shape, fault):
     with fault(owner, point):
         step = step_for(asked, point)
         if shape == "cluster":
+            until(lambda: "hamster drain" not in step_for(asked, point), what="no drain, as there is no spare drive")
             command = shlex.join(command_in(step, "drive replace"))
             until(lambda: f"`hamster {command}` on {owner.name}" in asked.refuses("can-stop"), what="can-stop's advice")
 

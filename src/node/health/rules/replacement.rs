@@ -78,7 +78,12 @@ pub(super) fn cure(status: &Status, member: &Member, drive: &Drive) -> String {
         format!("check dmesg. If its disk is lost, {replacement}")
     };
 
-    let others_can_take_shards = status.data.stuck.blobs <= status.data.awaiting_out_delay.blobs;
+    // Shards that must stay on a corrupting drive count as healthy, and so never as stuck.
+    let data = &status.data;
+    let others_can_take_shards = match drive.fault {
+        Some(_) => data.stuck.blobs <= data.awaiting_out_delay.blobs,
+        None => drive.shards == 0 || data.pending.drain.blobs > 0,
+    };
     if others_can_take_shards
         && !has_unreadable_objects(status)
         && member.drives.iter().any(is_in_use)
