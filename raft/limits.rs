@@ -140,6 +140,8 @@ pub const MINIO_POLICIES_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of key pairs per access key, counting the current pair and the earlier pairs in
 /// their grace periods.
 pub const KEY_PAIRS_MAX: usize = 4;
+/// Maximum number of revoked credentials that the cluster remembers. They share one row, and take 20 bytes each.
+pub const REVOKED_PAIRS_MAX: usize = 4096;
 /// The length of a day in lifecycle rules, milliseconds. All members must be built with the same value.
 pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) {
     10_000

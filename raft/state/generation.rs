@@ -71,6 +71,8 @@ pub const AUDIT_GENERATION: u32 = 10;
 pub const BUCKET_LIMIT_GENERATION: u32 = 10;
 /// The generation from which apply passes only a few of a key's versions for a request, and leaves longer searches to the proposer.
 pub const SHORT_WALK_GENERATION: u32 = 10;
+/// The generation from which the cluster remembers the credentials that were revoked or replaced.
+pub const REVOKED_PAIRS_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -1,5 +1,6 @@
 //! Formats sizes, durations, counts and names for operators.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 /// The maximum length of an error that is stored, in characters.
@@ -55,6 +56,28 @@ pub fn duration(time: Duration) -> String {
 pub fn counted(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Describes the change of a value, such as "set the topic to events (was test)"; `None` if it stays the same.
+pub fn change<T: PartialEq + Display>(
+    subject: &str,
+    old: Option<T>,
+    new: Option<T>,
+) -> Option<String> {
+    match (old, new) {
+        (None, Some(new)) => Some(format!("set {subject} to {new}")),
+        (Some(old), None) => Some(format!("remove {subject} (was {old})")),
+        (Some(old), Some(new)) if old != new => Some(format!("set {subject} to {new} (was {old})")),
+        _ => None,
+    }
+}
+
+/// Joins words as a sentence does: "a, b and c".
+pub fn listed(words: &[String]) -> String {
+    match words {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => words.concat(),
+    }
 }
 
 /// Puts a user's text in double quotes, escaped so that it cannot end the quotes or the line, or

@@ -1,13 +1,14 @@
-//! Access keys and roles (`k/` rows), and the commands that create, replace or delete them and record their use.
+//! Access keys and roles (`k/` rows), the fingerprints of their former credentials (one row), and the commands that
+//! create, replace or delete keys and record their use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::Result;
-use crate::limits::KEYS_MAX;
+use crate::limits::{KEY_PAIRS_MAX, KEYS_MAX, REVOKED_PAIRS_MAX};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{AccessVersion, KeyRefusal, Outcome};
-use crate::state::generation::{MINIO_GENERATION, OLDEST_GENERATION};
+use crate::state::generation::{MINIO_GENERATION, OLDEST_GENERATION, REVOKED_PAIRS_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, MinioAccount, Record};
 use crate::state::{key, read};
@@ -131,7 +132,7 @@ impl Record for KeyRecord {
         if !(1..=128).contains(&self.name.len()) {
             return Err("the name is empty or too long");
         }
-        if !(1..=crate::limits::KEY_PAIRS_MAX).contains(&self.pairs.len()) {
+        if !(1..=KEY_PAIRS_MAX).contains(&self.pairs.len()) {
             return Err("the number of key pairs is out of range");
         }
         Ok(())
@@ -151,6 +152,40 @@ impl Record for KeyUseRecord {
     const NAME: &'static str = "key use record";
 }
 
+/// The fingerprint of credentials that were revoked or replaced. Apply does not interpret it. Since generation 10.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct RevokedPair {
+    /// A hash of the access key id.
+    #[prost(fixed64, tag = "1")]
+    pub id_hash: u64,
+    /// A slow, salted hash of the secret; `None` if the revoking node could not read the secret.
+    #[prost(fixed64, optional, tag = "2")]
+    pub secret_hash: Option<u64>,
+}
+
+/// The credentials that were most recently revoked or replaced. Since generation 10.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct RevokedPairs {
+    /// At most [`REVOKED_PAIRS_MAX`] different fingerprints, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub pairs: Vec<RevokedPair>,
+}
+
+impl Record for RevokedPairs {
+    const NAME: &'static str = "record of revoked credentials";
+}
+
+impl RevokedPairs {
+    /// Adds fingerprints, and forgets the oldest ones beyond the limit.
+    fn add(&mut self, pairs: Vec<RevokedPair>) {
+        self.pairs.retain(|pair| !pairs.contains(pair));
+        self.pairs.extend(pairs);
+
+        let excess = self.pairs.len().saturating_sub(REVOKED_PAIRS_MAX);
+        self.pairs.drain(..excess);
+    }
+}
+
 /// Creates, replaces or deletes an access key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeKey {
@@ -163,11 +198,16 @@ pub struct ChangeKey {
     /// The new record; `None` to delete the key.
     #[prost(message, optional, tag = "3")]
     pub new: Option<KeyRecord>,
+    /// The credentials that the change ends, at most [`KEY_PAIRS_MAX`]. Since generation 10.
+    #[prost(message, repeated, tag = "4")]
+    pub revoked: Vec<RevokedPair>,
 }
 
 impl ChangeKey {
     pub(crate) fn generation(&self) -> u32 {
-        if self.new.as_ref().is_some_and(|key| key.minio.is_some()) {
+        if !self.revoked.is_empty() {
+            REVOKED_PAIRS_GENERATION
+        } else if self.new.as_ref().is_some_and(|key| key.minio.is_some()) {
             MINIO_GENERATION
         } else {
             OLDEST_GENERATION
@@ -258,11 +298,16 @@ impl<R: Reader> Transaction<'_, R> {
         command: ChangeKey,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let ChangeKey { name, old, mut new } = command;
+        let ChangeKey {
+            name,
+            old,
+            mut new,
+            revoked,
+        } = command;
         let is_invalid = new
             .as_ref()
             .is_some_and(|new| new.name != name || new.check().is_err());
-        if name.len() > 128 || is_invalid {
+        if name.len() > 128 || is_invalid || revoked.len() > KEY_PAIRS_MAX {
             return Ok(Outcome::InvalidRecord);
         }
         let row = key::credential(&name);
@@ -301,10 +346,39 @@ impl<R: Reader> Transaction<'_, R> {
                 self.rows.delete(use_row);
             }
         }
+
+        if !revoked.is_empty() {
+            let stored = self.record::<RevokedPairs>(key::REVOKED_PAIRS)?;
+            let mut all = stored.unwrap_or_default();
+            all.add(revoked);
+            self.rows.put(key::REVOKED_PAIRS.to_vec(), all.to_row());
+        }
+
         changes.push(Change::AccessKey {
             name,
             record: new.map(Arc::new),
         });
         Ok(Outcome::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_revoked_credentials_are_remembered_and_each_only_once() {
+        let pair = |id_hash| RevokedPair {
+            id_hash,
+            secret_hash: None,
+        };
+        let limit = REVOKED_PAIRS_MAX as u64;
+        let mut all = RevokedPairs {
+            pairs: (0..limit).map(pair).collect(),
+        };
+
+        all.add(vec![pair(0), pair(limit)]);
+        let expected = Vec::from_iter((2..limit).chain([0, limit]).map(pair));
+        assert_eq!(all.pairs, expected);
     }
 }

@@ -353,6 +353,7 @@ fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
                 name: "n".into(),
                 old: None,
                 new: None,
+                revoked: Vec::new(),
             })),
             "ba02030a016e",
         ),
@@ -679,6 +680,7 @@ fn the_requests_of_an_operator_are_described_and_housekeeping_is_not() {
         name: "ghost".into(),
         old: None,
         new: Some(Default::default()),
+        revoked: Vec::new(),
     };
     let revoke = ChangeKey {
         new: None,

@@ -89,6 +89,8 @@ pub const BACKUP: &[u8] = b"sbackup";
 pub const ENCRYPTION: &[u8] = b"sencryption";
 /// The row of the named policies of `mc admin`.
 pub const MINIO_POLICIES: &[u8] = b"sminio-policies";
+/// The row of the fingerprints of revoked credentials.
+pub const REVOKED_PAIRS: &[u8] = b"srevoked";
 
 /// Refuses a bucket name that can't be part of a row key.
 pub fn check_bucket(bucket: &str) -> Result<()> {

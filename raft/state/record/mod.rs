@@ -14,7 +14,9 @@ pub(crate) mod tests;
 
 pub use bytes16::Bytes16;
 
-pub use super::catalog::access_key::{ClaimRule, KeyPair, KeyRecord, KeyUseRecord, WebIdentity};
+pub use super::catalog::access_key::{
+    ClaimRule, KeyPair, KeyRecord, KeyUseRecord, RevokedPair, RevokedPairs, WebIdentity,
+};
 pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::setting_change::{SettingChange, SettingKind};

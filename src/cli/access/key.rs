@@ -43,6 +43,9 @@ enum Action {
         /// File with the secret access key; - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         secret_file: PathBuf,
+        /// Accept credentials that were revoked or replaced
+        #[arg(long)]
+        revive: bool,
     },
     /// Create keys for the users and service accounts in MinIO's IAM export, with their permissions
     ImportMinio(key_import::Flags),
@@ -263,6 +266,7 @@ impl Settings {
             web_identity,
             pair: None,
             is_disabled: None,
+            revive: false,
         })
     }
 }
@@ -284,6 +288,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             settings,
             access_key_id,
             secret_file,
+            revive,
         } => {
             let request = settings.request()?;
             let pair = Some(Pair {
@@ -292,7 +297,11 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                     .trim_end_matches(['\n', '\r'])
                     .to_owned(),
             });
-            remote.call::<CreateKey>(&KeyRequest { pair, ..request })?
+            remote.call::<CreateKey>(&KeyRequest {
+                pair,
+                revive,
+                ..request
+            })?
         }
         Action::Update {
             settings,

@@ -37,6 +37,9 @@ pub struct Flags {
     /// Revoke each key that has the access key id of an account, and create it again
     #[arg(long)]
     replace: bool,
+    /// Accept credentials that were revoked or replaced in this cluster
+    #[arg(long)]
+    revive: bool,
     /// Change nothing, and show what would be done; with --json, show the policies too
     #[arg(long)]
     dry_run: bool,
@@ -294,7 +297,10 @@ impl KeyImporter<'_> {
         if outcome == Outcome::Replaced {
             self.remote.call::<RevokeKey>(&key_name)?;
         }
-        let key = self.remote.call::<CreateKey>(&request(name, id, plan))?;
+        let revive = self.flags.revive || outcome == Outcome::Replaced;
+        let key = self
+            .remote
+            .call::<CreateKey>(&request(name, id, plan, revive))?;
         // An earlier version ignores the field in the request.
         if plan.is_disabled && !key.is_disabled() {
             self.remote.call::<RevokeKey>(&key_name)?;
@@ -331,7 +337,7 @@ fn is_as_planned(key: &KeyReport, plan: &PlannedKey) -> bool {
         && key.expires == plan.expires_ms.map(iso8601_string)
 }
 
-fn request(name: &str, id: &str, plan: &PlannedKey) -> KeyRequest {
+fn request(name: &str, id: &str, plan: &PlannedKey, revive: bool) -> KeyRequest {
     KeyRequest {
         name: name.to_owned(),
         permissions: Some(Permissions {
@@ -346,6 +352,7 @@ fn request(name: &str, id: &str, plan: &PlannedKey) -> KeyRequest {
             secret_access_key: plan.secret.to_string(),
         }),
         is_disabled: plan.is_disabled.then_some(true),
+        revive,
     }
 }
 

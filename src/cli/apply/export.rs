@@ -10,13 +10,17 @@ use hamster_node::admin::api::{
 use hamster_node::error::{Error, Result};
 use s3::request::tags::BUCKET_TAGS_MAX;
 
-use super::buckets::public_policy;
+use super::access::public_policy;
 use super::elements::from_xml;
 use super::file::{Bucket, Contents, Key, Size, Target, Text};
 use super::state::State;
 
 /// Returns the file for a whole cluster.
 pub(super) fn contents(state: &State) -> Result<Contents> {
+    if let Some(error) = state.unreadable_buckets.values().next() {
+        return Err(error.clone());
+    }
+
     let mut contents = Contents {
         encrypt: state.is_encrypted.then_some(true),
         ..Contents::default()
@@ -75,7 +79,8 @@ fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
     let rule = lock.as_ref().and_then(|lock| lock.get("Rule"));
     let retention = rule.and_then(|rule| rule.get("DefaultRetention")?.as_table());
     let policy = document(BucketSetting::Policy);
-    let is_public = policy == Some(public_policy(&report.name).as_str());
+    // `public` would also end the effect of ACLs.
+    let is_public = policy == Some(public_policy(&report.name).as_str()) && !report.honours_acls;
     Ok(Bucket {
         only_if_new: None,
         versioning: document(BucketSetting::Versioning).map(|state| state == VERSIONING_ENABLED),

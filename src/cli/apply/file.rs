@@ -13,8 +13,6 @@ use serde::{Deserialize, Serialize};
 use toml::Table;
 use toml::de::DeTable;
 
-use sha2::{Digest, Sha256};
-
 use crate::cli::environment::environment;
 
 /// The contents of a file. An absent field leaves its setting as it is, except for the permissions of a key.
@@ -144,8 +142,6 @@ pub struct File {
     path: PathBuf,
     /// The line on which each table and field is first named, by its dotted path.
     lines: BTreeMap<Vec<String>, usize>,
-    /// The hash of its text so far, which [`File::digest`] continues.
-    hasher: Sha256,
     pub contents: Contents,
 }
 
@@ -157,6 +153,11 @@ impl File {
     pub fn read(path: &Path) -> Result<File> {
         let text = files::read_secret_text(path, Secrecy::Public)
             .map_err(|error| Error::failed(error.to_string()))?;
+        File::parse(path, &text)
+    }
+
+    /// Parses the text of the file at `path`.
+    pub fn parse(path: &Path, text: &str) -> Result<File> {
         let line_ends: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
         let line_at = |offset: usize| 1 + line_ends.partition_point(|end| *end < offset);
         let invalid = |error: toml::de::Error| {
@@ -167,39 +168,14 @@ impl File {
                 without_value(error.message())
             ))
         };
-        let table = DeTable::parse(&text).map_err(invalid)?;
+        let table = DeTable::parse(text).map_err(invalid)?;
         let mut lines = BTreeMap::new();
         find_lines(table.get_ref(), &[], &line_at, &mut lines);
         Ok(File {
             path: path.to_owned(),
             lines,
-            hasher: Sha256::new_with_prefix(text.as_bytes()),
-            contents: toml::from_str(&text).map_err(invalid)?,
+            contents: toml::from_str(text).map_err(invalid)?,
         })
-    }
-
-    /// Returns a SHA-256 in hexadecimal that changes with the file, and with the files and variables that it refers to.
-    pub fn digest(&self) -> String {
-        let contents = &self.contents;
-        let mut texts = Vec::from_iter(contents.buckets.values().map(|bucket| &bucket.policy));
-        for key in contents.keys.values() {
-            texts.extend([&key.access_key_id, &key.secret, &key.policy]);
-        }
-        for target in contents.targets.values() {
-            texts.extend([
-                &target.webhook,
-                &target.access_key_id,
-                &target.secret,
-                &target.ca,
-            ]);
-        }
-        let mut hasher = self.hasher.clone();
-        for text in texts.into_iter().flatten() {
-            // A text that cannot be read counts as empty here. Planning reports it.
-            let value = self.place("").text("", Some(text)).unwrap_or_default();
-            hasher.update(Sha256::digest(value.unwrap_or_default()));
-        }
-        hex::encode(hasher.finalize())
     }
 
     /// Returns the place of a table or a field at the top level.

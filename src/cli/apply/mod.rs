@@ -1,27 +1,38 @@
-//! `hamster apply`: gives a cluster the buckets, keys and targets that files declare.
+//! `hamster apply`: gives a cluster the buckets, keys and targets that files declare. It fails closed:
 //!
-//! It reads the files and the cluster's state, plans the steps, has the node check them, and only then runs them. It
-//! depends on no record of its own, so a run that was interrupted is completed by the next, and a run without a difference
-//! commits nothing.
+//! - A mistake in a file changes nothing.
+//! - New secrets and restrictions come first, and grants last. Wherever a run stops, no key and no anonymous caller has
+//!   a right to an existing bucket that neither the old state nor the new one gives.
+//! - A step that fails holds back only the steps that rely on it, and makes the command fail.
+//!
+//! It depends on no record of its own, so a run that was interrupted is completed by the next, and a run without a
+//! difference commits nothing.
 
+mod access;
 pub(super) mod at_start;
 mod buckets;
 mod elements;
+mod execute;
 pub(super) mod export;
 mod file;
+mod keys;
 mod plan;
 mod quotas;
 mod state;
 mod steps;
+#[cfg(test)]
+mod tests;
+mod words;
 
 use std::path::PathBuf;
 
+use execute::Run;
 use file::File;
 use hamster_node::error::{Error, Result, note};
-use hamster_node::text::counted;
-use plan::OtherKeys;
+use hamster_node::text::{counted, quoted};
+use plan::Options;
 use state::State;
-use steps::{Action, Plan};
+use steps::Report;
 
 use crate::cli::Out;
 use crate::cli::remote::{Remote, admin_key};
@@ -40,8 +51,11 @@ pub struct Flags {
     /// Revoke all keys and roles that no file declares
     #[arg(long)]
     prune: bool,
+    /// Give this key the declared credentials even if they were revoked or replaced; repeatable
+    #[arg(long, value_name = "KEY")]
+    revive: Vec<String>,
     /// Print the cluster's present state as such a file, without secrets
-    #[arg(long, conflicts_with_all = ["files", "dry_run", "prune"])]
+    #[arg(long, conflicts_with_all = ["files", "dry_run", "prune", "revive"])]
     export: bool,
 }
 
@@ -54,85 +68,90 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         let comments: String = state.buckets.values().map(export::acl_comment).collect();
         return remote.print(out, &contents, &(comments + &export::text(&contents)?));
     }
+
     let files = read_files(&flags.files)?;
-    if flags.prune && files.iter().all(|file| file.contents.keys.is_empty()) {
-        return Err(Error::failed(
-            "--prune would revoke every key, because the file declares none: check the file, or use `hamster key revoke`",
-        ));
+    let options = options(flags, &files)?;
+    let (report, warnings) = Run {
+        remote,
+        is_dry_run: flags.dry_run,
+        on_change: &mut |summary| remote.say(&mut *out, summary),
     }
-    let state = read_state(remote, &files)?;
-    let other_keys = if flags.prune {
-        OtherKeys::Revoke
-    } else {
-        OtherKeys::Keep
-    };
-    let mut plan = plan::plan(&files, &state, other_keys)?;
-    let credentials = plan.credentials();
-    plan.preview(remote, &state)?;
-    if remote.connection.endpoint.is_some() {
-        protect_own_key(&plan, &state)?;
-    }
-    for warning in &plan.warnings {
+    .apply(&files, options)?;
+
+    for warning in &warnings {
         note(format_args!("warning: {warning}"));
     }
-    for step in &plan.steps {
-        if !flags.dry_run {
-            step.run(remote)?;
-        }
-        remote.say(out, &step.summary)?;
-    }
-    if !flags.dry_run && remote.connection.endpoint.is_none() {
-        let remembered = at_start::remember(&remote.connection.data_dir, &credentials);
-        if let Err(error) = remembered {
-            note(format_args!(
-                "warning: `quickstart --apply` may restore these keys after you have revoked them: {error}"
-            ));
-        }
-    }
-    let changes: Vec<&String> = plan.steps.iter().map(|step| &step.summary).collect();
-    let count = counted(changes.len() as u64, "change");
-    let text = if changes.is_empty() {
-        "nothing differs".to_owned()
-    } else if flags.dry_run {
-        format!("would make {count}")
-    } else {
-        format!("made {count}")
-    };
-    let report = serde_json::json!({"changes": changes, "dry_run": flags.dry_run});
-    remote.print(out, &report, &text)
+    conclude(flags, &report, out)
 }
 
 fn read_files(paths: &[PathBuf]) -> Result<Vec<File>> {
     paths.iter().map(|path| File::read(path)).collect()
 }
 
-/// Reads the state with the buckets that the files declare.
-fn read_state(remote: &Remote, files: &[File]) -> Result<State> {
-    State::read(remote, |name| {
+fn options(flags: &Flags, files: &[File]) -> Result<Options> {
+    if flags.prune && files.iter().all(|file| file.contents.keys.is_empty()) {
+        return Err(Error::failed(
+            "--prune would revoke every key, because the file declares none: check the file, or use `hamster key revoke`",
+        ));
+    }
+    let is_declared = |name: &str| {
         files
             .iter()
-            .any(|file| file.contents.buckets.contains_key(name))
+            .any(|file| file.contents.keys.contains_key(name))
+    };
+    if let Some(name) = flags.revive.iter().find(|name| !is_declared(name)) {
+        return Err(Error::usage(format!(
+            "cannot revive the key {}, because no file declares it: check the name",
+            quoted(name)
+        )));
+    }
+
+    let own_id = match flags.remote.connection.endpoint {
+        Some(_) => Some(admin_key("--endpoint")?.access_key_id),
+        None => None,
+    };
+    Ok(Options {
+        prunes: flags.prune,
+        revived_keys: flags.revive.clone(),
+        own_id,
+        ..Options::default()
     })
 }
 
-/// Refuses to change the key that signs the requests, because it could then neither finish this run nor repeat it.
-fn protect_own_key(plan: &Plan, state: &State) -> Result<()> {
-    let own_id = Some(admin_key("--endpoint")?.access_key_id);
-    for step in &plan.steps {
-        let name = match &step.action {
-            Action::Key(request) => &request.name,
-            Action::Revoke(name) => name,
-            _ => continue,
+/// Prints the result, and fails if a step was skipped. The exit code is 3 if another attempt may help, and otherwise 1.
+fn conclude(flags: &Flags, report: &Report, out: Out<'_>) -> Result<()> {
+    let skipped = Vec::from_iter(report.skipped.iter().map(|(_, error)| error.to_string()));
+    let json = serde_json::json!({"changes": report.changes, "skipped": skipped, "dry_run": flags.dry_run});
+    let (make, skip) = if flags.dry_run {
+        ("would make", "skip")
+    } else {
+        ("made", "skipped")
+    };
+    let made = format!("{make} {}", counted(report.changes.len() as u64, "change"));
+
+    if skipped.is_empty() {
+        let text = if report.changes.is_empty() {
+            "nothing differs"
+        } else {
+            &made
         };
-        if state
-            .keys
-            .get(name)
-            .is_some_and(|key| key.access_key_id == own_id)
-        {
-            return Err(Error::failed(format!(
-                "cannot change or revoke the key {name} with its own credentials: declare it as it is, or use others"
-            )));
-        }
+        return flags.remote.print(out, &json, text);
     }
-    Ok(())
+
+    for cause in &skipped {
+        note(format_args!("not applied: {cause}"));
+    }
+    if flags.remote.json {
+        flags.remote.print(out, &json, "")?;
+    }
+
+    let message = format!(
+        "{made}, but {skip} {}: remove the causes above, and run the command again",
+        skipped.len()
+    );
+    Err(if report.may_succeed_later(|_| true) {
+        Error::refused(message)
+    } else {
+        Error::failed(message)
+    })
 }

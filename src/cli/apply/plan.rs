@@ -1,49 +1,65 @@
 //! Checks files against the state of a cluster, and derives the steps. It asks no node.
+//!
+//! A *mistake* is wrong in every cluster, and prevents the whole plan. A *conflict* depends on the cluster, and becomes
+//! a step that fails.
 
 use std::collections::BTreeMap;
 
-use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    KafkaSettings, KeyRequest, Pair, Permissions, S3Settings, TargetRequest, WebhookSettings,
+    KafkaSettings, KeyReport, S3Settings, TargetRequest, WebhookSettings,
 };
 use hamster_node::error::Result;
-use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::bucket_and_prefix;
 
-use super::file::{Contents, File, Key, Place, Target};
+use super::at_start::SpentCredentials;
+use super::file::{Bucket, Contents, File, Key, Place, Target};
 use super::state::State;
-use super::steps::{Action, Plan};
-use super::{buckets, quotas};
-use crate::cli::access::key::parse_expiry;
-use crate::cli::values::parse_period_ms;
+use super::steps::{Action, Phase, Plan, Step, Topic};
+use super::{buckets, keys, quotas};
 
-/// What happens to the keys that no file declares.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum OtherKeys {
-    Keep,
-    Revoke,
+/// What a plan depends on, besides the files and the cluster.
+#[derive(Default)]
+pub struct Options {
+    /// Whether to revoke the keys that no file declares.
+    pub prunes: bool,
+    /// The names of the keys that may get credentials which were revoked or replaced.
+    pub revived_keys: Vec<String>,
+    /// The access key id that signs the calls to an `--endpoint`.
+    pub own_id: Option<String>,
+    /// The credentials that a start must not set.
+    pub spent: SpentCredentials,
+}
+
+impl Options {
+    /// Whether this key signs the calls.
+    pub fn is_own_key(&self, key: &KeyReport) -> bool {
+        self.own_id.is_some() && key.access_key_id == self.own_id
+    }
 }
 
 /// The buckets, keys or targets of all files, by name.
-type Declared<'a, T> = BTreeMap<&'a str, (Place<'a>, &'a T)>;
+pub type Declared<'a, T> = BTreeMap<&'a str, (Place<'a>, &'a T)>;
 
-/// Returns the steps that the files ask for. Those of keys and targets are included even if nothing differs.
+/// Returns the steps that the files ask for. Those of credentials and targets are included even if nothing differs.
 ///
 /// # Errors
 /// The first mistake, with its place.
-pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan> {
+pub fn plan(files: &[File], state: &State, options: &Options) -> Result<Plan> {
     let targets = declared(files, "targets", |contents| &contents.targets)?;
     let keys = declared(files, "keys", |contents| &contents.keys)?;
-    let all_buckets = declared(files, "buckets", |contents| &contents.buckets)?;
-    let (kept_buckets, buckets): (Declared<'_, _>, Declared<'_, _>) =
-        all_buckets.into_iter().partition(|(name, (_, bucket))| {
-            bucket.only_if_new == Some(true) && state.buckets.contains_key(*name)
-        });
+    let buckets = declared(files, "buckets", |contents| &contents.buckets)?;
+
     let mut plan = Plan::default();
-    plan_encryption(&mut plan, files, state)?;
+    plan.keys.extend(keys.keys().map(|name| (*name).to_owned()));
+    if !options.prunes {
+        plan.keys.extend(state.keys.keys().cloned());
+    }
     for (name, target) in &state.targets {
         plan.targets.insert(name.clone(), target.s3.is_some());
     }
+
+    plan_encryption(&mut plan, files, state);
+    plan_quotas(&mut plan, files, state)?;
     for (name, (place, target)) in &targets {
         plan_target(
             &mut plan,
@@ -52,33 +68,29 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
             state,
         )?;
     }
-    plan_quotas(&mut plan, files, state)?;
-    // A bucket has its retention before a key can write to it, and its policy may name the keys.
     for (name, (place, bucket)) in &buckets {
-        buckets::plan_settings(&mut plan, place, name, bucket, state)?;
+        if bucket.only_if_new == Some(true) && state.buckets.contains_key(*name) {
+            buckets::check_kept(&mut plan, place, (name, bucket), state)?;
+        } else {
+            buckets::plan_bucket(&mut plan, place, (name, bucket), state, options)?;
+        }
     }
-    for (name, key) in &state.keys {
-        plan.keys.insert(name.clone(), key.access_key_id.clone());
-    }
+    keys::plan_keys(&mut plan, &keys, state, options)?;
+
+    warn_of_missing_buckets(&mut plan, &keys, &buckets, state);
+    Ok(plan)
+}
+
+fn warn_of_missing_buckets(
+    plan: &mut Plan,
+    keys: &Declared<'_, Key>,
+    buckets: &Declared<'_, Bucket>,
+    state: &State,
+) {
     let will_exist = |name: &str| {
         buckets.contains_key(name) || state.usage.get(name).is_some_and(|usage| !usage.is_absent)
     };
-    if other_keys == OtherKeys::Revoke {
-        plan.keys.retain(|name, _| keys.contains_key(name.as_str()));
-    }
-    // A new key must not precede a policy that denies it something, but a policy cannot precede a key that it names.
-    for is_new in [false, true] {
-        for (name, (place, key)) in &keys {
-            if state.keys.contains_key(*name) != is_new {
-                plan_key(&mut plan, place, name, key, state)?;
-            }
-        }
-        for (name, (place, bucket)) in &buckets {
-            if buckets::names_new_key(place, name, bucket, state)? == is_new {
-                buckets::plan_policy(&mut plan, place, name, bucket, state)?;
-            }
-        }
-    }
+
     for (place, key) in keys.values() {
         for entry in key.read.iter().chain(&key.write).flatten() {
             let (bucket, _) = bucket_and_prefix(entry);
@@ -90,33 +102,6 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
             }
         }
     }
-    for (name, (place, bucket)) in &kept_buckets {
-        buckets::check_kept(&mut plan, place, name, bucket, state)?;
-    }
-    plan_revocations(&mut plan, &keys, state)?;
-    Ok(plan)
-}
-
-/// Adds a step for each key that the plan does not keep. Revoking a user takes its service accounts along, so they go first.
-fn plan_revocations(plan: &mut Plan, keys: &Declared<'_, Key>, state: &State) -> Result<()> {
-    let mut revoked = Vec::new();
-    for key in state.keys.values() {
-        if !plan.keys.contains_key(&key.name) {
-            revoked.push(key);
-        } else if let Some(user) = &key.parent
-            && !plan.keys.contains_key(user)
-            && let Some((place, _)) = keys.get(key.name.as_str())
-        {
-            return Err(place.error(format!(
-                "--prune would revoke this service account with its user {user}: declare both, or neither"
-            )));
-        }
-    }
-    revoked.sort_by_key(|key| key.parent.is_none());
-    for key in revoked {
-        plan.revoke(&key.name);
-    }
-    Ok(())
 }
 
 fn declared<'a, T>(
@@ -136,7 +121,7 @@ fn declared<'a, T>(
     Ok(all)
 }
 
-/// Adds the steps for tenants and folders. They precede the keys, so that no key can write before its quota exists.
+/// Adds the steps for tenants and folders.
 fn plan_quotas(plan: &mut Plan, files: &[File], state: &State) -> Result<()> {
     let all = declared(files, "quotas", |contents| &contents.quotas)?;
     let prefixes: Vec<&str> = all.keys().copied().collect();
@@ -146,31 +131,36 @@ fn plan_quotas(plan: &mut Plan, files: &[File], state: &State) -> Result<()> {
     Ok(())
 }
 
-fn plan_encryption(plan: &mut Plan, files: &[File], state: &State) -> Result<()> {
-    plan.is_encrypted = state.is_encrypted;
+fn plan_encryption(plan: &mut Plan, files: &[File], state: &State) {
     let first_with = |value| {
         files
             .iter()
             .find(|file| file.contents.encrypt == Some(value))
     };
+
+    plan.is_encrypted = state.is_encrypted;
     if let Some(file) = first_with(true)
         && !plan.is_encrypted
     {
         plan.is_encrypted = true;
-        plan.add(
-            &file.place("encrypt"),
-            "turn on encryption".to_owned(),
+        let title = "turn on encryption".to_owned();
+        let step = Step::new(
+            file.place("encrypt"),
+            Phase::Restrictions,
+            title,
             Action::Encrypt,
-        )?;
+        );
+        plan.steps
+            .push(step.providing([Topic::BucketRestrictions.of("*")]));
     }
+
     if let Some(file) = first_with(false)
         && plan.is_encrypted
     {
-        return Err(file
-            .place("encrypt")
-            .error("encryption cannot be turned off: remove the line"));
+        let why = "encryption cannot be turned off: remove the line";
+        plan.steps
+            .push(Step::conflict(file.place("encrypt"), Phase::Settings, why));
     }
-    Ok(())
 }
 
 fn if_given<T: Default + PartialEq>(settings: T) -> Option<T> {
@@ -212,121 +202,39 @@ fn plan_target(
     request: TargetRequest,
     state: &State,
 ) -> Result<()> {
-    let name = &request.name;
-    if state.targets.contains_key(name) {
-        return plan.add(
+    let name = request.name.clone();
+    let stored = state.targets.get(&name);
+
+    // The users of a bucket can send its events to the targets that are open to it.
+    let was_open = |bucket: &String| stored.is_some_and(|target| target.open_to.contains(bucket));
+    let opened = request.open_to.iter().filter(|bucket| !was_open(bucket));
+    let guards = Vec::from_iter(opened.map(|bucket| Topic::UsersOfBucket.of(bucket)));
+
+    let step = if stored.is_some() {
+        Step::new(
             place,
+            Phase::Settings,
             format!("change the target {name}"),
             Action::Target(request),
-        );
-    }
-    // The node's messages name the flags of `target add`, which are the fields here.
-    let as_fields = |why: String| why.replace("--secret-file", "--secret").replace("--", "");
-    request
-        .check_new()
-        .map_err(|why| place.error(as_fields(why)))?;
-    plan.targets.insert(name.clone(), request.s3.is_some());
+        )
+    } else if let Err(why) = request.check_new() {
+        // The node's messages name the flags of `target add`, which are the fields here.
+        Step::conflict(
+            place,
+            Phase::Settings,
+            why.replace("--secret-file", "--secret").replace("--", ""),
+        )
+    } else {
+        plan.targets.insert(name.clone(), request.s3.is_some());
+        Step::new(
+            place,
+            Phase::Settings,
+            format!("add the target {name}"),
+            Action::Target(request),
+        )
+    };
     plan.add(
         place,
-        format!("add the target {name}"),
-        Action::Target(request),
+        step.needing(guards).providing([Topic::Target.of(&name)]),
     )
-}
-
-fn plan_key(
-    plan: &mut Plan,
-    place: &Place<'_>,
-    name: &str,
-    key: &Key,
-    state: &State,
-) -> Result<()> {
-    let stored = state.keys.get(name);
-    let permissions = Permissions {
-        read: key.read.clone().unwrap_or_default(),
-        write: key.write.clone().unwrap_or_default(),
-        policy: place
-            .text("policy", key.policy.as_ref())?
-            .filter(|text| !text.is_empty()),
-        is_admin: key.admin.unwrap_or(false),
-        is_read_only_admin: key.read_only_admin.unwrap_or(false),
-    };
-    if let Some(text) = &permissions.policy {
-        let place = place.at("policy");
-        let policy = Policy::parse(text, Holder::Key)
-            .map_err(|why| place.error(format!("the policy is not valid: {why}")))?;
-        plan.warnings.extend(
-            policy
-                .warnings()
-                .iter()
-                .map(|warning| format!("{place}: {warning}")),
-        );
-    }
-    let request = KeyRequest {
-        name: name.to_owned(),
-        permissions: Some(permissions),
-        expires_ms: key
-            .expires
-            .as_ref()
-            .map(|text| expiry(&place.at("expires"), text, stored.is_none()))
-            .transpose()?,
-        web_identity: None,
-        pair: credentials(plan, place, name, key)?,
-        is_disabled: key.disabled.filter(|is_disabled| *is_disabled),
-    };
-    request.check().map_err(|why| place.error(why))?;
-    if request.is_disabled.is_none() && stored.is_some_and(|stored| stored.is_disabled()) {
-        plan.warnings.push(format!(
-            "the key {name} stays disabled: `hamster key enable {name}` enables it"
-        ));
-    }
-    let verb = if stored.is_some() { "change" } else { "create" };
-    plan.add(
-        place,
-        format!("{verb} the key {name}"),
-        Action::Key(request),
-    )
-}
-
-/// Parses `expires` into milliseconds since 1970, or 0 for never.
-fn expiry(place: &Place<'_>, text: &str, is_new: bool) -> Result<u64> {
-    // A duration would move the expiry each time that the file is applied.
-    let is_duration = parse_period_ms(text).is_ok();
-    match parse_expiry(text) {
-        Ok(_) if is_duration => {
-            Err(place.error("a duration would end later each time: give a date such as 2030-01-31"))
-        }
-        Ok(time_ms) if is_new && (1..=unix_ms()).contains(&time_ms) => {
-            Err(place.error("it has passed: give a later date"))
-        }
-        Ok(time_ms) => Ok(time_ms),
-        Err(_) => Err(place.error("expected a date such as 2030-01-31, or never")),
-    }
-}
-
-/// Returns the credentials that a key is to have; `None` if it keeps its own.
-fn credentials(plan: &mut Plan, place: &Place<'_>, name: &str, key: &Key) -> Result<Option<Pair>> {
-    let declared_id = place.text("access-key-id", key.access_key_id.as_ref())?;
-    let secret = place.secret(key.secret.as_ref())?;
-    let present_id = plan.keys.get(name);
-    let keeps_id = present_id.is_some_and(|id| declared_id.is_none() || *id == declared_id);
-    let (access_key_id, secret_access_key) = match (declared_id, secret) {
-        (Some(id), Some(secret)) => (id, secret),
-        (_, None) if keeps_id => return Ok(None),
-        _ => {
-            return Err(place
-                .error("new credentials need both access-key-id and secret: add what is missing"));
-        }
-    };
-    let mut others = plan.keys.iter().filter(|(other, _)| *other != name);
-    if let Some((owner, _)) = others.find(|(_, id)| id.as_ref() == Some(&access_key_id)) {
-        return Err(place
-            .at("access-key-id")
-            .error(format!("the key {owner} has this id: choose another")));
-    }
-    plan.keys
-        .insert(name.to_owned(), Some(access_key_id.clone()));
-    Ok(Some(Pair {
-        access_key_id,
-        secret_access_key,
-    }))
 }

@@ -2,15 +2,17 @@
 
 use hamster_node::admin::api::{PrefixQuotaRequest, PrefixReport};
 use hamster_node::error::Result;
+use s3::iam::principal::bucket_and_prefix;
 
 use super::file::{Place, Quota, Size};
 use super::state::State;
-use super::steps::{Action, Plan};
+use super::steps::{Action, Phase, Plan, Step, Topic};
+use super::words;
 
 /// Adds the step that a declared quota needs, if it needs one. `declared` has the prefixes of all files.
 ///
 /// # Errors
-/// The declaration is invalid, or overlaps another prefix.
+/// The declaration is invalid, or overlaps another declared prefix.
 pub fn plan_quota(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -29,38 +31,47 @@ pub fn plan_quota(
         .check()
         .map_err(|error| place.error(error.message))?;
 
-    let existing = state.prefixes.keys().map(String::as_str);
-    let mut others = existing.chain(declared.iter().copied());
-    if let Some(other) = others.find(|other| are_nested(prefix, other)) {
-        return Err(place.error(format!(
-            "it overlaps {other}, and tenants or folders cannot be nested: remove one of them"
-        )));
+    let overlap = |other: &str| {
+        format!("it overlaps {other}, and tenants or folders cannot be nested: remove one of them")
+    };
+    if let Some(other) = declared.iter().find(|other| are_nested(prefix, other)) {
+        return Err(place.error(overlap(other)));
     }
 
     let present = state.prefixes.get(prefix);
     let old = present.cloned().unwrap_or_default();
-    let limits = [
-        ("bytes", old.quota_bytes, request.bytes),
-        ("objects", old.quota_objects, request.objects),
-        ("buckets", old.quota_buckets, request.buckets),
-        ("history", old.quota_history_bytes, request.history_bytes),
+    let phrases = [
+        words::byte_limit("the limit of bytes", old.quota_bytes, request.bytes),
+        words::count_limit("the limit of objects", old.quota_objects, request.objects),
+        words::count_limit("the limit of buckets", old.quota_buckets, request.buckets),
+        words::byte_limit(
+            "the limit of history",
+            old.quota_history_bytes,
+            request.history_bytes,
+        ),
     ];
-    let mut differences = Vec::new();
-    for (field, old, new) in limits {
-        let old = old.unwrap_or(0);
-        if let Some(new) = new
-            && new != old
-        {
-            differences.push(format!("{field} {old} -> {new}"));
-        }
-    }
-
-    let summary = match (differences.is_empty(), present) {
+    let phrases = Vec::from_iter(phrases.into_iter().flatten());
+    let title = match (phrases.is_empty(), present) {
         (true, Some(_)) => return Ok(()),
         (true, None) => format!("track the usage of {prefix}"),
-        (false, _) => format!("change the quota of {prefix}: {}", differences.join(", ")),
+        (false, _) => format!("change the quota of {prefix}"),
     };
-    plan.add(place, summary, Action::PrefixQuota(request))
+
+    let action = match state
+        .prefixes
+        .keys()
+        .find(|other| are_nested(prefix, other))
+    {
+        Some(other) => Action::Conflict(overlap(other)),
+        None => Action::PrefixQuota(request),
+    };
+    // No key may begin to write there before the quota exists.
+    let (buckets, _) = bucket_and_prefix(prefix);
+    let step = Step::new(place, Phase::Restrictions, title, action).showing(phrases);
+    plan.add(
+        place,
+        step.providing([Topic::BucketRestrictions.of(buckets)]),
+    )
 }
 
 /// Returns the declaration of a quota.

@@ -6,8 +6,9 @@ use hamster_node::admin::api::{
     BucketReport, BucketRequest, Empty, GetStatus, KeyReport, ListTargets, PrefixReport,
     ShowBucket, StatusRequest, TargetReport, Tune, TuneRequest, UsageReport,
 };
-use hamster_node::error::Result;
+use hamster_node::error::{Error, Result};
 
+use super::file::File;
 use crate::cli::access::{key, quota};
 use crate::cli::remote::Remote;
 
@@ -19,6 +20,8 @@ pub struct State {
     pub default_history_s: u64,
     /// Only the buckets that were asked for.
     pub buckets: BTreeMap<String, BucketReport>,
+    /// The buckets that were asked for, but could not be read, as when they were being deleted.
+    pub unreadable_buckets: BTreeMap<String, Error>,
     /// Also has the quotas of names without a bucket.
     pub usage: BTreeMap<String, UsageReport>,
     /// The tenants and folders that are tracked.
@@ -28,14 +31,28 @@ pub struct State {
 }
 
 impl State {
+    /// Reads the state with the buckets that the files declare.
+    pub fn for_files(remote: &Remote, files: &[File]) -> Result<State> {
+        State::read(remote, |name| {
+            files
+                .iter()
+                .any(|file| file.contents.buckets.contains_key(name))
+        })
+    }
+
     /// Asks a node, which needs a quorum. `is_wanted` selects the buckets, each of which takes one call.
     pub fn read(remote: &Remote, is_wanted: impl Fn(&str) -> bool) -> Result<State> {
         let mut state = State::default();
         for usage in quota::all_usage(remote)?.buckets {
             let name = usage.bucket.clone();
             if !usage.is_absent && is_wanted(&name) {
-                let bucket = remote.call::<ShowBucket>(&BucketRequest { name: name.clone() })?;
-                state.buckets.insert(name.clone(), bucket);
+                match remote.call::<ShowBucket>(&BucketRequest { name: name.clone() }) {
+                    Ok(bucket) => drop(state.buckets.insert(name.clone(), bucket)),
+                    Err(error @ Error::Failed(_)) => {
+                        drop(state.unreadable_buckets.insert(name.clone(), error))
+                    }
+                    Err(error) => return Err(error),
+                }
             }
             state.usage.insert(name, usage);
         }

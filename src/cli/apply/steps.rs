@@ -1,25 +1,110 @@
-//! The steps that bring a cluster to the declared state. Each is one admin operation, which commits at most one
-//! command.
+//! The steps that bring a cluster to the declared state, and the rules by which they run. Each step is one admin
+//! operation.
+//!
+//! The steps run [`Phase`] by phase, so that rights are taken away before others are given. A step that restricts
+//! something *provides* a [`Guard`], and a step that is safe only after that restriction *needs* it. A step that fails
+//! holds back the later steps that need its guards, and no others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hamster_node::admin::api::{
-    ChangeBucket, ChangeEncryption, ChangeHistory, ChangePrefixQuota, ChangeQuota, CreateBucket,
-    DeclaredKey, DeclaredTarget, EncryptionRequest, HistoryRequest, KeyName, KeyRequest, NewBucket,
-    Pair, PrefixQuotaRequest, QuotaRequest, ReconcileKey, ReconcileTarget, RevokeKey,
-    SettingRequest, TargetRequest,
+    HistoryRequest, KeyRequest, NewBucket, PrefixQuotaRequest, QuotaRequest, SettingRequest,
+    TargetRequest,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
-use hamster_node::text;
 use prost::Message;
 
 use super::file::Place;
-use super::state::State;
-use crate::cli::remote::Remote;
 
 /// The largest request of a step, bytes. The rest of a call is left for its framing.
 const REQUEST_BYTES_MAX: usize = CALL_BYTES_MAX - 1024;
+/// The number of differences that a line shows, and its length in characters. A tenant may have written the old
+/// settings.
+const PHRASES_MAX: usize = 20;
+const LINE_CHARS_MAX: usize = 4000;
+
+/// When a step runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// Replaces secrets, and disables and revokes keys.
+    Secrets,
+    /// Takes rights from keys.
+    KeyRestrictions,
+    /// Creates and protects buckets, and takes away rights that they give.
+    Restrictions,
+    /// Replaces a setting of a bucket by one that both takes and gives.
+    Exchanges,
+    /// Changes targets, and the settings that give no right.
+    Settings,
+    /// Opens buckets, and removes their protections.
+    BucketGrants,
+    /// Gives rights to keys, and creates keys.
+    KeyGrants,
+}
+
+impl Phase {
+    /// Whether the phase locks out someone who has stolen a key. It depends on nothing that the thief can change.
+    pub fn locks_out(self) -> bool {
+        self <= Phase::KeyRestrictions
+    }
+}
+
+/// What a [`Guard`] is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// The bucket exists.
+    Bucket,
+    /// The bucket has all of its declared restrictions.
+    BucketRestrictions,
+    /// The bucket has its declared policy.
+    Policy,
+    /// The bucket keeps what is deleted from it.
+    Retention,
+    /// The key has its declared secret and restrictions.
+    KeyRestrictions,
+    /// So do all keys that may use the bucket.
+    UsersOfBucket,
+    /// The target is as declared.
+    Target,
+}
+
+/// A condition on which later steps rely.
+#[derive(Clone, Debug)]
+pub struct Guard {
+    topic: Topic,
+    /// The names that it concerns. As in a policy, `*`, `?` and `$` begin a part that varies.
+    pattern: String,
+}
+
+impl Topic {
+    /// Returns the guard for the names that match a pattern.
+    pub fn of(self, pattern: &str) -> Guard {
+        Guard {
+            topic: self,
+            pattern: pattern.to_owned(),
+        }
+    }
+}
+
+impl Guard {
+    /// Whether both guards may concern the same thing.
+    pub fn overlaps(&self, other: &Guard) -> bool {
+        fn fixed_start(pattern: &str) -> (&str, bool) {
+            match pattern.split_once(['*', '?', '$']) {
+                Some((start, _)) => (start, true),
+                None => (pattern, false),
+            }
+        }
+
+        let (start, varies) = fixed_start(&self.pattern);
+        let (other_start, other_varies) = fixed_start(&other.pattern);
+        self.topic == other.topic
+            && (start == other_start
+                || (varies && other_start.starts_with(start))
+                || (other_varies && start.starts_with(other_start)))
+    }
+}
 
 /// What a step does.
 pub enum Action {
@@ -30,30 +115,159 @@ pub enum Action {
     Quota(QuotaRequest),
     PrefixQuota(PrefixQuotaRequest),
     History(HistoryRequest),
+    /// Changes a key in a way that the summary describes.
     Key(KeyRequest),
+    /// Gives a key these credentials. Only the node can tell whether they differ.
+    Credentials(KeyRequest),
+    /// Fails for this reason unless the key has these credentials already.
+    CheckCredentials(KeyRequest, String),
     Revoke(String),
+    /// Fails for this reason: the cluster's state does not allow what the file declares.
+    Conflict(String),
 }
 
 /// A change, and the place that asks for it.
 pub struct Step {
     /// Begins its errors.
     place: String,
-    /// One line for the operator, without a secret.
-    pub summary: String,
+    pub phase: Phase,
+    /// Such as "change the key app".
+    title: String,
+    /// The differences, without a secret.
+    phrases: Vec<String>,
     pub action: Action,
+    /// Whether a dry run cannot have the node check it, because it relies on earlier steps.
+    pub relies_on_earlier_steps: bool,
+    pub provides: Vec<Guard>,
+    needs: Vec<Guard>,
+    /// The part of the change that only restricts. It runs if the whole change cannot.
+    pub fallback: Option<Box<Step>>,
 }
 
-/// The steps, in the order in which they must run, and what else their planning has found.
+impl Step {
+    /// Creates a step that neither provides nor needs a guard.
+    pub fn new(place: impl ToString, phase: Phase, title: String, action: Action) -> Step {
+        Step {
+            place: place.to_string(),
+            phase,
+            title,
+            phrases: Vec::new(),
+            action,
+            relies_on_earlier_steps: false,
+            provides: Vec::new(),
+            needs: Vec::new(),
+            fallback: None,
+        }
+    }
+
+    /// Creates a step that fails for this reason.
+    pub fn conflict(place: impl ToString, phase: Phase, why: impl ToString) -> Step {
+        Step::new(
+            place,
+            phase,
+            String::new(),
+            Action::Conflict(why.to_string()),
+        )
+    }
+
+    /// Adds the differences that the step's line shows.
+    pub fn showing(mut self, phrases: impl IntoIterator<Item = String>) -> Step {
+        self.phrases.extend(phrases);
+        self
+    }
+
+    /// Adds guards that hold only if this step succeeds.
+    pub fn providing(mut self, guards: impl IntoIterator<Item = Guard>) -> Step {
+        self.provides.extend(guards);
+        self
+    }
+
+    /// Adds guards without which this step must not run.
+    pub fn needing(mut self, guards: impl IntoIterator<Item = Guard>) -> Step {
+        self.needs.extend(guards);
+        self
+    }
+
+    /// Returns one line for the operator, with further differences that the node has found.
+    fn summary(&self, found: &[String]) -> String {
+        let phrases = Vec::from_iter(self.phrases.iter().chain(found));
+        let mut line = self.title.clone();
+        for (index, phrase) in phrases.iter().take(PHRASES_MAX).enumerate() {
+            line.push_str(if index == 0 { ": " } else { "; " });
+            line.push_str(phrase);
+        }
+        if phrases.len() > PHRASES_MAX {
+            line.push_str(&format!("; and {} more", phrases.len() - PHRASES_MAX));
+        }
+
+        let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+        let mut shown: String = line.chars().take(LINE_CHARS_MAX).map(printable).collect();
+        if line.chars().count() > LINE_CHARS_MAX {
+            shown.push_str("...");
+        }
+        shown
+    }
+
+    /// Adds the place to an error. Its exit code still tells whether the node could be asked.
+    fn failed(&self, error: &Error) -> Error {
+        let message = format!("{}: {error}", self.place);
+        match error {
+            Error::Refused(_) => Error::refused(message),
+            _ => Error::failed(message),
+        }
+    }
+}
+
+/// The result of an attempt at a step.
+pub enum Outcome {
+    /// The cluster was as declared already.
+    Unchanged,
+    /// The change was made. The phrases are the differences that only the node knew.
+    Changed(Vec<String>),
+    Failed(Error),
+}
+
+/// Carries out steps.
+pub trait Executor {
+    /// Attempts a step.
+    ///
+    /// # Errors
+    /// No further step could succeed either.
+    fn attempt(&mut self, step: &Step) -> Result<Outcome>;
+
+    /// Tells the operator of a change that was made.
+    ///
+    /// # Errors
+    /// The line cannot be written.
+    fn announce(&mut self, summary: &str) -> Result<()>;
+}
+
+/// What has become of the steps.
+#[derive(Default)]
+pub struct Report {
+    /// A line for each change that was made.
+    pub changes: Vec<String>,
+    /// The steps that have failed or were held back, each with its place and its cause.
+    pub skipped: Vec<(Phase, Error)>,
+}
+
+/// The steps, and what else their planning has found.
 #[derive(Default)]
 pub struct Plan {
+    /// Within a phase, the steps run in this order.
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
     /// Whether the cluster will encrypt.
     pub is_encrypted: bool,
     /// Every target that will exist, with whether it is an S3 server.
     pub targets: BTreeMap<String, bool>,
-    /// Every key that will exist, with its access key id.
-    pub keys: BTreeMap<String, Option<String>>,
+    /// The name of every key that will exist.
+    pub keys: BTreeSet<String>,
+    /// The declared buckets that may admit, before or after the plan, a key without permissions. Each has the key's
+    /// name, or `None` for all keys.
+    pub guests: BTreeSet<(String, Option<String>)>,
+    /// The new keys that take over the access key id of a key which the plan revokes.
+    pub renamed_keys: Vec<String>,
 }
 
 impl Plan {
@@ -61,149 +275,100 @@ impl Plan {
     ///
     /// # Errors
     /// Its request is too large to be sent.
-    pub fn add(&mut self, place: &Place<'_>, summary: String, action: Action) -> Result<()> {
-        let bytes = match &action {
+    pub fn add(&mut self, place: &Place<'_>, step: Step) -> Result<()> {
+        let bytes = match &step.action {
             Action::Target(request) => request.encoded_len(),
             Action::Setting(request) => request.encoded_len(),
             Action::Key(request) => request.encoded_len(),
-            Action::Encrypt
-            | Action::CreateBucket(_)
-            | Action::Quota(_)
-            | Action::PrefixQuota(_)
-            | Action::History(_)
-            | Action::Revoke(_) => 0,
+            _ => 0,
         };
         if bytes > REQUEST_BYTES_MAX {
             return Err(place.error(format!(
                 "it takes {bytes} bytes, and the limit is {REQUEST_BYTES_MAX}: shorten it"
             )));
         }
-        self.steps.push(Step {
-            place: place.to_string(),
-            summary,
-            action,
-        });
+
+        self.steps.push(step);
         Ok(())
     }
 
-    /// Adds the step that revokes a key.
-    pub fn revoke(&mut self, name: &str) {
-        self.steps.push(Step {
-            place: "--prune".to_owned(),
-            summary: format!("revoke the key {name}"),
-            action: Action::Revoke(name.to_owned()),
-        });
+    /// Returns the first step that is known to fail, as an error.
+    pub fn first_conflict(&self) -> Option<Error> {
+        self.steps.iter().find_map(|step| match &step.action {
+            Action::Conflict(why) => Some(step.failed(&Error::failed(why))),
+            _ => None,
+        })
     }
 
-    /// Returns the credentials that the steps set, with the name of each key.
-    pub fn credentials(&self) -> Vec<(String, Pair)> {
-        let mut credentials = Vec::new();
-        for step in &self.steps {
-            if let Action::Key(request) = &step.action
-                && let Some(pair) = &request.pair
-            {
-                credentials.push((request.name.clone(), pair.clone()));
-            }
-        }
-        credentials
-    }
+    /// Runs the steps of the selected phases.
+    ///
+    /// # Errors
+    /// The executor has given up.
+    pub fn run(
+        &self,
+        is_selected: impl Fn(Phase) -> bool,
+        executor: &mut impl Executor,
+    ) -> Result<Report> {
+        let mut steps = Vec::from_iter(self.steps.iter().filter(|step| is_selected(step.phase)));
+        steps.sort_by_key(|step| step.phase);
 
-    /// Has the node check the steps, without changing anything. Drops those of keys and targets that are as declared.
-    pub fn preview(&mut self, remote: &Remote, state: &State) -> Result<()> {
-        for mut step in std::mem::take(&mut self.steps) {
-            let differences = match &step.action {
-                Action::Target(target) => remote
-                    .call::<ReconcileTarget>(&DeclaredTarget {
-                        target: target.clone(),
-                        dry_run: true,
-                    })
-                    .map(Some),
-                Action::Key(key) => remote
-                    .call::<ReconcileKey>(&DeclaredKey {
-                        key: key.clone(),
-                        dry_run: true,
-                    })
-                    .map(Some),
-                Action::Setting(request) if state.buckets.contains_key(&request.bucket) => {
-                    let request = SettingRequest {
-                        dry_run: true,
-                        ..request.clone()
-                    };
-                    remote.call::<ChangeBucket>(&request).map(|_| None)
+        let mut report = Report::default();
+        // Each guard that does not hold, with the place of the failure that is its first cause.
+        let mut broken: Vec<(&Guard, &str)> = Vec::new();
+        for step in steps {
+            let is_needed = |guard: &Guard| step.needs.iter().any(|need| need.overlaps(guard));
+            let obstacle = broken
+                .iter()
+                .find(|(guard, _)| is_needed(guard))
+                .map(|(_, place)| *place);
+            let is_done = match obstacle {
+                Some(cause) if !matches!(step.action, Action::Conflict(_)) => {
+                    let why = format!("held back until {cause} is applied ({})", step.summary(&[]));
+                    report
+                        .skipped
+                        .push((step.phase, step.failed(&Error::failed(why))));
+                    false
                 }
-                Action::History(request) if remote.connection.endpoint.is_some() => {
-                    refuse_higher_limit(request, state).map(|()| None)
-                }
-                _ => Ok(None),
+                _ => report.attempt(step, executor)?,
             };
-            if let Some(differences) = differences.map_err(|error| step.failed(error))? {
-                if differences.fields.is_empty() {
-                    continue;
-                }
-                step.summary = format!("{}: {}", step.summary, differences.fields.join(", "));
+            if is_done {
+                continue;
             }
-            self.steps.push(step);
+
+            let cause = obstacle.unwrap_or(&step.place);
+            broken.extend(step.provides.iter().map(|guard| (guard, cause)));
+            if let Some(fallback) = &step.fallback {
+                report.attempt(fallback, executor)?;
+            }
         }
-        Ok(())
+        Ok(report)
     }
 }
 
-/// Fails if a request would raise the limit of a history. The node refuses that too, but only after the earlier steps have run.
-fn refuse_higher_limit(request: &HistoryRequest, state: &State) -> Result<()> {
-    let usage = state.usage.get(&request.bucket);
-    let old_bytes = usage.and_then(|usage| usage.history_limit_bytes);
-    let (Some(old_bytes), Some(new_bytes)) = (old_bytes, request.limit_bytes) else {
-        return Ok(());
-    };
-    if (1..=old_bytes).contains(&new_bytes) {
-        return Ok(());
+impl Report {
+    /// Whether a step of the selected phases has failed because the node could not carry it out at the time.
+    pub fn may_succeed_later(&self, is_selected: impl Fn(Phase) -> bool) -> bool {
+        let mut skipped = self.skipped.iter();
+        skipped.any(|(phase, error)| is_selected(*phase) && matches!(error, Error::Refused(_)))
     }
 
-    Err(Error::failed(format!(
-        "cannot raise or remove the history-limit of {} with an S3 credential, because a thief could \
-         then fill the cluster. Nothing was changed: apply the file on a node's machine, with \
-         --data-dir instead of --endpoint",
-        text::bytes(old_bytes)
-    )))
-}
-
-impl Step {
-    /// Makes the change.
-    pub fn run(&self, remote: &Remote) -> Result<()> {
-        let result = match &self.action {
-            Action::Encrypt => remote
-                .call::<ChangeEncryption>(&EncryptionRequest { rotate: false })
-                .map(drop),
-            Action::Target(target) => remote
-                .call::<ReconcileTarget>(&DeclaredTarget {
-                    target: target.clone(),
-                    dry_run: false,
-                })
-                .map(drop),
-            Action::CreateBucket(request) => remote.call::<CreateBucket>(request).map(drop),
-            Action::Setting(request) => remote.call::<ChangeBucket>(request).map(drop),
-            Action::Quota(request) => remote.call::<ChangeQuota>(request).map(drop),
-            Action::PrefixQuota(request) => remote.call::<ChangePrefixQuota>(request).map(drop),
-            Action::History(request) => remote.call::<ChangeHistory>(request).map(drop),
-            Action::Key(key) => remote
-                .call::<ReconcileKey>(&DeclaredKey {
-                    key: key.clone(),
-                    dry_run: false,
-                })
-                .map(drop),
-            Action::Revoke(name) => remote
-                .call::<RevokeKey>(&KeyName { name: name.clone() })
-                .map(drop),
-        };
-        result.map_err(|error| self.failed(error))
-    }
-
-    /// Adds the place to an error. Its exit code still tells whether the node could be asked.
-    fn failed(&self, error: Error) -> Error {
-        let message = format!("{}: {error}", self.place);
-        match error {
-            Error::Refused(_) => Error::refused(message),
-            _ => Error::failed(message),
+    /// Attempts a step and records its outcome. Returns whether it has succeeded.
+    fn attempt(&mut self, step: &Step, executor: &mut impl Executor) -> Result<bool> {
+        match executor
+            .attempt(step)
+            .map_err(|error| step.failed(&error))?
+        {
+            Outcome::Unchanged => {}
+            Outcome::Changed(found) => {
+                let summary = step.summary(&found);
+                executor.announce(&summary)?;
+                self.changes.push(summary);
+            }
+            Outcome::Failed(error) => {
+                self.skipped.push((step.phase, step.failed(&error)));
+                return Ok(false);
+            }
         }
+        Ok(true)
     }
 }

@@ -55,9 +55,9 @@ HAMSTER_SECRET_ACCESS_KEY.",
         name: "apply",
         summary: "Set up buckets, keys and targets from a file",
         description: "\
-Checks the whole file, and then changes only what differs. What the file does not mention stays as
-it is. It never deletes a bucket or enables a key. If it is interrupted, run it again. The file is
-TOML:
+Checks the whole file, and then changes only what differs: new secrets and restrictions first, and
+grants last. What the file does not mention stays as it is. It never deletes a bucket or enables a
+key. If it is interrupted, run it again. The file is TOML:
 
   [buckets.photos]
   versioning = true
@@ -67,7 +67,8 @@ TOML:
   secret = { env = \"GALLERY_SECRET\" }
   read = [\"photos\"]
 
-A key that you have revoked is created again unless you remove it from the file.",
+A change that conflicts with the cluster is skipped, with the grants that rely on it. The others are
+made, and the command fails. Credentials that were revoked or replaced come back only with --revive.",
         examples: &[
             "hamster apply hamster.toml --dry-run",
             "hamster apply hamster.toml --endpoint https://node-1.example.com:9001",

@@ -83,7 +83,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                         bucket: name.clone(),
                         setting: setting.name().to_owned(),
                         document,
-                        dry_run: false,
+                        ..SettingRequest::default()
                     })?;
                 }
             }

@@ -1,8 +1,11 @@
 //! Describes how a stored key or target differs from a declared one.
 
+use std::fmt::Display;
+
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::json;
+
+use crate::text;
 
 /// The response of the operations that reconcile a record. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
@@ -14,11 +17,13 @@ pub struct Differences {
 
 impl Differences {
     /// Adds a field with its values, if they differ.
-    pub(super) fn show<T: PartialEq + Serialize>(&mut self, field: &str, old: &T, new: &T) {
-        if old != new {
-            self.fields
-                .push(format!("{field} {} -> {}", json!(old), json!(new)));
-        }
+    pub(super) fn show<T: PartialEq + Display>(
+        &mut self,
+        field: &str,
+        old: Option<T>,
+        new: Option<T>,
+    ) {
+        self.fields.extend(text::change(field, old, new));
     }
 
     /// Adds a field without its values, if they differ.

@@ -6,7 +6,7 @@ pub mod credentials;
 pub mod master_keys;
 pub mod memory;
 pub mod sso;
-mod stretch;
+pub(crate) mod stretch;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

@@ -11,7 +11,7 @@ pub struct Cost {
     pub passes: u32,
 }
 
-/// Derives a key. This blocks, so call it before the cores start. Fails if the salt is shorter than 8 bytes.
+/// Derives a key. This blocks, so never call it on a core. Fails if the salt is shorter than 8 bytes.
 pub fn stretch(
     secret: &[u8],
     salt: &[u8],

@@ -12,7 +12,7 @@
 //! | `replaced/`      | the log and store before a resynchronisation or recovery| `recovery::replaced`           |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/drives/health/`        |
 //! | `reserve`        | space that a start frees on a full disk                 | [`reserve`]                    |
-//! | `applied-keys`   | digests of the credentials that `apply` has set         | `src/cli/apply/at_start.rs`    |
+//! | `applied-keys`   | digests of the credentials that 0.4's `apply` has set   | `src/cli/apply/at_start.rs`    |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
 //! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `reserve`, the founding marker and

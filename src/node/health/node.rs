@@ -198,6 +198,8 @@ pub enum Warning {
     },
     /// A `--drive` or `--replaces-drive` flag is ignored, for the reason that this sentence gives.
     IgnoredDriveFlag(String),
+    /// The start has skipped this number of the changes that the files of `--apply` ask for.
+    SkippedChanges(u64),
     /// The node uses a slower way of doing I/O.
     Fallback {
         /// The slower mechanism.
@@ -228,6 +230,7 @@ impl Warning {
             | Warning::ZoneDiffers { .. }
             | Warning::DataDirFull
             | Warning::LogFull
+            | Warning::SkippedChanges(_)
             | Warning::IgnoredDriveFlag(_) => CheckKind::NodeWarning,
         };
         Check::new(kind, self.problem(), self.next_step())
@@ -281,6 +284,12 @@ impl Warning {
                 )
             }
             Warning::IgnoredDriveFlag(reason) => reason.clone(),
+            Warning::SkippedChanges(count) => {
+                format!(
+                    "the start has skipped {} of --apply",
+                    crate::text::counted(*count, "change")
+                )
+            }
             Warning::Fallback { fallback, .. } => fallback.effect().to_owned(),
         }
     }
@@ -305,6 +314,9 @@ impl Warning {
                  memory; or add nodes, or delete objects"
             }
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
+            Warning::SkippedChanges(_) => {
+                "resolve the conflicts that the node's log lists as `not applied`, and restart the node"
+            }
             Warning::Fallback { advice, .. } => advice,
         }
     }

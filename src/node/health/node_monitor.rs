@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use engine::crypto::KeyRing;
@@ -62,6 +62,8 @@ pub struct NodeSetup {
     pub registry: Arc<StatsRegistry>,
     /// Set while the cluster's root credential is not among `root_keys`.
     pub has_wrong_credential: Arc<AtomicBool>,
+    /// The number of changes of `--apply` that the start has skipped.
+    pub skipped_changes: Arc<OnceLock<u64>>,
 }
 
 /// Checks this node's health.
@@ -308,6 +310,8 @@ impl NodeMonitor {
         for flag in self.setup.drive_source.notes().skipped {
             warnings.push(Warning::IgnoredDriveFlag(flag.to_string()));
         }
+        let skipped_changes = self.setup.skipped_changes.get().copied();
+        warnings.extend(skipped_changes.map(Warning::SkippedChanges));
         for (fallback, advice) in Fallback::all_enabled() {
             warnings.push(Warning::Fallback { fallback, advice });
         }

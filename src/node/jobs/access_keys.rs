@@ -67,6 +67,7 @@ async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::
             name: old.name.clone(),
             old: Some(old.clone()),
             new: Some(new),
+            revoked: Vec::new(),
         };
         metadata
             .commit(CommandKind::ChangeKey(Box::new(change)))

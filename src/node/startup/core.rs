@@ -450,6 +450,7 @@ fn replica_check(plan: &Plan, metadata: &Metadata) -> ReplicaCheck {
 /// Gathers what the node monitor needs to know about this node.
 fn monitor_setup(shared: &NodeContext) -> NodeSetup {
     let plan = &shared.plan;
+    let set_up = plan.launch.set_up.as_ref();
     NodeSetup {
         serves_s3: plan.ports.credentials.is_some(),
         root_keys: plan.ports.root_keys(),
@@ -461,6 +462,9 @@ fn monitor_setup(shared: &NodeContext) -> NodeSetup {
         health: plan.telemetry.health.clone(),
         registry: plan.telemetry.registry.clone(),
         has_wrong_credential: shared.has_wrong_credential.clone(),
+        skipped_changes: set_up
+            .map(|set_up| set_up.skipped_changes.clone())
+            .unwrap_or_default(),
     }
 }
 

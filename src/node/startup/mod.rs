@@ -163,8 +163,10 @@ pub struct Launch {
 pub struct SetUp {
     /// The node opens it once it can commit.
     pub may_begin: Latch,
-    /// The thread opens it once it has succeeded. If it fails, it ends the process.
+    /// The thread opens it once the node may serve. Otherwise it ends the process.
     pub done: Latch,
+    /// The thread sets it to the number of changes that it could not make, if there are any.
+    pub skipped_changes: Arc<std::sync::OnceLock<u64>>,
 }
 
 impl Launch {

@@ -206,7 +206,7 @@ def test_a_file_declares_the_quotas_of_tenants_and_folders(lab, tmp_path):
     node, path = lab.add(), tmp_path / "teams.toml"
     path.write_text('[quotas."alice-*"]\nbytes = "1GiB"\nbuckets = 3\n\n[quotas."home/bob/"]\n')
     said = node.does("apply", path)
-    assert "buckets 0 -> 3" in said and "track the usage of home/bob/" in said
+    assert "set the limit of buckets to 3" in said and "track the usage of home/bob/" in said
     assert node.report("quota", "alice-*")["quota_bytes"] == 1 << 30
     assert "nothing differs" in node.does("apply", path)
 
@@ -215,7 +215,7 @@ def test_a_file_declares_the_quotas_of_tenants_and_folders(lab, tmp_path):
     assert "nothing differs" in node.does("apply", path)
 
     for mistake, advice in [('"a*"', "overlaps alice-*"), ('"home/carol"', "final slash")]:
-        path.write_text(f'[quotas."0-*"]\n[quotas.{mistake}]\n')
+        path.write_text(f'[quotas."alice-*"]\n[quotas."0-*"]\n[quotas.{mistake}]\n')
         assert advice in node.run_command("apply", path)[1]
     assert len(node.report("quota")["prefixes"]) == 2
 

@@ -1,12 +1,13 @@
 """`hamster apply`, `hamster bucket` and `quickstart --apply`."""
 
+import hashlib
 import json
 import subprocess
 
 import pytest
 
 from support.cleanup import add_cleanup
-from support.clients.access import caller, fetch, new_key, outcome, policy, statement
+from support.clients.access import ACCOUNT, caller, fetch, new_key, outcome, policy, session, statement
 from support.clients.admin import remote
 from support.nodes.lab import BUCKET, USER_NAME, until
 from support.nodes.server import binary, temp_dir
@@ -104,7 +105,19 @@ def test_a_file_is_applied_once_and_exported_without_secrets(lab):
     )
     path = save(FILE, **{"photos.json": deny, "token": "hidden-token\n"})
     said = node.does("apply", path, "--dry-run")
-    assert "create the bucket photos" in said and "quota-objects 0 -> 100" in said and "would make" in said
+    assert "create the bucket photos" in said and "would make" in said
+    for words in (
+        "set the quota of bytes to 5GiB",
+        "turn on Object Lock; set the default retention to 30 days in GOVERNANCE mode",
+        "add the lifecycle rule rule-2 for all objects that aborts their unfinished uploads after 2 days",
+        "add the CORS rule that allows GET from https://a.example and https://b.example",
+        "deny the key app s3:DeleteObject on photos/*",
+        "allow anyone s3:GetObject on site/*",
+        "create the key app with the access key id app: allow reading photos/in/; allow writing photos",
+        "set the topic to events",
+    ):
+        assert words in said, said
+    assert not [sign for sign in (" null", "->", "{", "[", '"') if sign in said], said
     assert [bucket["bucket"] for bucket in node.report("bucket", "list")["buckets"]] == [BUCKET]
 
     said += node.does("apply", path)
@@ -135,9 +148,9 @@ def test_a_file_is_applied_once_and_exported_without_secrets(lab):
     node.extra_env["APP_SECRET"] = "hidden-second"
     (path.parent / "token").write_text("hidden-again")
     assert node.report("apply", path)["changes"] == [
+        "change the key app: new secret",
         "change the target far: new secret",
         "change the target hook: new secret",
-        "change the key app: new secret",
     ]
     results = [lists(node, secret, "photos", Prefix="in/") for secret in ("hidden-first", "hidden-second")]
     assert results == ["SignatureDoesNotMatch", "ok"]
@@ -160,32 +173,44 @@ BAD_FILES = [
     ('[buckets.b12]\npolicy = "{}"', 2, "policy is not valid"),
     ('[buckets.b12]\n\n[[buckets.b12.lifecycle.Rule]]\nStatus = "Enabled"', 3, "needs a Filter"),
     ("[buckets.b12]\ncors.CORSRules = 1", 2, "an element is unknown"),
+    ('[keys.app]\naccess-key-id = "app"\nsecret = "hidden-secret"', 3, "does not belong"),
+    ('[keys.app]\naccess-key-id = "app"\nsecret = { file = "absent" }', 3, "absent"),
+    ('[keys.app]\naccess-key-id = "app"\nsecret = { env = "hidden" }', 3, "unset"),
+    (KEY.replace("keys.app", "keys.root"), 1, "not a valid key name"),
+    (KEY + KEY.replace("keys.app", "keys.twin"), 6, "has this id"),
+    (KEY + 'expires = "90d"', 5, "give a date"),
+]  # fmt: skip
+CONFLICTS = [
     ('[buckets.b12]\nnotification.QueueConfiguration = { Queue = "arn:aws:sqs:::x", Event = "s3:ObjectCreated:*" }', 2, "[targets.x]"),
     ("[buckets.b12]\nencryption = true", 2, "does not encrypt"),
     ("[buckets.locked]\nobject-lock = false", 2, "cannot be turned off"),
     ("[buckets.locked]\nversioning = false", 2, "needs versioning"),
     ("[buckets.locked]\npublic = true", 2, "public access block"),
-    ('[keys.app]\naccess-key-id = "app"\nsecret = "hidden-secret"', 3, "does not belong"),
-    ('[keys.app]\naccess-key-id = "app"\nsecret = { file = "absent" }', 3, "absent"),
-    ('[keys.app]\naccess-key-id = "app"\nsecret = { env = "hidden" }', 3, "unset"),
     ('[keys.app]\nread = ["*"]', 1, "both access-key-id and secret"),
-    (KEY.replace("keys.app", "keys.root"), 1, "not a valid key name"),
-    (KEY + KEY.replace("keys.app", "keys.twin"), 6, "has this id"),
-    (KEY + 'expires = "90d"', 5, "give a date"),
     ('[targets.hook]\nwebhook = "ftp://hidden"', 1, "http or https"),
 ]  # fmt: skip
 
 
 def test_a_bad_file_gets_its_line_and_changes_nothing(lab):
     node = lab.add(extra_env={"APP_SECRET": "hidden-secret"})
-    node.does("bucket", "create", "locked", "--object-lock")
-    node.boto3().put_public_access_block(Bucket="locked", PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
     before = node.does("apply", "--export")
     for text, line, reason in BAD_FILES:
         said = node.refuses("apply", save(f"[buckets.a-good-one]\n{text}\n"))
         assert f"hamster.toml:{line + 1}: " in said and reason in said and "hidden" not in said, (text, said)
     assert "declares none" in node.refuses("apply", "--prune", save(""))
     assert node.does("apply", "--export") == before
+
+
+def test_a_conflict_gets_its_line_and_does_not_skip_the_rest(lab):
+    node = lab.add()
+    node.does("bucket", "create", "locked", "--object-lock")
+    node.boto3().put_public_access_block(Bucket="locked", PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
+    for number, (text, line, reason) in enumerate(CONFLICTS):
+        path = save(f"[buckets.other-{number}]\n{text}\n")
+        for flags in (["--dry-run"], []):
+            said = node.refuses("apply", path, *flags)
+            assert f"hamster.toml:{line + 1}: " in said and reason in said and "hidden" not in said, (text, said)
+        node.does("bucket", "show", f"other-{number}")
 
 
 def test_a_run_that_is_killed_is_completed_by_the_next(lab):
@@ -206,8 +231,11 @@ def test_keys_are_revoked_only_by_prune_and_are_never_enabled(lab):
     assert remote(admin, "apply", path)[0] == 0
     node.does("key", "disable", "app")
     assert "stays disabled" in node.does("apply", path) and lists(node, "the-secret") != "ok"
+    assert "correct its name" in node.refuses("apply", save("[keys.ap]"), "--prune")
+    assert len(node.report("key", "list")["keys"]) == 3
     code, said = remote(admin, "apply", path, "--prune")
-    assert code == 1 and "its own credentials" in said and len(node.report("key", "list")["keys"]) == 3
+    assert code == 1 and "its own credentials" in said
+    assert {key["name"] for key in node.report("key", "list")["keys"]} == {"app", admin.key_name}
     node.does("apply", path, "--prune")
     assert [key["name"] for key in node.report("key", "list")["keys"]] == ["app"]
 
@@ -235,7 +263,8 @@ def test_buckets_are_managed_without_credentials_and_a_policy_binds_an_admin_key
     assert "exists" in remote(admin, "bucket", "create", "photos")[1]
     assert remote(admin, "bucket", "delete", "photos")[0] == 0
     assert [bucket["bucket"] for bucket in json.loads(remote(admin, "bucket", "list", "--json")[1])["buckets"]] == [
-        BUCKET
+        BUCKET,
+        "other",
     ]
     assert "does not exist" in node.refuses("bucket", "show", "photos")
 
@@ -271,73 +300,220 @@ def test_quickstart_is_ready_only_once_the_file_is_applied(lab):
     assert len(node.boto3().list_buckets()["Buckets"]) == buckets
 
 
+def warns_of_skipped_changes(node):
+    return until(lambda: "the start has skipped" in json.dumps(node.status()), what="the warning")
+
+
 def test_a_restart_does_not_bring_back_revoked_or_rotated_credentials(lab):
-    path = save(KEY + f"[buckets.{BUCKET}]\n")
-    node = quickstart(lab, path)
+    node = quickstart(lab, save(KEY + f"[buckets.{BUCKET}]\n"))
     node.start()
-    for action, warning in (("rotate", "keeps the credentials of its rotation"), ("revoke", "stays revoked")):
+    for action in ("rotate", "revoke"):
         node.does("key", action, "app")
         node.restart()
-        assert lists(node, "first-secret") == "InvalidAccessKeyId" and warning in node.log()
-    # The secret may have been in use already, through `hamster apply`.
+        assert lists(node, "first-secret") == "InvalidAccessKeyId" and warns_of_skipped_changes(node)
+    assert "stay revoked" in node.log()
+
     node.extra_env["APP_SECRET"] = "second-secret"
     node.restart()
-    assert lists(node, "second-secret") == "InvalidAccessKeyId"
-    node.does("apply", path)
-    node.extra_env["APP_SECRET"] = "third-secret"
-    node.restart()
-    assert lists(node, "third-secret") == "ok"
+    assert lists(node, "second-secret") == "ok"
 
     node.does("key", "revoke", "app")
     node.kill()
     node.does("recover", "--force")
-    (node.data_dir / "applied-keys").unlink()
     node.start()
-    assert lists(node, "third-secret") == "InvalidAccessKeyId"
+    assert lists(node, "second-secret") == "InvalidAccessKeyId"
 
 
-def test_a_restart_knows_the_credentials_of_a_manual_run(lab):
-    """Regression: only a start recorded them, so the next one created the revoked key."""
+def test_a_start_does_not_bring_back_what_was_revoked_under_the_previous_version(lab):
     path = save(f"[buckets.{BUCKET}]\n")
     node = quickstart(lab, path)
     node.start()
+    record = node.data_dir / "applied-keys"
+    digest = hashlib.sha256(b"app first-secret").hexdigest()
+    record.write_text(json.dumps({"files": [], "keys": {"app": [digest]}, "is_lost": False}))
+    record.chmod(0o600)
+
     path.write_text(KEY)
+    node.restart()
+    assert lists(node, "first-secret") == "InvalidAccessKeyId" and warns_of_skipped_changes(node)
+
+
+def test_revoked_or_replaced_credentials_come_back_only_on_purpose(lab):
+    node = lab.add(extra_env={"APP_SECRET": "first-secret"})
+    path = save(KEY, secret="first-secret")
     node.does("apply", path)
+    node.does("key", "revoke", "app")
+    assert "--revive app" in node.refuses("apply", path, "--dry-run")
+    code, said = remote(node, "apply", path)
+    assert code == 1 and "--revive app" in said, said
+
+    importing = ["key", "import", "other", "--access-key-id", "app", "--secret-file", path.parent / "secret"]
+    assert "stay revoked" in node.refuses(*importing) and lists(node, "first-secret") == "InvalidAccessKeyId"
+    node.does(*importing, "--revive")
+    # A file that renames a key keeps its credentials.
+    node.does("apply", path, "--prune")
+    assert lists(node, "first-secret") == "ok"
+
+    # An earlier version of the file must not undo a rotation.
     node.extra_env["APP_SECRET"] = "second-secret"
     node.does("apply", path)
     node.extra_env["APP_SECRET"] = "first-secret"
-    node.restart()
-    assert lists(node, "second-secret") == "ok" and "keeps its secret" in node.log()
-
-    path.write_text(KEY.replace("keys.app", "keys.late").replace('"app"', '"late"'))
-    node.does("apply", path)
-    node.does("key", "revoke", "late")
-    node.restart()
-    assert [key["name"] for key in node.report("key", "list")["keys"]] == ["app"]
-
-    path.write_text(KEY)
-    node.kill()
-    node.does("recover", "--force")
-    (node.data_dir / "applied-keys").unlink()
-    node.extra_env["APP_SECRET"] = "third-secret"
-    node.start()
-    assert lists(node, "third-secret") == "ok"
+    assert "stay revoked" in node.refuses("apply", path) and lists(node, "second-secret") == "ok"
+    node.does("apply", path, "--revive", "app")
+    assert lists(node, "first-secret") == "ok" and "nothing differs" in node.does("apply", path)
 
 
-def test_a_new_secret_is_not_dropped_with_a_file_that_conflicts(lab):
-    node = quickstart(lab, save(KEY + "[buckets.site]\npublic = true\n"))
-    node.start()
-    node.boto3().put_bucket_policy(Bucket="site", Policy=policy(statement("GetObject", "site/a/*", Principal="*")))
-    node.kill()
+def test_a_secret_is_replaced_even_if_the_new_access_key_id_is_taken(lab):
+    node = lab.add(extra_env={"APP_SECRET": "first-secret"})
+    node.does("apply", save(KEY))
     node.extra_env["APP_SECRET"] = "second-secret"
-    assert "hamster.toml:6: " in node.refusal()
+    taken = save(KEY.replace('"app"', f'"{new_key(node).access_key}"'))
+    assert "has this access key id" in node.refuses("apply", taken)
+    assert lists(node, "first-secret") == "SignatureDoesNotMatch"
+
+
+TENANT = f"""
+[keys.app]
+access-key-id = "app"
+secret = {{ env = "APP_SECRET" }}
+policy = '{policy(statement("*", "app", "app/*"))}'
+
+[buckets.app]
+public = false
+versioning = false
+object-lock = false
+lifecycle = {{}}
+"""
+OPEN = statement("*", "app/*", Principal="*")
+
+
+def open_by_policy(s3):
+    s3.put_bucket_policy(Bucket="app", Policy=policy(OPEN))
+
+
+def open_behind_a_block(s3):
+    s3.put_bucket_policy(
+        Bucket="app",
+        Policy=policy(
+            OPEN,
+            statement("*", "app", effect="Deny", Principal="*", Condition={"StringEquals": {"aws:username": "root"}}),
+        ),
+    )
+    s3.put_public_access_block(Bucket="app", PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
+
+
+def open_by_a_policy_that_cannot_be_rewritten(s3):
+    """The policy has the largest size, and would grow if it got a version."""
+    shared = {"Effect": "Allow", "Principal": {"AWS": ["*", f"{ACCOUNT}:user/app"]}, "Action": "s3:*", "Resource": "*"}
+    padding = {
+        "Sid": "",
+        "Effect": "Deny",
+        "Principal": "*",
+        "Action": "s3:GetObject",
+        "Resource": "arn:aws:s3:::app/x",
+    }
+    document = {"Statement": [shared, padding]}
+    padding["Sid"] = "x" * (20 * 1024 - len(json.dumps(document, separators=(",", ":"))))
+    s3.put_bucket_policy(Bucket="app", Policy=json.dumps(document, separators=(",", ":")))
+
+
+def open_by_acls(s3):
+    s3.delete_bucket_ownership_controls(Bucket="app")
+    s3.put_bucket_acl(Bucket="app", ACL="public-read-write")
+    s3.put_object_acl(Bucket="app", Key="invoice", ACL="public-read")
+
+
+def open_and_lock(s3):
+    s3.put_bucket_versioning(Bucket="app", VersioningConfiguration={"Status": "Enabled"})
+    s3.put_object_lock_configuration(Bucket="app", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+    open_by_policy(s3)
+
+
+def open_a_new_bucket(s3):
+    s3.delete_object(Bucket="app", Key="invoice")
+    s3.delete_bucket(Bucket="app")
+    s3.create_bucket(Bucket="app", ObjectOwnership="ObjectWriter")
+    s3.put_object(Bucket="app", Key="invoice", ACL="public-read")
+
+
+@pytest.mark.parametrize(
+    ("trick", "conflicts"),
+    [
+        (open_by_policy, False),
+        (open_behind_a_block, False),
+        (open_by_a_policy_that_cannot_be_rewritten, True),
+        (open_by_acls, False),
+        (open_and_lock, True),
+        (open_a_new_bucket, False),
+    ],
+)
+def test_nothing_that_a_thief_does_to_a_bucket_prevents_the_cure(lab, trick, conflicts):
+    path = save(TENANT)
+    node = quickstart(lab, path)
+    node.start()
+    thief = caller(node, "app", "first-secret")
+    borrowed = session(node, thief.boto3("sts").get_session_token())
+    thief.boto3().put_object(Bucket="app", Key="invoice")
+    trick(thief.boto3())
+    node.does("apply", save("[buckets.app]\nlifecycle.Rule = { Status = 'Enabled', Filter = {}, Expiration.Days = 1 }"))
+    assert fetch(f"{node.endpoint}/app/invoice") == 200
+
+    node.extra_env["APP_SECRET"] = "second-secret"
+    node.restart()
+    assert lists(node, "first-secret", "app") == "SignatureDoesNotMatch"
+    assert outcome(borrowed.boto3().list_objects_v2, Bucket="app") not in ("ok", "AccessDenied")
+    assert fetch(f"{node.endpoint}/app/invoice") == 403
+    assert "lifecycle" not in node.does("bucket", "show", "app")
+    assert ("not applied" in node.log()) == conflicts
+    if conflicts:
+        warns_of_skipped_changes(node)
+
+
+def test_a_public_policy_is_narrowed_even_if_a_block_refuses_the_declared_one(lab):
+    node = lab.add()
+    s3 = node.boto3()
+    s3.create_bucket(Bucket="site")
+    s3.put_object(Bucket="site", Key="a/page")
+    s3.put_bucket_policy(Bucket="site", Policy=policy(statement("*", "site", "site/a/*", Principal="*")))
+    s3.put_public_access_block(Bucket="site", PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
+
+    assert "refuses public policies" in node.refuses("apply", save("[buckets.site]\npublic = true\n"))
+    assert [fetch(f"{node.endpoint}/site{path}") for path in ("/a/page", "")] == [200, 403]
+    node.does("apply", save("[buckets.site]\npublic = true\npublic-access-block = {}\n"))
+
+
+def test_a_key_is_widened_only_once_the_deny_that_guards_it_is_stored(lab):
+    node = lab.add(extra_env={"APP_SECRET": "first-secret"})
+    node.does("apply", save(KEY.replace('["*"]', f'["{BUCKET}"]') + "[buckets.vault]\n"))
+    s3 = node.boto3()
+    s3.put_bucket_policy(
+        Bucket="vault", Policy=policy(statement("PutBucketPolicy", "vault", effect="Deny", Principal="*"))
+    )
+
+    deny = policy(statement("GetObject", "vault/private/*", effect="Deny", Principal={"AWS": f"{ACCOUNT}:user/app"}))
+    other = (
+        '[keys.other]\naccess-key-id = "other"\nsecret = { env = "APP_SECRET" }\nread = ["fresh"]\n[buckets.fresh]\n'
+    )
+    path = save(KEY.replace('["*"]', '["vault"]') + other + '[buckets.vault]\npolicy = { file = "deny" }\n', deny=deny)
+
+    # The bucket's policy keeps an admin key from storing the Deny.
+    admin = new_key(node, "--admin")
+    admin.extra_env = {"APP_SECRET": "second-secret"}
+    code, said = remote(admin, "apply", path)
+    assert code == 1 and "keys.app: held back until" in said, said
+    assert [lists(node, "second-secret", bucket) for bucket in (BUCKET, "vault")] == ["AccessDenied"] * 2
+    assert outcome(caller(node, "other", "second-secret").boto3().list_objects_v2, Bucket="fresh") == "ok"
+
+    node.extra_env["APP_SECRET"] = "second-secret"
+    said = node.does("apply", path)
+    assert said.index("deny the key app") < said.index("allow reading vault")
 
 
 def test_what_a_file_leaves_unchanged_is_reported(lab):
     node = lab.add()
     s3 = node.boto3()
     s3.create_bucket(Bucket="site", ObjectOwnership="ObjectWriter", ACL="public-read")
-    private = save("[buckets.site]\npublic = false\n")
+    private = save("[buckets.site]\npublic = false\npublic-access-block.IgnorePublicAcls = false\n")
     assert "ACL makes it public" in node.refuses("apply", private)
     for command in (("apply", "--export"), ("bucket", "show", "site")):
         assert "site is public through its ACL" in node.does(*command)
@@ -351,15 +527,12 @@ def test_what_a_file_leaves_unchanged_is_reported(lab):
     assert "Status" not in s3.get_bucket_versioning(Bucket="site")
 
 
-def test_a_conflict_with_an_unchanged_file_does_not_prevent_a_start(lab):
-    path = save("[buckets.site]\npublic = true\n")
+def test_a_mistake_prevents_a_later_start_too(lab):
+    path = save("[buckets.site]\n")
     node = quickstart(lab, path)
     node.start()
-    node.boto3().put_bucket_policy(Bucket="site", Policy=policy(statement("GetObject", "site/a/*", Principal="*")))
-    node.restart()
-    assert "cannot be applied again" in node.log()
     node.kill()
-    path.write_text("[buckets.site]\npublic = true\nversioning = true\n")
+    path.write_text('[buckets.site]\npolicy = "{}"\n')
     assert "hamster.toml:2: " in node.refusal()
 
 
@@ -373,14 +546,14 @@ def test_an_export_keeps_a_public_policy_blocked(lab):
     s3.delete_bucket(Bucket="site")
 
     said = node.does("apply", path)
-    assert said.index("RestrictPublicBuckets") < said.index("policy"), "the bucket is never open"
+    assert said.index("RestrictPublicBuckets") < said.index("allow anyone"), "the bucket is never open"
     s3.put_object(Bucket="site", Key="a")
     assert s3.get_public_access_block(Bucket="site")["PublicAccessBlockConfiguration"] == block
     assert fetch(f"{node.endpoint}/site/a") == 403
     assert commits_nothing(node, lambda: node.does("apply", path))
     assert "nothing differs" in node.does("apply", save("[buckets.site]\npublic-access-block.IgnorePublicAcls = true"))
     said = node.does("apply", save('[buckets.site]\npublic-access-block = {}\npolicy = ""\n'), "--dry-run")
-    assert said.index("site: policy") < said.index("public-access-block"), "the block is relaxed last"
+    assert said.index("no longer allow anyone") < said.index("RestrictPublicBuckets"), "the block is relaxed last"
     node.does("apply", save("[buckets.site]\npublic-access-block = {}\n"))
     assert fetch(f"{node.endpoint}/site/a") == 200
 
@@ -390,4 +563,4 @@ def test_a_new_key_comes_after_the_policy_that_restricts_it(lab):
     node.extra_env = {"APP_SECRET": "first-secret"}
     deny = policy(statement("GetObject", "vault/*", effect="Deny", Principal="*"))
     said = node.does("apply", save(KEY + '[buckets.vault]\npolicy = { file = "deny" }\n', deny=deny))
-    assert said.index("vault: policy") < said.index("the key app")
+    assert said.index("vault: deny anyone") < said.index("the key app")

@@ -195,7 +195,7 @@ def test_a_file_raises_the_limit_only_on_a_node(lab, tmp_path):
         for flags in ([], ["--dry-run"]):
             code, said = remote(node, "apply", file_with(limit), *flags)
             assert code == 1 and f"buckets.{BUCKET}" in said and "on a node's machine" in said, said
-    assert outcome(node.s3().head_bucket, Bucket="aaa") == "404"
+    assert node.report("history", BUCKET)["limit_bytes"] == 2 * MIB
 
     assert remote(node, "apply", file_with(MIB))[0] == 0
     assert node.report("history", BUCKET)["limit_bytes"] == MIB

@@ -146,6 +146,21 @@ def test_a_service_account_follows_its_user_through_a_rotation_and_ends_with_it(
     assert admin.rights("child", "child-secret") == set()
 
 
+def test_an_init_container_that_runs_again_does_not_revive_revoked_credentials(admin, node):
+    add_user = "user add store app app-secret"
+    add_account = "user svcacct add store app --access-key child --secret-key child-secret"
+    admin(add_user)
+    admin(add_account)
+    key_command(node, "revoke", "app")
+    assert "stay revoked" in admin(add_user, check=False)
+
+    admin("user add store app new-secret")
+    admin("policy attach store readwrite --user app")
+    assert "stay revoked" in admin(add_user, check=False) and "stay revoked" in admin(add_account, check=False)
+    assert admin.rights(*APP) == admin.rights("child", "child-secret") == set()
+    assert admin.rights("app", "new-secret")
+
+
 def test_a_service_account_never_has_more_than_its_user(admin, node):
     def run(*words):
         command = [node.cli_binary, *words, "--data-dir", node.data_dir]
@@ -169,7 +184,7 @@ def test_a_service_account_never_has_more_than_its_user(admin, node):
 
     path = admin.folder / "hamster.toml"
     rights = json.dumps(key_command(node, "show", "app+child")["policy"])
-    path.write_text(f'[keys."app+child"]\npolicy = {rights}\n')
+    path.write_text(f'[keys."app+child"]\npolicy = {rights}\n[keys."app+imported"]\n')
     assert "declare both" in run("apply", path, "--prune").stderr
     # The key of this account is named `minio-…`, so it does not sort after its user's.
     admin(f"user add store {'z' * 60} long-secret")

@@ -30,6 +30,7 @@ fn change_key(name: &str, new: Option<KeyRecord>) -> CommandKind {
         name: name.into(),
         old: None,
         new,
+        revoked: Vec::new(),
     }))
 }
 

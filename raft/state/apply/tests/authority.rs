@@ -56,6 +56,7 @@ fn create_key() -> CommandKind {
         name: "app".into(),
         old: None,
         new: Some(new),
+        revoked: Vec::new(),
     }))
 }
 
@@ -64,6 +65,7 @@ fn revoke_key() -> CommandKind {
         name: "app".into(),
         old: None,
         new: None,
+        revoked: Vec::new(),
     }))
 }
 

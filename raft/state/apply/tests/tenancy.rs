@@ -279,6 +279,7 @@ fn keys_have_unique_ids_and_an_update_cannot_undo_a_revocation() {
             name: name.into(),
             old,
             new,
+            revoked: Vec::new(),
         }))) {
             Outcome::KeyRefused(why) => Some(why),
             outcome => (outcome != Outcome::Done).then(|| panic!("{outcome:?}")),

@@ -23,6 +23,7 @@ pub use setting::{BucketSetting, ENCRYPTION_AES256, VERSIONING_ENABLED, VERSIONI
 use super::api::{CheckRequest, Empty};
 use super::{Admin, history, keys, lost_authority, too_many_changes};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::rights;
 use crate::text::quoted;
 
 /// Names a bucket. Field numbers are frozen.
@@ -68,6 +69,10 @@ pub struct SettingRequest {
     /// Checks only the document, and that the bucket's policy and public access block allow it.
     #[prost(bool, tag = "4")]
     pub dry_run: bool,
+    /// Accepts a policy that names keys which do not exist yet, so that its Deny can precede them.
+    #[prost(bool, tag = "5")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub precedes_keys: bool,
 }
 
 /// The description of a bucket. Field numbers are frozen.
@@ -261,7 +266,12 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
     let blocks_public_policies = bucket
         .public_access_block
         .is_some_and(|block| block.block_policy);
-    if blocks_public_policies && policy.as_ref().is_some_and(Policy::is_public) {
+    // A block must not protect the public policy that the bucket has from a narrower one.
+    let stored_policy = bucket.policy.as_deref().unwrap_or_default();
+    if blocks_public_policies
+        && policy.as_ref().is_some_and(Policy::is_public)
+        && !rights::policy::is_within(&request.document, stored_policy)
+    {
         return Err(refused(format!(
             "the public access block of the bucket {name} refuses public policies: remove the block first"
         )));
@@ -270,7 +280,7 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
         return Ok(Empty {});
     }
     for key in policy.iter().flat_map(Policy::key_names) {
-        if admin.metadata.keys().named(key).is_none() {
+        if !request.precedes_keys && admin.metadata.keys().named(key).is_none() {
             return Err(invalid(format!(
                 "the policy names the key {}, which does not exist: create it",
                 quoted(key)

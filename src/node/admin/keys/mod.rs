@@ -2,6 +2,7 @@
 
 pub(super) mod check;
 pub(super) mod reconcile;
+pub(super) mod revoked;
 mod types;
 
 use std::collections::BTreeSet;
@@ -208,6 +209,7 @@ async fn change_key(
         name: name.to_owned(),
         old: old.cloned(),
         new: new.cloned(),
+        revoked: revoked::ended_by(admin, name, new).await,
     };
     let message = match admin
         .commit(CommandKind::ChangeKey(Box::new(change)))
@@ -466,6 +468,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
             "cannot import credentials for a role: a role has no access key id or secret",
         ));
     }
+    let may_revive = request.revive;
     let mut key = KeyRecord {
         name,
         created_ms: unix_ms(),
@@ -473,6 +476,10 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     };
     apply_request(admin, request, &mut key).await?;
     catch_up(admin).await?;
+    if let Some(pair) = imported.as_ref().filter(|_| !may_revive) {
+        revoked::refuse(admin, pair, "with --revive").await?;
+    }
+
     let pair = imported.clone().unwrap_or_else(credentials::random);
     key.pairs.push(encrypt_pair(admin, &pair).await?);
     let missing = missing_buckets(admin, &key).await?;

@@ -7,12 +7,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    KeyRequest, apply_request, catch_up, check_name, commit, encrypt_pair, import_pair, invalid,
+    KeyRequest, Permissions, apply_request, catch_up, check_name, commit, encrypt_pair,
+    import_pair, invalid, revoked,
 };
 use crate::admin::Admin;
 use crate::admin::differences::Differences;
-use crate::cluster::RpcResult;
+use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials::Credentials;
+use crate::rights;
 
 /// The request of [`ReconcileKey`](crate::admin::api::ReconcileKey). Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -55,17 +57,49 @@ pub(in crate::admin) async fn reconcile(
     if request.expires_ms == old.expires_ms {
         request.expires_ms = None;
     }
+
+    let may_revive = request.revive;
     let mut key = old.clone();
     apply_request(admin, request, &mut key).await?;
-    if let Some(credentials) = credentials
-        && !has_credentials(admin, &old, &credentials)
-    {
-        key.pairs = vec![encrypt_pair(admin, &credentials).await?];
+
+    let refuse_revoked = async |credentials: &Credentials| {
+        if may_revive || has_credentials(admin, &old, credentials) {
+            return Ok(());
+        }
+        let revival = format!("with `hamster apply --revive {}`", old.name);
+        revoked::refuse(admin, credentials, &revival).await
+    };
+
+    let mut id_owner = None;
+    if let Some(mut credentials) = credentials {
+        refuse_revoked(&credentials).await?;
+
+        // The present secret may have leaked, so it is replaced even if the key cannot get its new id.
+        let owner = admin.metadata.keys().with_id(&credentials.access_key_id);
+        if let Some(present) = old.pairs.first()
+            && let Some(owner) = owner.filter(|owner| owner.name != key.name)
+        {
+            credentials.access_key_id.clone_from(&present.access_key_id);
+            refuse_revoked(&credentials).await?;
+            id_owner = Some(owner);
+        }
+
+        if !has_credentials(admin, &old, &credentials) {
+            key.pairs = vec![encrypt_pair(admin, &credentials).await?];
+        }
     }
+
     if key != old && !declared.dry_run {
         commit(admin, stored.as_deref(), &key).await?;
     }
-    Ok(compare(&old, &key))
+    match id_owner {
+        Some(owner) => Err(ErrorCode::FailedPrecondition.with(format!(
+            "the key {} has this access key id, so the key {} takes the declared secret with its present id: choose \
+             another id",
+            owner.name, key.name
+        ))),
+        None => Ok(compare(&old, &key)),
+    }
 }
 
 fn has_credentials(admin: &Admin, key: &KeyRecord, credentials: &Credentials) -> bool {
@@ -81,19 +115,28 @@ fn has_credentials(admin: &Admin, key: &KeyRecord, credentials: &Credentials) ->
 fn compare(old: &KeyRecord, new: &KeyRecord) -> Differences {
     let id = |key: &KeyRecord| key.pairs.first().map(|pair| pair.access_key_id.clone());
     let expiry = |key: &KeyRecord| key.expires_ms.map(iso8601_string);
+    let state = |key: &KeyRecord| {
+        Some(if key.is_disabled {
+            "disabled"
+        } else {
+            "enabled"
+        })
+    };
+    let permissions = |key: &KeyRecord| Permissions {
+        read: key.read.clone(),
+        write: key.write.clone(),
+        policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
+        is_admin: key.is_admin,
+        is_read_only_admin: key.is_read_only_admin,
+    };
+
     let mut differences = Differences::default();
-    differences.show("access-key-id", &id(old), &id(new));
+    differences.show("the access key id", id(old), id(new));
     differences.name("secret", &old.pairs, &new.pairs);
-    differences.show("read", &old.read, &new.read);
-    differences.show("write", &old.write, &new.write);
-    differences.show("policy", &old.policy, &new.policy);
-    differences.show("admin", &old.is_admin, &new.is_admin);
-    differences.show(
-        "read-only-admin",
-        &old.is_read_only_admin,
-        &new.is_read_only_admin,
-    );
-    differences.show("expires", &expiry(old), &expiry(new));
-    differences.show("disabled", &old.is_disabled, &new.is_disabled);
+    differences
+        .fields
+        .extend(rights::describe(&permissions(old), &permissions(new)));
+    differences.show("the expiry", expiry(old), expiry(new));
+    differences.show("the state", state(old), state(new));
     differences
 }

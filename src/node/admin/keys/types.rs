@@ -31,6 +31,10 @@ pub struct KeyRequest {
     #[prost(bool, optional, tag = "6")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_disabled: Option<bool>,
+    /// Accepts `pair` even if those credentials were revoked or replaced.
+    #[prost(bool, tag = "7")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub revive: bool,
 }
 
 /// Writes a role's trust for the audit log. Keys and certificates would not fit in a line, so it
@@ -199,6 +203,17 @@ pub struct PreviousPair {
 }
 
 impl KeyReport {
+    /// Returns the key's permissions.
+    pub fn permissions(&self) -> Permissions {
+        Permissions {
+            read: self.read.clone(),
+            write: self.write.clone(),
+            policy: self.policy.clone(),
+            is_admin: self.admin,
+            is_read_only_admin: self.read_only_admin,
+        }
+    }
+
     /// Whether the key is refused because it has expired.
     pub fn is_expired(&self) -> bool {
         self.state == super::KeyState::Expired.name()

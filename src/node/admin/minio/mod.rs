@@ -36,6 +36,8 @@ const POLICY_NAME_BYTES_MAX: usize = 128;
 const ATTACHED_MAX: usize = 32;
 /// The time limit of translating the policies of the keys that one operation concerns.
 const TRANSLATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How an operator brings revoked credentials back. `mc admin` has no flag for that.
+const REVIVAL: &str = "with `hamster key import --revive`";
 
 /// A key that is about to be stored.
 struct Draft {
@@ -297,6 +299,7 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
                 old.name
             )));
         }
+        keys::revoked::refuse(admin, &pair, REVIVAL).await?;
         new.pairs = vec![keys::encrypt_pair(admin, &pair).await?];
     }
     let draft = Draft::new(old, new, Vec::new());
@@ -318,6 +321,8 @@ pub(super) async fn add_service_account(
             "the access key {id} is already taken: choose another"
         )));
     }
+    keys::revoked::refuse(admin, &pair, REVIVAL).await?;
+
     let mut policies = read_policies(admin).await?;
     let mut account = MinioAccount {
         parent: Some(request.user.clone()),

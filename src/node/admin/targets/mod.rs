@@ -20,11 +20,11 @@ use super::differences::Differences;
 use super::{Admin, unexpected};
 use crate::changes::destination::{Replica, ReplicaKind, Target, TargetSecrets};
 use crate::changes::targets::{
-    TargetList, TargetName, TargetReport, TargetRequest, TestReport, TestRequest, definition,
+    Sasl, TargetList, TargetName, TargetReport, TargetRequest, TestReport, TestRequest, definition,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::Moment;
-use crate::text::{quoted, storable};
+use crate::text::{bytes, listed, quoted, storable};
 
 /// The time limit of a test message.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(18);
@@ -156,22 +156,59 @@ pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcRes
     let before = TargetReport::of(&record);
     let after = TargetReport::of(&new.record);
     let mut differences = Differences::default();
-    differences.name("webhook", &secrets.url, &new.secrets.url);
-    differences.show("batch", &before.batch, &after.batch);
-    differences.show("kafka", &before.kafka, &after.kafka);
-    differences.show("s3", &before.s3, &after.s3);
+    differences.name("URL", &secrets.url, &new.secrets.url);
+    compare_settings(&mut differences, &before, &after);
     differences.name("secret", &secrets.password, &new.secrets.password);
     differences.name(
         "signing key",
         &secrets.signing_key,
         &new.secrets.signing_key,
     );
-    differences.name("ca", &record.ca, &new.record.ca);
-    differences.show("open-to", &before.open_to, &after.open_to);
+    differences.name("CA certificates", &record.ca, &new.record.ca);
     if !differences.fields.is_empty() && !declared.dry_run {
         save(admin, record, request, revision).await?;
     }
     Ok(differences)
+}
+
+/// Adds the differences of the settings that are not secret.
+fn compare_settings(differences: &mut Differences, old: &TargetReport, new: &TargetReport) {
+    for ((subject, old), (_, new)) in settings_in_words(old)
+        .into_iter()
+        .zip(settings_in_words(new))
+    {
+        differences.show(subject, old, new);
+    }
+}
+
+fn settings_in_words(target: &TargetReport) -> [(&'static str, Option<String>); 12] {
+    let kafka = target.kafka.clone().unwrap_or_default();
+    let server = target.s3.clone().unwrap_or_default();
+    let list = |words: &[String]| (!words.is_empty()).then(|| listed(words));
+    let switch = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
+    let sasl = kafka.sasl.and_then(|number| Sasl::try_from(number).ok());
+    let bandwidth = server.bandwidth.map(|count| match count {
+        0..1024 => format!("{count} B/s"),
+        _ => format!("{}/s ({count} bytes)", bytes(count)),
+    });
+
+    [
+        (
+            "the size of a batch",
+            target.batch.map(|count| count.to_string()),
+        ),
+        ("the brokers", list(&kafka.brokers)),
+        ("the topic", kafka.topic),
+        ("TLS", kafka.tls.map(switch)),
+        ("the SASL mechanism", sasl.map(|sasl| format!("{sasl:?}"))),
+        ("the user", kafka.user),
+        ("the endpoint", server.endpoint),
+        ("the region", server.region),
+        ("the access key id", server.access_key_id),
+        ("the bandwidth", bandwidth),
+        ("unencrypted replicas", server.allow_unencrypted.map(switch)),
+        ("the buckets that may use it", list(&target.open_to)),
+    ]
 }
 
 pub(super) async fn add(admin: &Admin, request: TargetRequest) -> RpcResult<TargetReport> {

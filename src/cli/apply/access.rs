@@ -1,0 +1,310 @@
+//! Plans who may use a bucket: its policy and its public access block.
+//!
+//! A tenant can have written both, and can have turned ACLs on. None of that prevents `public = false`.
+
+use hamster_node::admin::api::{BucketReport, BucketSetting};
+use hamster_node::error::Result;
+use hamster_node::rights::policy::{Statements, is_within};
+use hamster_node::text::quoted;
+use s3::iam::policy::{Holder, Policy, S3_ARN};
+use serde_json::json;
+use toml::Table;
+
+use super::buckets::Planner;
+use super::elements::{from_xml, to_xml};
+use super::file::Bucket;
+use super::steps::{Action, Phase, Step, Topic};
+
+/// The flag of a public access block that refuses public policies.
+const BLOCK_POLICY: &str = "BlockPublicPolicy";
+/// The flag that takes the effect from the ACLs of the bucket and of its objects.
+const IGNORE_ACLS: &str = "IgnorePublicAcls";
+/// The flag that keeps anonymous callers out of a bucket with a public policy.
+const RESTRICT_POLICY: &str = "RestrictPublicBuckets";
+
+/// Returns the policy that `public = true` stands for: anyone may download the objects, but not list them.
+pub fn public_policy(bucket: &str) -> String {
+    let objects = format!("{S3_ARN}{bucket}/*");
+    let statement =
+        json!({"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": objects});
+    json!({"Version": "2012-10-17", "Statement": [statement]}).to_string()
+}
+
+/// Returns the policy that denies everyone everything.
+fn closed_policy(bucket: &str) -> String {
+    let resources = [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")];
+    json!({"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": resources}}).to_string()
+}
+
+/// Adds the steps that give a bucket its declared policy and public access block.
+pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()> {
+    let name = &planner.bucket.name.clone();
+    let old_policy = planner.bucket.document(BucketSetting::Policy).to_owned();
+    let new_policy = wanted_policy(planner, bucket)?;
+    note_guests(planner, [&old_policy, &new_policy]);
+
+    let present =
+        from_xml(planner.bucket.document(BucketSetting::PublicAccessBlock))?.unwrap_or_default();
+    let wanted = wanted_block(planner, bucket, &present);
+    let is_public =
+        !new_policy.is_empty() && Policy::stored(&new_policy, Holder::Bucket(name)).is_public();
+    let must_pass_block = is_public && !is_within(&new_policy, &old_policy);
+
+    // While the policy changes, the block has the flags of both, except for the one that would refuse the new policy.
+    let mut during = present.clone();
+    for flag in wanted.keys().filter(|flag| is_set(&wanted, flag)) {
+        if flag != BLOCK_POLICY || !must_pass_block {
+            during.insert(flag.clone(), true.into());
+        }
+    }
+    if let Some(step) = block_step(planner, Phase::Restrictions, &during)? {
+        planner.add(step.providing([Topic::BucketRestrictions.of(name)]))?;
+    }
+
+    let guards = [
+        Topic::BucketRestrictions.of(name),
+        Topic::UsersOfBucket.of(name),
+    ];
+    let only_gives = is_within(&old_policy, &new_policy);
+    let phase = if is_within(&new_policy, &old_policy) {
+        Phase::Restrictions
+    } else if only_gives {
+        Phase::BucketGrants
+    } else {
+        Phase::Exchanges
+    };
+
+    let lifts_block =
+        must_pass_block && is_set(&present, BLOCK_POLICY) && !is_set(&wanted, BLOCK_POLICY);
+    if lifts_block {
+        during.insert(BLOCK_POLICY.to_owned(), false.into());
+        if let Some(step) = block_step(planner, phase, &during)? {
+            planner.add(step.needing(guards.clone()))?;
+        }
+    }
+
+    let field = if bucket.public.is_some() {
+        "public"
+    } else {
+        "policy"
+    };
+    let restricted_part = common_policy(name, &old_policy, &new_policy);
+    let preview = |text: &str| planner.preview(phase, BucketSetting::Policy, field, text);
+    let fallback = match preview(&restricted_part) {
+        Ok(fallback) => fallback,
+        // A tenant can word a policy so that no part of it can be stored again. That must not keep the bucket public.
+        Err(_) if bucket.public.is_some() => preview(&closed_policy(name))?,
+        Err(_) => None,
+    };
+
+    if let Some(mut step) =
+        policy_step(planner, phase, field, &new_policy, bucket.policy.is_some())?
+    {
+        step.relies_on_earlier_steps |= lifts_block;
+        if phase != Phase::Restrictions {
+            step = step.needing(guards.clone());
+        }
+        if phase != Phase::BucketGrants {
+            step = step.providing([Topic::BucketRestrictions.of(name)]);
+        }
+        let may_fail_alone =
+            phase == Phase::Exchanges || matches!(step.action, Action::Conflict(_));
+        if may_fail_alone && let Some((fallback, _)) = fallback {
+            step.fallback = Some(Box::new(fallback));
+        }
+        planner.add(step.providing([Topic::Policy.of(name)]))?;
+    }
+
+    // A block that came before a public policy would refuse that policy in every later run.
+    match block_step(planner, Phase::BucketGrants, &wanted)? {
+        Some(step) => planner.add(step.needing(guards).needing([Topic::Policy.of(name)])),
+        None => Ok(()),
+    }
+}
+
+/// Returns the policy that the bucket is to have. `public` decides only what everyone may do, and keeps the other
+/// statements.
+fn wanted_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<String> {
+    let place = planner.place.at("public");
+    let name = planner.bucket.name.clone();
+    let present = planner.bucket.document(BucketSetting::Policy).to_owned();
+    let is_public = match (
+        planner.place.text("policy", bucket.policy.as_ref())?,
+        bucket.public,
+    ) {
+        (Some(_), Some(_)) => {
+            return Err(place.error("a bucket has only one policy: give either public or policy"));
+        }
+        (Some(policy), None) => return Ok(policy),
+        (None, None) => return Ok(present),
+        (None, Some(is_public)) => is_public,
+    };
+
+    let for_everyone = if is_public {
+        public_policy(&name)
+    } else {
+        String::new()
+    };
+    let others = Statements::parse(&present)
+        .unwrap_or_default()
+        .without_everyone();
+    if others.is_empty() {
+        return Ok(for_everyone);
+    }
+    planner.plan.warnings.push(format!(
+        "{place}: the bucket's policy has other statements, which stay: `hamster bucket show {name}` shows \
+         them, and the field policy replaces them"
+    ));
+
+    let wanted = others
+        .and(&Statements::parse(&for_everyone).unwrap_or_default())
+        .text();
+    let has_same_effect = is_within(&wanted, &present) && is_within(&present, &wanted);
+    Ok(if has_same_effect { present } else { wanted })
+}
+
+/// Returns the public access block that the bucket is to have. A flag that the file does not mention stays, unless the
+/// file removes the block.
+fn wanted_block(planner: &mut Planner<'_, '_>, bucket: &Bucket, present: &Table) -> Table {
+    let declared = bucket.public_access_block.as_ref();
+    let mut wanted = Table::new();
+    if declared.is_none_or(|block| !block.is_empty()) {
+        wanted.clone_from(present);
+        wanted.extend(declared.cloned().unwrap_or_default());
+    }
+
+    // One flag ends what the ACLs of the bucket and of all its objects grant.
+    let BucketReport {
+        honours_acls,
+        has_public_acl,
+        ..
+    } = planner.bucket;
+    let decides_on_acls =
+        declared.is_some_and(|block| block.is_empty() || block.contains_key(IGNORE_ACLS));
+    if bucket.public.is_some() && honours_acls && !decides_on_acls {
+        wanted.insert(IGNORE_ACLS.to_owned(), true.into());
+    }
+
+    let place = planner.place.at("public");
+    let keeps_acls = honours_acls && !is_set(&wanted, IGNORE_ACLS);
+    if keeps_acls && has_public_acl && bucket.public == Some(false) {
+        let why =
+            "the bucket's ACL makes it public: set public-access-block.IgnorePublicAcls = true";
+        let conflict = Step::conflict(&place, Phase::Restrictions, why);
+        planner
+            .plan
+            .steps
+            .push(conflict.providing([Topic::BucketRestrictions.of(&planner.bucket.name)]));
+    } else if keeps_acls
+        && (bucket.public == Some(false) || (has_public_acl && bucket.policy.is_some()))
+    {
+        planner.plan.warnings.push(format!(
+            "{place}: ACLs are on, so objects may still be public: set public-access-block.IgnorePublicAcls = true"
+        ));
+    }
+
+    if bucket.public == Some(true) && declared.is_none() && is_set(&wanted, RESTRICT_POLICY) {
+        planner.plan.warnings.push(format!(
+            "{place}: the bucket's public access block keeps it private: declare that block, or remove it with \
+             public-access-block = {{}}"
+        ));
+    }
+    wanted
+}
+
+/// Records the keys that the bucket may admit without permissions of their own.
+fn note_guests(planner: &mut Planner<'_, '_>, policies: [&str; 2]) {
+    let name = &planner.bucket.name;
+    let guests = &mut planner.plan.guests;
+    for text in policies.into_iter().filter(|text| !text.is_empty()) {
+        let policy = Policy::stored(text, Holder::Bucket(name));
+        guests.extend(
+            policy
+                .key_names()
+                .map(|key| (name.clone(), Some(key.to_owned()))),
+        );
+        if policy.allows_everyone() {
+            guests.insert((name.clone(), None));
+        }
+    }
+
+    // A report does not tell whether a block hides ACLs, which would take effect when it is removed.
+    let block = planner.bucket.document(BucketSetting::PublicAccessBlock);
+    if planner.bucket.honours_acls || !block.is_empty() {
+        guests.insert((name.clone(), None));
+    }
+}
+
+/// Returns the step that stores a policy. If the file has not spelt it out, a fault in it comes from the old policy.
+fn policy_step(
+    planner: &mut Planner<'_, '_>,
+    phase: Phase,
+    field: &str,
+    text: &str,
+    is_spelt_out: bool,
+) -> Result<Option<Step>> {
+    let place = planner.place.at(field);
+    let step = match planner.change(phase, BucketSetting::Policy, field, text) {
+        Err(_) if !is_spelt_out => {
+            let why = "the other statements of the bucket's policy cannot be kept: declare the whole policy instead";
+            return Ok(Some(Step::conflict(place, phase, why)));
+        }
+        result => result?,
+    };
+    if step.is_none() || !is_spelt_out || text.is_empty() {
+        return Ok(step);
+    }
+
+    let policy = Policy::stored(text, Holder::Bucket(&planner.bucket.name));
+    for warning in policy.warnings() {
+        planner.plan.warnings.push(format!("{place}: {warning}"));
+    }
+
+    let unknown_key = policy
+        .key_names()
+        .find(|name| !planner.plan.keys.contains(*name));
+    Ok(match unknown_key {
+        Some(name) => Some(Step::conflict(
+            place,
+            phase,
+            format!("no key has the name {}: declare it", quoted(name)),
+        )),
+        None => step,
+    })
+}
+
+/// Returns a policy that gives no more than the old one, and as far as its size allows, no more than the new one.
+fn common_policy(bucket: &str, old_text: &str, new_text: &str) -> String {
+    let (Some(old), Some(new)) = (Statements::parse(old_text), Statements::parse(new_text)) else {
+        return old_text.to_owned();
+    };
+    if old.is_within(&new) {
+        return old_text.to_owned();
+    }
+
+    let holder = Holder::Bucket(bucket);
+    let is_public = |text: &str| Policy::parse(text, holder).is_ok_and(|policy| policy.is_public());
+    let mut common = old.intersection(&new, holder);
+    // A block that restricts the old policy would not restrict one that has ceased to be public.
+    if is_public(old_text) && !is_public(&common.text()) {
+        common = common.without_everyone();
+    }
+
+    let text = common.text();
+    if Policy::parse(&text, holder).is_ok() {
+        text
+    } else {
+        old.denials().text()
+    }
+}
+
+fn block_step(planner: &mut Planner<'_, '_>, phase: Phase, block: &Table) -> Result<Option<Step>> {
+    let setting = BucketSetting::PublicAccessBlock;
+    let document = to_xml("PublicAccessBlockConfiguration", block)
+        .map_err(|why| planner.place.at(setting.name()).error(why))?;
+    planner.change(phase, setting, setting.name(), &document)
+}
+
+fn is_set(block: &Table, flag: &str) -> bool {
+    block.get(flag).and_then(toml::Value::as_bool) == Some(true)
+}

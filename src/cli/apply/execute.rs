@@ -1,0 +1,127 @@
+//! Carries out a plan with admin operations.
+
+use hamster_node::admin::api::{
+    ChangeBucket, ChangeEncryption, ChangeHistory, ChangePrefixQuota, ChangeQuota, CreateBucket,
+    DeclaredKey, DeclaredTarget, Differences, Empty, EncryptionRequest, KeyName, KeyRequest,
+    ListTargets, ReconcileKey, ReconcileTarget, RevokeKey, SettingRequest,
+};
+use hamster_node::error::{Error, Result};
+
+use super::file::File;
+use super::plan::{Options, plan};
+use super::state::State;
+use super::steps::{Action, Executor, Outcome, Phase, Report, Step};
+use crate::cli::remote::Remote;
+
+/// Applies files to the cluster of a node.
+pub struct Run<'a> {
+    pub remote: &'a Remote,
+    /// Whether to change nothing, and only to have the node check the steps.
+    pub is_dry_run: bool,
+    /// Receives the line of each change as soon as it is made.
+    pub on_change: &'a mut dyn FnMut(&str) -> Result<()>,
+}
+
+impl Run<'_> {
+    /// Makes every change that can be made. Returns the report and the warnings.
+    ///
+    /// # Errors
+    /// A file has a mistake, so that nothing was changed, or the node has stopped answering.
+    pub fn apply(&mut self, files: &[File], mut options: Options) -> Result<(Report, Vec<String>)> {
+        let mut current = plan(files, &State::for_files(self.remote, files)?, &options)?;
+
+        // A thief can change a bucket until the stolen key is locked out, so the buckets are read again afterwards. The
+        // second plan repeats the steps that have failed, and reports them.
+        let mut changes = Vec::new();
+        if !self.is_dry_run {
+            let lockout = current.run(Phase::locks_out, self)?;
+            if !lockout.changes.is_empty() || !lockout.skipped.is_empty() {
+                options.revived_keys.append(&mut current.renamed_keys);
+                current = plan(files, &State::for_files(self.remote, files)?, &options)?;
+            }
+            changes = lockout.changes;
+        }
+
+        let mut report = current.run(|_| true, self)?;
+        changes.append(&mut report.changes);
+        Ok((Report { changes, ..report }, current.warnings))
+    }
+
+    fn call(&self, step: &Step) -> Result<Outcome> {
+        let remote = self.remote;
+        let dry_run = self.is_dry_run;
+        let changed = || Outcome::Changed(Vec::new());
+
+        Ok(match &step.action {
+            Action::Conflict(why) => Outcome::Failed(Error::failed(why)),
+            _ if dry_run && step.relies_on_earlier_steps => changed(),
+            Action::Target(target) => {
+                let target = target.clone();
+                outcome_of(remote.call::<ReconcileTarget>(&DeclaredTarget { target, dry_run })?)
+            }
+            Action::Credentials(key) => outcome_of(self.reconcile(key, dry_run)?),
+            Action::CheckCredentials(key, why) => match outcome_of(self.reconcile(key, true)?) {
+                Outcome::Unchanged => Outcome::Unchanged,
+                _ => Outcome::Failed(Error::failed(why)),
+            },
+            Action::Key(key) => self.reconcile(key, dry_run).map(|_| changed())?,
+            Action::Setting(request) => {
+                remote.call::<ChangeBucket>(&SettingRequest {
+                    dry_run,
+                    ..request.clone()
+                })?;
+                changed()
+            }
+
+            // These operations have no dry run.
+            _ if dry_run => changed(),
+            Action::Encrypt => {
+                remote.call::<ChangeEncryption>(&EncryptionRequest { rotate: false })?;
+                changed()
+            }
+            Action::CreateBucket(request) => {
+                remote.call::<CreateBucket>(request).map(|_| changed())?
+            }
+            Action::Quota(request) => remote.call::<ChangeQuota>(request).map(|_| changed())?,
+            Action::PrefixQuota(request) => remote
+                .call::<ChangePrefixQuota>(request)
+                .map(|_| changed())?,
+            Action::History(request) => remote.call::<ChangeHistory>(request).map(|_| changed())?,
+            Action::Revoke(name) => remote
+                .call::<RevokeKey>(&KeyName { name: name.clone() })
+                .map(|_| changed())?,
+        })
+    }
+
+    fn reconcile(&self, key: &KeyRequest, dry_run: bool) -> Result<Differences> {
+        let key = key.clone();
+        self.remote
+            .call::<ReconcileKey>(&DeclaredKey { key, dry_run })
+    }
+}
+
+impl Executor for Run<'_> {
+    fn attempt(&mut self, step: &Step) -> Result<Outcome> {
+        match self.call(step) {
+            // A node that still answers a read has refused only this step, as for a full disk.
+            Err(error @ Error::Refused(_)) => match self.remote.call::<ListTargets>(&Empty {}) {
+                Ok(_) => Ok(Outcome::Failed(error)),
+                Err(_) => Err(error),
+            },
+            Err(error) => Ok(Outcome::Failed(error)),
+            Ok(outcome) => Ok(outcome),
+        }
+    }
+
+    fn announce(&mut self, summary: &str) -> Result<()> {
+        (self.on_change)(summary)
+    }
+}
+
+fn outcome_of(differences: Differences) -> Outcome {
+    if differences.fields.is_empty() {
+        Outcome::Unchanged
+    } else {
+        Outcome::Changed(differences.fields)
+    }
+}

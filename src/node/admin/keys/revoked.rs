@@ -1,0 +1,136 @@
+//! Keeps revoked credentials from coming back by accident, as when an init container runs again.
+//!
+//! The command that revokes a key or replaces its credentials also stores their fingerprint. Every operation that takes
+//! credentials from its caller refuses those with a stored fingerprint, unless the caller asks to revive them. A
+//! fingerprint does not depend on the root credential, so it outlasts a change of that credential.
+
+use std::time::Duration;
+
+use raft::state::generation::REVOKED_PAIRS_GENERATION;
+use raft::state::record::{KeyRecord, RevokedPair};
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use crate::admin::Admin;
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::config::credentials::Credentials;
+use crate::config::stretch::{Cost, stretch};
+use crate::error::Error;
+use crate::jobs::blocking;
+
+/// The cost of hashing a secret, which takes a few milliseconds. It is frozen. It is lower than the root secret's,
+/// because every revocation pays it, and because these secrets no longer work.
+const COST: Cost = Cost {
+    memory_kib: 4 << 10,
+    passes: 3,
+};
+const HASH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the fingerprints of the credentials that end if the key `name` becomes `new`, or (`None`) is revoked. This
+/// cannot fail, so that nothing prevents a revocation.
+pub(super) async fn ended_by(
+    admin: &Admin,
+    name: &str,
+    new: Option<&KeyRecord>,
+) -> Vec<RevokedPair> {
+    let Some(old) = admin.metadata.keys().named(name) else {
+        return Vec::new();
+    };
+    if admin.metadata.generation() < REVOKED_PAIRS_GENERATION || old.web_identity.is_some() {
+        return Vec::new();
+    }
+
+    // A pair counts from the start of its grace period, because no command marks the end.
+    let ended_pairs = match new {
+        None => &old.pairs[..],
+        Some(new) if new.pairs[0] != old.pairs[0] => &old.pairs[..1],
+        Some(_) => &[],
+    };
+
+    let mut fingerprints = Vec::new();
+    for pair in ended_pairs {
+        let id = &pair.access_key_id;
+        let secret = admin.secrets.roots.table().root_keys().decrypt_pair(pair);
+        let mut secret_hash = None;
+        if let Some(secret) = secret {
+            match hash_secret(admin, id, secret.expose()).await {
+                Ok(hash) => secret_hash = Some(hash),
+                Err(error) => tracing::warn!(
+                    key = name,
+                    error = error.message,
+                    "cannot remember a revoked secret"
+                ),
+            }
+        }
+
+        // A fingerprint without a secret matches every secret of its id, so that id must be out of use.
+        let keeps_id = new.is_some_and(|new| new.pairs[0].access_key_id == *id);
+        if secret_hash.is_some() || !keeps_id {
+            fingerprints.push(RevokedPair {
+                id_hash: hash_id(id),
+                secret_hash,
+            });
+        }
+    }
+    fingerprints
+}
+
+/// Fails if the credentials were revoked or replaced. `revival` ends the advice "bring them back ...". The caller has
+/// passed a read barrier.
+pub(in crate::admin) async fn refuse(
+    admin: &Admin,
+    credentials: &Credentials,
+    revival: &str,
+) -> RpcResult<()> {
+    let id = &credentials.access_key_id;
+    let id_hash = hash_id(id);
+    let mut revoked = admin.metadata.revoked_pairs().await?.pairs;
+    revoked.retain(|pair| pair.id_hash == id_hash);
+    if revoked.is_empty() {
+        return Ok(());
+    }
+
+    let secret_hash = hash_secret(admin, id, credentials.secret_access_key.as_bytes()).await?;
+    let replacement = if revoked.iter().any(|pair| pair.secret_hash.is_none()) {
+        "access key id"
+    } else if revoked
+        .iter()
+        .any(|pair| pair.secret_hash == Some(secret_hash))
+    {
+        "secret"
+    } else {
+        return Ok(());
+    };
+
+    Err(ErrorCode::FailedPrecondition.with(format!(
+        "these credentials of the access key id {id} were revoked or replaced, and stay revoked: give a new \
+         {replacement}, or bring them back {revival}"
+    )))
+}
+
+fn hash_id(access_key_id: &str) -> u64 {
+    first_u64(&Sha256::digest(access_key_id).into())
+}
+
+async fn hash_secret(admin: &Admin, access_key_id: &str, secret: &[u8]) -> RpcResult<u64> {
+    let salt = [
+        &b"hamster revoked "[..],
+        &admin.record.cluster[..],
+        access_key_id.as_bytes(),
+    ]
+    .concat();
+    let secret = Zeroizing::new(secret.to_vec());
+    let hash = move || match stretch(&secret, &salt, COST) {
+        Ok(key) => Ok(first_u64(&key)),
+        Err(error) => Err(Error::failed(error.to_string())),
+    };
+
+    let hashed = blocking(HASH_TIMEOUT, hash).await;
+    hashed.map_err(|why| {
+        ErrorCode::Unavailable.with(format!("cannot hash a secret ({why}): try again"))
+    })
+}
+
+fn first_u64(hash: &[u8; 32]) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
+}
