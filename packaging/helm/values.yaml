@@ -111,7 +111,8 @@ console:
 
 # A Job runs `hamster apply` after each install and upgrade. It needs console.enabled, because it calls the admin API.
 apply:
-  # The text of the file. Remove a key from it when you revoke or rotate that key, or the next upgrade restores it.
+  # The text of the file. Credentials that you revoke or rotate stay revoked, and the Job fails until you remove them from
+  # the file or give a new secret.
   file: ""
   # The name of a Secret whose entries become variables, for `secret = { env = "NAME" }`.
   existingSecret: ""

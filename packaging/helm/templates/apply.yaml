@@ -13,7 +13,7 @@ metadata:
 data:
   hamster.toml: {{ quote .Values.apply.file }}
 ---
-# A hook, because a file that is applied at every start of a node would bring back revoked keys.
+# A hook, so that the file is applied once for the cluster, and a failure fails the upgrade.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -23,7 +23,8 @@ metadata:
     helm.sh/hook: post-install,post-upgrade
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
-  # The exit code is 3 while the cluster is forming. A bad file gives 1, and trying again would not help.
+  # The exit code is 3 while the cluster is forming. A mistake in the file or a conflict gives 1, and trying again
+  # would not help.
   backoffLimit: 10
   podFailurePolicy:
     rules:
