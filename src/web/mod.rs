@@ -3,6 +3,7 @@
 //! | path | response | needs |
 //! |---|---|---|
 //! | `/metrics` | Prometheus text | |
+//! | `/consoles/hamster.html` | the runbooks of the alerts | |
 //! | `/health/live` | 200 while the process responds; 503 while a core is blocked | |
 //! | `/health/ready` | 200 when the node serves, else 503 with the reasons | |
 //! | `/health/settled` | the same, but 503 while no other node should stop; also at `/health/opened` | |
@@ -17,7 +18,7 @@
 //! and the cores serve the S3 requests. With TLS, plain HTTP still reaches metrics and health, and
 //! nothing else.
 //!
-//! The optional metrics port serves only the first four paths, in plain HTTP. It has a thread and
+//! The optional metrics port serves only the paths above `--s3-health`, in plain HTTP. It has a thread and
 //! connection limits of its own.
 
 mod api;
@@ -27,6 +28,7 @@ mod files;
 mod gateway;
 mod keyed_semaphore;
 mod listener;
+mod runbooks;
 mod session;
 
 use std::sync::Arc;
@@ -109,7 +111,8 @@ pub(crate) fn start(port: Port) -> Result<()> {
         let router = monitoring_routes(&port).fallback(async || {
             text(
                 StatusCode::NOT_FOUND,
-                "this port serves only /metrics, /health/live, /health/ready and /health/settled\n"
+                "this port serves only /metrics, /consoles/hamster.html, \
+                 /health/live, /health/ready and /health/settled\n"
                     .to_owned(),
             )
         });
@@ -148,6 +151,7 @@ fn monitoring_routes(port: &Port) -> Router {
     let settled = get(serve_settled).with_state(port.health.clone());
     Router::new()
         .route("/metrics", metrics)
+        .route(runbooks::PATH, get(runbooks::page))
         .route("/health/live", get(serve_liveness))
         .route("/health/ready", readiness)
         .route("/health/settled", settled.clone())

@@ -16,7 +16,7 @@ use super::report::{Class, Drive, Status, json_name};
 use super::{Health, Severity};
 use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
-use crate::telemetry::metrics::{ClassStats, ClusterStats, DriveStats, StatsRegistry};
+use crate::telemetry::metrics::{ClassStats, ClusterStats, DriveStats, Identity, StatsRegistry};
 
 /// For this long after the monitor starts, the verdict is not logged: the links and the drives'
 /// checks are not complete yet.
@@ -132,6 +132,7 @@ fn drive_stats(drive: &Drive) -> DriveStats {
         is_slow: drive.slow,
         is_unstable: drive.unstable,
         is_corrupting: drive.corrupting,
+        is_full: drive.full,
         used_bytes: drive.used_bytes,
         free_bytes: drive.free_bytes,
         room_bytes: drive.room_bytes,
@@ -154,6 +155,7 @@ fn cluster_stats(status: &Status) -> ClusterStats {
     let own_drives: Vec<&Drive> = own_member.flat_map(|member| &member.drives).collect();
     let classes = status.data.classes.iter();
     ClusterStats {
+        identity: Identity::of(status),
         health: status.health.status,
         checks,
         tolerates: status.data.tolerates.by_domain().into(),

@@ -3,7 +3,8 @@
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-SOURCES = [".cargo", "Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim"]
+RUNBOOKS = "docs/reference/alerts.md"
+SOURCES = [".cargo", "Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim", RUNBOOKS]
 
 
 def copy_sources(directory, changed):

@@ -8,12 +8,13 @@ use engine::placement::plan::Reason;
 use engine::placement::redundancy::State;
 
 use super::families::Families;
-use super::{JobStats, StatsRegistry};
+use super::{Identity, JobStats, StatsRegistry};
 
 /// The cluster's health as this node sees it without asking its peers.
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ClusterStats {
+    pub identity: Identity,
     /// The verdict: 0 for OK, 1 for WARN, 2 for ERROR.
     pub health: i32,
     /// The verdict of each check that has a finding.
@@ -72,6 +73,8 @@ pub struct DriveStats {
     pub is_unstable: bool,
     /// Whether it keeps corrupting shards.
     pub is_corrupting: bool,
+    /// Whether it has no room for new objects.
+    pub is_full: bool,
     /// The space that its shards take, bytes.
     pub used_bytes: u64,
     /// The free space of its file system, bytes; `None` if it cannot be measured.
@@ -90,6 +93,7 @@ pub struct DriveStats {
 pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     // Before the first verdict there are no samples, rather than samples that look healthy.
     let cluster = registry.cluster();
+    super::identity::gather(out, cluster.as_ref().map(|cluster| &cluster.identity));
     health(out, cluster.as_ref());
     let class_stats = cluster.as_ref().map_or(&[][..], |cluster| &cluster.classes);
     blobs(out, registry, !class_stats.is_empty());
@@ -288,6 +292,11 @@ fn drives(out: &mut Families, drives: &[DriveStats]) {
         "hamster_drive_corrupting",
         "1 when the drive keeps corrupting shards",
         |drive| Some(drive.is_corrupting.into()),
+    );
+    gauge(
+        "hamster_drive_full",
+        "1 when the drive has no room for new objects",
+        |drive| Some(drive.is_full.into()),
     );
     drive_counts(out, drives);
 }

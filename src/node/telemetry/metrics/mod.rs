@@ -12,6 +12,7 @@ mod cluster;
 mod consumers;
 mod cores;
 mod families;
+mod identity;
 mod jobs;
 #[cfg(test)]
 mod monitoring_tests;
@@ -32,6 +33,7 @@ pub use cores::histogram;
 pub use cores::{CoreSnapshots, CoreStats, Latency, PeerStats, RequestCount, StatsWindow};
 use engine::io::Instant;
 use engine::placement::redundancy::Redundancy;
+pub use identity::Identity;
 pub use jobs::{JobProgress, JobStats};
 pub use prometheus::{Readiness, render};
 use raft::metadata::ConsumerState;
