@@ -158,4 +158,5 @@ def test_each_load_tool_runs_without_a_failed_request(desk):
     dashboard = json.loads((PACKAGING / "grafana-dashboard.json").read_text())
     rows = re.findall(r"^\|[^|(]+\(([^)]+)\) \|", (DOCS / page.name).read_text(), re.M)
     panels = {panel for row in rows for panel in row.split(", ")}
-    assert panels and panels <= {panel["title"] for panel in dashboard["panels"]}
+    titles = {panel["title"] for row in dashboard["panels"] for panel in row.get("panels", [row])}
+    assert panels and panels <= titles

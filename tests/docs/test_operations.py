@@ -236,12 +236,14 @@ def test_prometheus_scrapes_all_nodes_and_notices_one_that_is_down(site):
         assert_shown(
             page, run_section(site, page, "3. Check that it works"), '{instance="192.0.2.3:9002", job="hamster"} => 1'
         )
+        run_section(site, page, "4. Make the runbooks reachable")
+        assert 'id="hamsterdown"' in monitor.run("curl --silent http://localhost:9090/consoles/hamster.html")
         site.wait_healthy()
         assert re.search("^(busiest|bucket) ", run_section(site, page, "Find the busiest buckets and keys"), re.M)
         assert run_section(site, page, "Monitor without Prometheus").split() == ["ready", "OK"]
     site["node-1"].run("jq .panels /usr/share/doc/hamster/packaging/grafana-dashboard.json")
     site["node-3"].run("systemctl stop hamster")
-    until(lambda: "192.0.2.3:9002" in query('ALERTS{alertname="HamsterDown"}'), 180, "the alert")
+    until(lambda: "192.0.2.3:9002" in query('ALERTS{alertname="HamsterDown",node_name="node-3"}'), 180, "the alert")
     site["node-3"].run("systemctl start hamster")
     site.destroy("monitor")
     site.wait_healthy()

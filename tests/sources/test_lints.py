@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from support.nodes.server import ROOT, target_dir
-from support.tools import crate, require
+from support.tools import crate, prometheus_program, require
 
 pytestmark = pytest.mark.serial
 PYTHON_SOURCES = ("tests", "perf", "tests/run", "tests/coverage", "tests/sim/plant")
@@ -83,6 +83,6 @@ def test_the_workflows(succeeds):
 
 
 def test_the_alert_rules(succeeds):
-    require("promtool")
-    succeeds("promtool", "check", "rules", "packaging/prometheus-alerts.yml")
-    succeeds("promtool", "test", "rules", "packaging/prometheus-alerts-test.yml")
+    promtool = prometheus_program("promtool")
+    succeeds(promtool, "check", "rules", "packaging/prometheus-alerts.yml")
+    succeeds(promtool, "test", "rules", "packaging/prometheus-alerts-test.yml")

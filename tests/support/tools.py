@@ -1,8 +1,10 @@
 """Finds the tools that a test needs, or skips it."""
 
 import os
+import pathlib
 import shutil
 import subprocess
+import tempfile
 
 import pytest
 
@@ -19,6 +21,26 @@ def require(*tools, root=False):
     for tool in tools:
         if not shutil.which(tool):
             pytest.skip(f"no {tool}")
+
+
+def prometheus_program(name):
+    """Returns the path of a program of Prometheus. Unless it is on the PATH, unpacks it from Debian's package under target/,
+    because installing that package would start a server."""
+    if found := shutil.which(name):
+        return found
+    program = target_dir() / "tools/bin" / name
+    if program.exists():
+        return program
+
+    program.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=program.parent) as folder:
+        # Debian 12 has promtool in the package of the server, and later releases have a package of its own.
+        for package in (name, "prometheus") if shutil.which("apt-get") else ():
+            if subprocess.run(["apt-get", "download", package], cwd=folder, capture_output=True).returncode == 0:
+                subprocess.run(["dpkg-deb", "--extract", *pathlib.Path(folder).glob("*.deb"), folder], check=True)
+                pathlib.Path(folder, "usr/bin", name).rename(program)
+                return program
+    pytest.skip(f"no {name}")
 
 
 def crate(name):

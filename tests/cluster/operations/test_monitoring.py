@@ -11,6 +11,7 @@ SELECTOR = re.compile(r"(hamster_\w+)\{([^}]*)\}")
 MATCHER = re.compile(r'(\w+)=~?"([^"]*)"')
 # A healthy, idle node has none of the series that these select.
 SEEN_ONLY_LATER = {
+    *(("hamster_job_done_blobs_total", "name", job) for job in ("repair", "drain", "spread")),
     ("hamster_log_events_total", "level", "error"),
     ("hamster_requests_total", "status", "503"),
     ("hamster_requests_total", "status", "5.."),

@@ -75,7 +75,21 @@ const PART_OF_A_QUOTA: &str =
 const ONLY_WITH_CLASSES: &str = "its panel would be empty in a cluster with one class of drives";
 
 /// Labels that Prometheus adds.
-const LABELS_ADDED: [&str; 3] = ["instance", "job", "le"];
+const LABELS_ADDED: [&str; 4] = ["instance", "job", "le", "namespace"];
+/// The beginning of the name of each series that a rule records.
+const RECORDED: &str = "hamster:";
+/// Labels of those series.
+const LABELS_RECORDED: [&str; 7] = [
+    "cluster_id",
+    "cluster_name",
+    "node_name",
+    "peer",
+    "drive",
+    "state",
+    "target",
+];
+/// The link to the runbooks, without the anchor.
+const RUNBOOKS: &str = "{{ or (query \"hamster:runbooks\" | first | label \"site\") $externalURL }}/consoles/hamster.html";
 /// The scrape job that the rules assume.
 const SCRAPED_AS: &str = "up{job=\"hamster\"}";
 
@@ -99,8 +113,19 @@ fn dashboard() -> serde_json::Value {
     serde_json::from_str(&file("packaging/grafana-dashboard.json")).expect("the dashboard is JSON")
 }
 
-fn panels(dashboard: &serde_json::Value) -> &[serde_json::Value] {
-    dashboard["panels"].as_array().expect("panels")
+/// Returns the panels of the dashboard or of a collapsed row, without those in further rows.
+fn children(parent: &serde_json::Value) -> &[serde_json::Value] {
+    parent["panels"].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns all panels, each row before those in it.
+fn panels(dashboard: &serde_json::Value) -> Vec<&serde_json::Value> {
+    let mut all = Vec::new();
+    for panel in children(dashboard) {
+        all.push(panel);
+        all.extend(children(panel));
+    }
+    all
 }
 
 fn dashboard_queries() -> Vec<Query> {
@@ -113,8 +138,9 @@ fn dashboard_queries() -> Vec<Query> {
             shown: braced(target["legendFormat"].as_str().expect("a legend")),
         })
     };
-    panels(&dashboard())
-        .iter()
+    let dashboard = dashboard();
+    panels(&dashboard)
+        .into_iter()
         .flat_map(panel_queries)
         .collect()
 }
@@ -133,7 +159,7 @@ fn braced(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// An alert rule, one field per line.
+/// An alert rule or a recording rule.
 struct Rule {
     name: String,
     fields: Vec<(String, String)>,
@@ -147,8 +173,13 @@ impl Rule {
             .1
     }
 
+    fn is_alert(&self) -> bool {
+        !self.name.starts_with(RECORDED)
+    }
+
     fn query(&self) -> Query {
-        let labels = braced(self.field("summary")).into_iter();
+        let summary = self.is_alert().then(|| self.field("summary"));
+        let labels = braced(summary.unwrap_or_default()).into_iter();
         let shown = labels
             .filter_map(|word| word.strip_prefix("$labels.").map(str::to_owned))
             .collect();
@@ -160,18 +191,34 @@ impl Rule {
     }
 }
 
+/// Reads the rules. A value is on the line of its field, or on the further indented lines after `|` or `>-`.
 fn rules() -> Vec<Rule> {
+    let text = file("packaging/prometheus-alerts.yml");
+    let indentation = |line: &str| line.len() - line.trim_start().len();
+    let is_content = |line: &&str| !line.trim_start().starts_with('#');
+    let mut lines = text.lines().filter(is_content).peekable();
+
     let mut rules: Vec<Rule> = Vec::new();
-    for line in file("packaging/prometheus-alerts.yml").lines() {
+    while let Some(line) = lines.next() {
         let Some((field, value)) = line.trim_start_matches([' ', '-']).split_once(": ") else {
             continue;
         };
+
+        let mut parts = vec![value];
+        if matches!(value, "|" | ">-") {
+            parts.clear();
+            while let Some(part) = lines.next_if(|next| indentation(next) > indentation(line)) {
+                parts.push(part.trim());
+            }
+        }
+        let value = parts.join(" ");
+
         match (field, rules.last_mut()) {
-            ("alert", _) => rules.push(Rule {
-                name: value.to_owned(),
+            ("alert" | "record", _) => rules.push(Rule {
+                name: value,
                 fields: Vec::new(),
             }),
-            (_, Some(rule)) => rule.fields.push((field.to_owned(), value.to_owned())),
+            (_, Some(rule)) => rule.fields.push((field.to_owned(), value)),
             _ => {}
         }
     }
@@ -230,6 +277,7 @@ fn grouped_by(expr: &str) -> Vec<String> {
         .flat_map(|word| expr.split(word).skip(1));
     lists
         .flat_map(|rest| rest.split(')').next().unwrap_or_default().split(", "))
+        .filter(|label| !label.is_empty())
         .map(str::to_owned)
         .collect()
 }
@@ -238,6 +286,9 @@ fn grouped_by(expr: &str) -> Vec<String> {
 fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
     let mut found = Vec::new();
     let mut known: BTreeSet<&str> = LABELS_ADDED.into();
+    if query.expr.contains(RECORDED) {
+        known.extend(LABELS_RECORDED);
+    }
     for selector in selectors(&query.expr) {
         let Some(family) = metric(all, &selector.name) else {
             found.push(format!("there is no metric {}", selector.name));
@@ -273,7 +324,7 @@ fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
 
 /// Whether a query uses a function that takes a range of a gauge.
 fn in_gauge_function(expr: &str) -> bool {
-    ["predict_linear(", "resets("]
+    ["predict_linear(", "resets(", "_over_time("]
         .iter()
         .any(|function| expr.contains(function))
 }
@@ -305,7 +356,7 @@ fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
         .filter(|query| selectors(&query.expr).is_empty())
     {
         assert!(
-            query.expr.contains(SCRAPED_AS),
+            query.expr.contains(SCRAPED_AS) || query.expr.contains(RECORDED),
             "{}: {}",
             query.source,
             query.expr
@@ -313,12 +364,28 @@ fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
     }
 }
 
+/// A misspelt name would select nothing, and so switch an alert or its suppression off.
+#[test]
+fn the_rules_use_exactly_the_series_that_they_record() {
+    let rules = rules();
+    let recording_rules = rules.iter().filter(|rule| !rule.is_alert());
+    let recorded: BTreeSet<&str> = recording_rules.map(|rule| rule.name.as_str()).collect();
+
+    let mut used = BTreeSet::new();
+    for (_, value) in rules.iter().flat_map(|rule| &rule.fields) {
+        let words = value.split(|c| !is_name(c) && c != ':');
+        used.extend(words.filter(|word| word.starts_with(RECORDED)));
+    }
+
+    assert_eq!(used, recorded, "left: used, right: recorded");
+}
+
 /// A tile with a range query would go on showing the last value of a node that has died.
 #[test]
 fn every_tile_shows_the_present() {
     let dashboard = dashboard();
     let tiles = panels(&dashboard)
-        .iter()
+        .into_iter()
         .filter(|panel| panel["type"] == "stat");
     for tile in tiles {
         for target in tile["targets"].as_array().expect("targets") {
@@ -369,6 +436,7 @@ Counters start at zero with the process. Times are in seconds, and sizes are in 
 - The label `state` of a blob is `healthy`, or one of the states in [Health checks](health.md). The label `reason` is `repair`,
   `drain`, `spread`, `optimize` or `rebalance`.
 - The label `drive` is the drive's number on its node, and 0 is the data directory.
+- `hamster_node_info` has the node's name. Join it to another metric with `* on (instance) group_left (node_name)`.
 - The label `name` is a job that `hamster jobs --all` lists.
 - The label `class` of a request is `get`, `put`, `list`, `delete` or `other`.
 - The label `link` is `data` for the connections that carry object data, and `raft` for those that carry metadata.
@@ -409,13 +477,10 @@ fn every_alert_says_what_happened_and_links_to_its_runbook() {
         .lines()
         .filter_map(|line| line.strip_prefix("### "))
         .collect();
-    let rules = rules();
+    let rules: Vec<Rule> = rules().into_iter().filter(Rule::is_alert).collect();
     for rule in &rules {
         let anchor = rule.name.to_lowercase();
-        assert_eq!(
-            rule.field("runbook_url"),
-            format!("docs/reference/alerts.md#{anchor}")
-        );
+        assert_eq!(rule.field("runbook_url"), format!("'{RUNBOOKS}#{anchor}'"));
         assert!(
             headings.contains(rule.name.as_str()),
             "{}: no heading in docs/reference/alerts.md",
@@ -432,23 +497,16 @@ fn every_alert_says_what_happened_and_links_to_its_runbook() {
     assert_eq!(headings, names, "left: runbooks, right: alerts");
 }
 
-#[test]
-fn panels_do_not_overlap_and_have_units() {
-    let dashboard = dashboard();
-    let number =
-        |panel: &serde_json::Value, name: &str| panel["gridPos"][name].as_u64().expect("a number");
+/// Returns x, y, the width and the height of a panel.
+fn position(panel: &serde_json::Value) -> [u64; 4] {
+    ["x", "y", "w", "h"].map(|name| panel["gridPos"][name].as_u64().expect("a number"))
+}
+
+fn assert_no_overlap(panels: &[serde_json::Value]) {
     let mut cells = BTreeSet::new();
-    let mut ids = BTreeSet::new();
-    for panel in panels(&dashboard) {
+    for panel in panels {
         let title = &panel["title"];
-        assert!(
-            ids.insert(panel["id"].as_u64().expect("an id")),
-            "{title}: duplicate id"
-        );
-        let x = number(panel, "x");
-        let y = number(panel, "y");
-        let w = number(panel, "w");
-        let h = number(panel, "h");
+        let [x, y, w, h] = position(panel);
         assert!(x + w <= 24, "{title}: wider than the grid");
         for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
             assert!(
@@ -456,6 +514,41 @@ fn panels_do_not_overlap_and_have_units() {
                 "{title}: overlaps another panel at {cell:?}"
             );
         }
+    }
+}
+
+#[test]
+fn one_screen_of_panels_is_open_and_all_others_are_in_collapsed_rows() {
+    // A unit of the grid has 38 pixels, so this fits a window that is 800 pixels high.
+    const SCREEN_HEIGHT: u64 = 18;
+
+    let dashboard = dashboard();
+    for panel in children(&dashboard) {
+        let title = &panel["title"];
+        let [_, y, _, h] = position(panel);
+        if panel["type"] == "row" {
+            let top = children(panel).iter().map(|child| position(child)[1]).min();
+            assert_eq!(panel["collapsed"], true, "{title}");
+            assert_eq!(top, Some(y + 1), "{title}: its panels must begin below it");
+        } else {
+            assert!(y + h <= SCREEN_HEIGHT, "{title}: below the first screen");
+        }
+    }
+}
+
+#[test]
+fn panels_do_not_overlap_and_have_units() {
+    let dashboard = dashboard();
+    assert_no_overlap(children(&dashboard));
+
+    let mut ids = BTreeSet::new();
+    for panel in panels(&dashboard) {
+        let title = &panel["title"];
+        assert!(
+            ids.insert(panel["id"].as_u64().expect("an id")),
+            "{title}: duplicate id"
+        );
+        assert_no_overlap(children(panel));
         if panel["type"] != "row" {
             assert!(
                 panel["fieldConfig"]["defaults"]["unit"].is_string(),
