@@ -18,8 +18,8 @@
 //! and the cores serve the S3 requests. With TLS, plain HTTP still reaches metrics and health, and
 //! nothing else.
 //!
-//! The optional metrics port serves only the paths above `--s3-health`, in plain HTTP. It has a thread and
-//! connection limits of its own.
+//! The optional metrics port serves only the paths above `--s3-health`, in plain HTTP.
+//! It has a thread and connection limits of its own.
 
 mod api;
 mod assets;

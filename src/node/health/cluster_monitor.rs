@@ -12,7 +12,7 @@ use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use raft::Metadata;
 
-use super::report::{Class, Drive, Status, json_name};
+use super::report::{Class, Drive, Status, Wait, json_name};
 use super::{Health, Severity};
 use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
@@ -142,6 +142,32 @@ fn drive_stats(drive: &Drive) -> DriveStats {
     }
 }
 
+fn identity(status: &Status) -> Identity {
+    let mut node_name = String::new();
+    let mut links = Vec::new();
+    for member in &status.members {
+        if member.number == status.number {
+            node_name.clone_from(&member.name);
+        } else {
+            links.push((member.name.clone(), member.link_fault.is_some()));
+        }
+    }
+
+    let waits_for = |wait: Wait| !status.waits_for.is_empty() && status.wait() == wait;
+    Identity {
+        cluster_id: status.cluster_id.clone(),
+        cluster_name: status.cluster_name.clone(),
+        node_name,
+        number: status.number,
+        waits: vec![
+            ("start", waits_for(Wait::Start)),
+            ("quorum", waits_for(Wait::Quorum)),
+            ("fault", waits_for(Wait::Fault)),
+        ],
+        links,
+    }
+}
+
 fn cluster_stats(status: &Status) -> ClusterStats {
     let mut checks = BTreeMap::new();
     for check in &status.health.checks {
@@ -155,7 +181,7 @@ fn cluster_stats(status: &Status) -> ClusterStats {
     let own_drives: Vec<&Drive> = own_member.flat_map(|member| &member.drives).collect();
     let classes = status.data.classes.iter();
     ClusterStats {
-        identity: Identity::of(status),
+        identity: identity(status),
         health: status.health.status,
         checks,
         tolerates: status.data.tolerates.by_domain().into(),

@@ -3,43 +3,22 @@
 //! No label is called `node` or `cluster`. Many scrape configurations attach those, and Prometheus would rename ours.
 
 use super::families::Families;
-use crate::health::report::{Status, Wait};
 
 /// This node's place in its cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
-    cluster_id: String,
-    cluster_name: String,
-    node_name: String,
-    number: u32,
-    /// What the node waits for; `None` if it is ready.
-    wait: Option<Wait>,
+    /// The id of the cluster.
+    pub cluster_id: String,
+    /// The name of the cluster.
+    pub cluster_name: String,
+    /// The name of this node.
+    pub node_name: String,
+    /// This node's number in the cluster.
+    pub number: u32,
+    /// Each kind of thing that a node can wait for, and whether this node does.
+    pub waits: Vec<(&'static str, bool)>,
     /// The name of each other member, and whether this node's links to that member keep failing.
-    links: Vec<(String, bool)>,
-}
-
-impl Identity {
-    /// Takes the identity from this node's own report.
-    pub fn of(status: &Status) -> Identity {
-        let mut node_name = String::new();
-        let mut links = Vec::new();
-        for member in &status.members {
-            if member.number == status.number {
-                node_name.clone_from(&member.name);
-            } else {
-                links.push((member.name.clone(), member.link_fault.is_some()));
-            }
-        }
-
-        Identity {
-            cluster_id: status.cluster_id.clone(),
-            cluster_name: status.cluster_name.clone(),
-            node_name,
-            number: status.number,
-            wait: (!status.waits_for.is_empty()).then(|| status.wait()),
-            links,
-        }
-    }
+    pub links: Vec<(String, bool)>,
 }
 
 /// Adds the families of this module. `identity` is `None` until the node has made its first report.
@@ -58,13 +37,8 @@ pub(super) fn gather(out: &mut Families, identity: Option<&Identity>) {
     let help =
         "1 for what keeps this node from being ready: its start, a quorum, or a fault of its own";
     let family = out.gauge("hamster_waits_for", help, &["kind"]);
-    for (wait, kind) in [
-        (Wait::Start, "start"),
-        (Wait::Quorum, "quorum"),
-        (Wait::Fault, "fault"),
-    ] {
-        let is_waiting = identity.map(|own| own.wait == Some(wait));
-        family.sample_if_known(&[kind], is_waiting.map(f64::from));
+    for (kind, is_waiting) in identity.iter().flat_map(|own| &own.waits) {
+        family.sample(&[kind], f64::from(*is_waiting));
     }
 
     let help = "1 when the links to the peer keep breaking or are very slow";
