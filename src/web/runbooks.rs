@@ -93,10 +93,11 @@ mod tests {
 
     #[test]
     fn markdown_becomes_html_with_the_anchors_of_the_book() {
-        let markdown = "### HamsterDown\n\n**Stop.** Run `a <b>`.\n\n1. See [this](#x)\n   now.\n2. Or [that](../y.md).\n";
+        let markdown = "### HamsterDown\n\n**Stop.** Run `a <b>`.\n\n\
+            1. See [this](#x)\n   now.\n2. Or [that](../SUMMARY.md).\n";
         let expected = "<h3 id=\"hamsterdown\">HamsterDown</h3>\n\
             <p><strong>Stop.</strong> Run <code>a &lt;b&gt;</code>.</p>\n\
-            <ol><li>See <a href=\"#x\">this</a>   now.</li><li>Or that <small>(docs/y.md)</small>.</li></ol>\n";
+            <ol><li>See <a href=\"#x\">this</a>   now.</li><li>Or that <small>(docs/SUMMARY.md)</small>.</li></ol>\n";
         assert_eq!(render(markdown), expected);
     }
 
