@@ -30,11 +30,11 @@ tests:
               description: 'Objects or parts that are critical: 2000000. Run `hamster status` before you stop any node.'
               runbook_url: http://a:9002/consoles/hamster.html#hamsterdown
 
-  - name: the name of a pod is not an address, so the runbook is on Prometheus
+  - name: the name of a pod is not an address, so the runbook is where the Helm chart says
     interval: 1m
     external_url: https://prometheus.example.com
     input_series:
-      - {series: 'up{job="hamster",namespace="s3",instance="pod-0"}', values: '1x20'}
+      - {series: 'up{job="hamster",namespace="s3",instance="pod-0",runbook_site="http://pods:9002"}', values: '1x20'}
       - series: 'hamster_node_info{namespace="s3",instance="pod-0",cluster_id="1",cluster_name="main",node_name="n1"}'
         values: '1x20'
       - {series: 'hamster_uptime_seconds{namespace="s3",instance="pod-0"}', values: '0+60x20'}
@@ -48,7 +48,7 @@ tests:
           - exp_labels: {severity: critical, namespace: s3, cluster_id: '1', cluster_name: main}
             exp_annotations:
               summary: 'The cluster main has no quorum, so reads and writes fail. n2 is down. n3 is down. '
-              runbook_url: https://prometheus.example.com/consoles/hamster.html#hamsternoleader
+              runbook_url: http://pods:9002/consoles/hamster.html#hamsternoleader
 
   - name: a Prometheus without targets says so
     interval: 1m

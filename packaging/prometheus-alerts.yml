@@ -10,12 +10,16 @@
 groups:
   - name: hamster
     rules:
-      # The label `site` says where the runbooks are. By default it is a running node that is scraped at HOST:PORT.
-      # Without the label, the links lead to this Prometheus. To choose a site yourself, remove the # before `labels`.
+      # The label `site` says where the runbooks are. By default it is the label `runbook_site` of a target, which the
+      # Helm chart sets, or else a running node that is scraped at HOST:PORT. Without the label, the links lead to this
+      # Prometheus. To choose a site yourself, remove the # before `labels`.
       - record: hamster:runbooks
         # labels: {site: "https://hamster-console.example.com"}
         expr: |
           label_replace(
+            topk(1, sum by (runbook_site) (up{job="hamster",runbook_site!=""})), "site", "$1", "runbook_site", "(.+)"
+          )
+          or on () label_replace(
             topk(
               1, max by (instance) (hamster_uptime_seconds{instance=~".+:[0-9]+"} and on (instance) hamster_node_info)
             ),

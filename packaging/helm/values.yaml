@@ -138,5 +138,8 @@ serviceMonitor:
   interval: 15s
   # The labels by which your Prometheus selects its monitors, such as release: prometheus.
   labels: {}
+  # The URL of any node's console or metrics port, to which the alerts link for their runbooks. The default is
+  # ingress.consoleHost, or else an address that works only inside the Kubernetes cluster.
+  runbookSite: ""
 
 clusterDomain: cluster.local

@@ -173,6 +173,19 @@ def test_the_service_monitor_finds_each_pod_once_with_the_job_of_the_alerts():
     assert f'up{{job="{job}"}}' in (PACKAGING / "prometheus-alerts.yml").read_text()
 
 
+@pytest.mark.parametrize(
+    ("values", "site"),
+    [
+        ({**REQUIRED, "serviceMonitor.enabled": "true"}, f"http://s3-hamster-peers.{NAMESPACE}.svc.cluster.local:9002"),
+        (FEATURES, "https://console.example.com"),
+        ({**FEATURES, "serviceMonitor.runbookSite": "http://mine"}, "http://mine"),
+    ],
+)
+def test_the_alerts_link_to_a_site_that_serves_the_runbooks(values, site):
+    (endpoint,) = render(values)["ServiceMonitor", "s3-hamster"]["spec"]["endpoints"]
+    assert {"targetLabel": "runbook_site", "replacement": site} in endpoint["relabelings"]
+
+
 def test_the_chart_has_the_version_of_the_binary():
     (version,) = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.M)
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
@@ -235,6 +248,7 @@ def test_the_pods_serve_https_encrypt_and_use_their_drives(network, folder):
         reached[rule["host"]] = ports[port["targetPort"]]
     assert ingress["tls"] == [{"secretName": "public", "hosts": list(reached)}]
     first.check_console(reached["console.example.com"], host="console.example.com", ca=ca)
+    assert nodes[1].request(ports["console"], "/consoles/hamster.html", ca=ca).status == 200
 
     s3 = first.s3(reached["s3.example.com"], ca=ca)
     s3.create_bucket(Bucket="kept")

@@ -31,5 +31,7 @@ spec:
       http:
         paths:
           - {path: /, pathType: Prefix, backend: {service: {name: {{ $name }}-console, port: {name: console}}}}
+          # The console is on the first pod, but the runbooks are also needed when that pod is down.
+          - {path: /consoles, pathType: Prefix, backend: {service: {name: {{ $name }}-peers, port: {name: console}}}}
     {{- end }}
 {{- end }}

@@ -1,4 +1,9 @@
 {{- if (.Values.serviceMonitor).enabled }}
+{{- /* Every node serves the runbooks, on its metrics port and with its console. */}}
+{{- $site := printf "http://%s-peers.%s.svc.%s:9002" (include "hamster.name" .) .Release.Namespace .Values.clusterDomain }}
+{{- with (.Values.ingress).consoleHost }}
+{{- $site = printf "%s://%s" (ternary "https" "http" (not (empty $.Values.ingress.tlsSecret))) . }}
+{{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -22,4 +27,6 @@ spec:
         # A pod gets a new address at each restart, but keeps its name.
         - sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
+        - targetLabel: runbook_site
+          replacement: {{ .Values.serviceMonitor.runbookSite | default $site | quote }}
 {{- end }}

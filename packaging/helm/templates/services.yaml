@@ -25,6 +25,9 @@ spec:
   ports:
     - {name: cluster, port: 7946, targetPort: cluster}
     - {name: metrics, port: 9002, targetPort: metrics}
+    {{- if (.Values.console).enabled }}
+    - {name: console, port: 9001, targetPort: console, appProtocol: {{ include "hamster.scheme" . }}}
+    {{- end }}
 {{- if (.Values.console).enabled }}
 ---
 apiVersion: v1

@@ -75,7 +75,7 @@ const PART_OF_A_QUOTA: &str =
 const ONLY_WITH_CLASSES: &str = "its panel would be empty in a cluster with one class of drives";
 
 /// Labels that Prometheus adds.
-const LABELS_ADDED: [&str; 4] = ["instance", "job", "le", "namespace"];
+const LABELS_ADDED: [&str; 5] = ["instance", "job", "le", "namespace", "runbook_site"];
 /// The beginning of the name of each series that a rule records.
 const RECORDED: &str = "hamster:";
 /// Labels of those series.
