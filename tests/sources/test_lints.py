@@ -82,6 +82,11 @@ def test_the_workflows(succeeds):
     succeeds(program, *ROOT.glob(".github/workflows/*.yml"))
 
 
+def test_the_script_that_runs_docker_and_kubernetes(succeeds):
+    require("shellcheck")
+    succeeds("shellcheck", "tests/support/engines")
+
+
 def test_the_alert_rules(succeeds):
     promtool = prometheus_program("promtool")
     succeeds(promtool, "check", "rules", "packaging/prometheus-alerts.yml")
