@@ -282,6 +282,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     };
     let wants_read_only_admin = settings.is_some_and(|settings| settings.read_only_admin);
     let wants_claims = settings.is_some_and(|settings| !settings.oidc_claim.is_empty());
+
     let key = match action {
         Action::Create(settings) => remote.call::<CreateKey>(&settings.request()?)?,
         Action::Import {
@@ -306,21 +307,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         Action::Update {
             settings,
             no_permissions,
-        } => {
-            let mut request = settings.request()?;
-            if no_permissions {
-                request.permissions.get_or_insert_default();
-            }
-            if request.permissions.is_none()
-                && request.expires_ms.is_none()
-                && request.web_identity.is_none()
-            {
-                return Err(Error::usage(
-                    "no change was given: `hamster key update --help` shows the flags",
-                ));
-            }
-            remote.call::<UpdateKey>(&request)?
-        }
+        } => update(&remote, settings.request()?, no_permissions)?,
         Action::ImportMinio(flags) => return key_import::run(&remote, &flags, out),
         Action::Disable { name } => {
             let key = disable(&remote, name)?;
@@ -361,6 +348,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             return check(&remote, &request, out);
         }
     };
+
     // An earlier version ignores these fields in the request.
     if wants_claims && key.oidc_claims.is_empty() {
         return Err(Error::failed(format!(
@@ -378,6 +366,22 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         )));
     }
     Ok(())
+}
+
+fn update(remote: &Remote, mut request: KeyRequest, no_permissions: bool) -> Result<KeyReport> {
+    if no_permissions {
+        request.permissions.get_or_insert_default();
+    }
+
+    if request.permissions.is_none()
+        && request.expires_ms.is_none()
+        && request.web_identity.is_none()
+    {
+        return Err(Error::usage(
+            "no change was given: `hamster key update --help` shows the flags",
+        ));
+    }
+    remote.call::<UpdateKey>(&request)
 }
 
 fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_>) -> Result<()> {
