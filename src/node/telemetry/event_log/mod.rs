@@ -467,7 +467,7 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         if target == AUDIT && level <= Level::INFO {
             return self.on_audit_event(event);
         }
-        if is_advice_on_cache_size(target, event) {
+        if is_false_alarm(target, event) {
             return;
         }
 
@@ -493,15 +493,16 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
     }
 }
 
-/// Whether the event is lsm-tree's warning that its cache may be too small for whole filters. The warning does not apply to the
-/// metadata store, whose filters are pinned or partitioned, and an operator would see it at every start.
-fn is_advice_on_cache_size(target: &str, event: &Event<'_>) -> bool {
-    if target != "lsm_tree::tree" {
-        return false;
+/// Whether the event is a library's warning or error that an operator would see in normal operation.
+fn is_false_alarm(target: &str, event: &Event<'_>) -> bool {
+    let message = || content_of(event, FIELD_BYTES).0;
+    match target {
+        // The metadata store's filters are pinned or partitioned, so they need not fit the cache as a whole.
+        "lsm_tree::tree" => message().starts_with("Cache shard capacity"),
+        // A call was in flight at a shutdown. The node itself reports a stop of Raft that it has not asked for.
+        "openraft::raft::raft_inner" => message().ends_with("error: raft stopped"),
+        _ => false,
     }
-
-    let (message, _) = content_of(event, FIELD_BYTES);
-    message.starts_with("Cache shard capacity")
 }
 
 /// Returns an event's message and its fields, each cut off at `field_bytes`.

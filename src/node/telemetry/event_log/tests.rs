@@ -101,8 +101,9 @@ fn libraries_log_only_warnings_unless_the_filter_names_them() {
 }
 
 #[test]
-fn lsm_tree_logs_its_warnings_but_not_its_advice_on_the_cache() {
+fn libraries_log_their_problems_but_not_their_false_alarms() {
     let events = || {
+        tracing::error!(target: "openraft::raft::raft_inner", "missing_response_error: error: raft stopped");
         tracing::warn!(target: "lsm_tree::tree", "Cache shard capacity is less than 1 MB");
         tracing::warn!(target: "lsm_tree::tree", "Version GC failed");
     };
