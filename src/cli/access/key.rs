@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
     CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair,
-    Permissions, RevokeKey, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
+    Permissions, RevokeKey, RevokeRequest, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::data_dir::files;
@@ -325,7 +325,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             grace_ms: grace.unwrap_or(0),
         })?,
         Action::Revoke { name } => {
-            let KeyName { name } = remote.call::<RevokeKey>(&KeyName { name })?;
+            let KeyName { name } = remote.call::<RevokeKey>(&RevokeRequest::of(name))?;
             let text = format!(
                 "revoked {name}: no node accepts the key, its presigned URLs or its sessions"
             );

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    CreateKey, KeyName, KeyReport, KeyRequest, Pair, Permissions, RevokeKey, key_name_for_minio,
+    CreateKey, DeclaredKey, KeyReport, KeyRequest, Pair, Permissions, ReconcileKey, RevokeKey,
+    RevokeRequest, key_name_for_minio,
 };
 use hamster_node::config::credentials::Credentials;
 use hamster_node::data_dir::files;
@@ -260,8 +261,8 @@ impl KeyImporter<'_> {
             ));
         }
         if !self.flags.dry_run {
-            let name = key.name.clone();
-            self.remote.call::<RevokeKey>(&KeyName { name })?;
+            self.remote
+                .call::<RevokeKey>(&RevokeRequest::of(&key.name))?;
         }
         Ok(())
     }
@@ -288,27 +289,44 @@ impl KeyImporter<'_> {
                 ));
             }
         };
+
+        let mut request = request(name, id, plan, self.flags.revive);
+        if outcome == Outcome::Replaced {
+            request.revive |= self.check_replacement(&request)?;
+        }
         if self.flags.dry_run {
             return Ok(outcome);
         }
-        let key_name = KeyName {
-            name: name.to_owned(),
-        };
+
         if outcome == Outcome::Replaced {
-            self.remote.call::<RevokeKey>(&key_name)?;
+            self.remote.call::<RevokeKey>(&RevokeRequest {
+                name: name.to_owned(),
+                successor: request.pair.clone(),
+            })?;
         }
-        let revive = self.flags.revive || outcome == Outcome::Replaced;
-        let key = self
-            .remote
-            .call::<CreateKey>(&request(name, id, plan, revive))?;
+        let key = self.remote.call::<CreateKey>(&request)?;
+
         // An earlier version ignores the field in the request.
         if plan.is_disabled && !key.is_disabled() {
-            self.remote.call::<RevokeKey>(&key_name)?;
+            self.remote.call::<RevokeKey>(&RevokeRequest::of(name))?;
             return Err(Error::failed(
                 "the node cannot disable a key: finish the upgrade",
             ));
         }
         Ok(outcome)
+    }
+
+    /// Fails if the credentials that are to replace a key's were revoked, so that the key is not revoked in vain. Returns
+    /// whether the key has these credentials now.
+    fn check_replacement(&self, request: &KeyRequest) -> Result<bool> {
+        let key = KeyRequest {
+            name: request.name.clone(),
+            pair: request.pair.clone(),
+            revive: request.revive,
+            ..KeyRequest::default()
+        };
+        let check = DeclaredKey { key, dry_run: true };
+        Ok(self.remote.call::<ReconcileKey>(&check)?.fields.is_empty())
     }
 }
 

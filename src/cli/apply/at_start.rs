@@ -151,7 +151,7 @@ fn apply(files: &[File], data_dir: &Path) -> Result<Report> {
             Ok(())
         },
     }
-    .apply(files, options)?;
+    .apply(files, &options)?;
 
     for warning in &warnings {
         tracing::warn!("{warning}");

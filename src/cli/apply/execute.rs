@@ -2,8 +2,8 @@
 
 use hamster_node::admin::api::{
     ChangeBucket, ChangeEncryption, ChangeHistory, ChangePrefixQuota, ChangeQuota, CreateBucket,
-    DeclaredKey, DeclaredTarget, Differences, Empty, EncryptionRequest, KeyName, KeyRequest,
-    ListTargets, ReconcileKey, ReconcileTarget, RevokeKey, SettingRequest,
+    DeclaredKey, DeclaredTarget, Differences, Empty, EncryptionRequest, KeyRequest, ListTargets,
+    ReconcileKey, ReconcileTarget, RevokeKey, SettingRequest,
 };
 use hamster_node::error::{Error, Result};
 
@@ -27,8 +27,8 @@ impl Run<'_> {
     ///
     /// # Errors
     /// A file has a mistake, so that nothing was changed, or the node has stopped answering.
-    pub fn apply(&mut self, files: &[File], mut options: Options) -> Result<(Report, Vec<String>)> {
-        let mut current = plan(files, &State::for_files(self.remote, files)?, &options)?;
+    pub fn apply(&mut self, files: &[File], options: &Options) -> Result<(Report, Vec<String>)> {
+        let mut current = plan(files, &State::for_files(self.remote, files)?, options)?;
 
         // A thief can change a bucket until the stolen key is locked out, so the buckets are read again afterwards. The
         // second plan repeats the steps that have failed, and reports them.
@@ -36,8 +36,7 @@ impl Run<'_> {
         if !self.is_dry_run {
             let lockout = current.run(Phase::locks_out, self)?;
             if !lockout.changes.is_empty() || !lockout.skipped.is_empty() {
-                options.revived_keys.append(&mut current.renamed_keys);
-                current = plan(files, &State::for_files(self.remote, files)?, &options)?;
+                current = plan(files, &State::for_files(self.remote, files)?, options)?;
             }
             changes = lockout.changes;
         }
@@ -87,9 +86,7 @@ impl Run<'_> {
                 .call::<ChangePrefixQuota>(request)
                 .map(|_| changed())?,
             Action::History(request) => remote.call::<ChangeHistory>(request).map(|_| changed())?,
-            Action::Revoke(name) => remote
-                .call::<RevokeKey>(&KeyName { name: name.clone() })
-                .map(|_| changed())?,
+            Action::Revoke(request) => remote.call::<RevokeKey>(request).map(|_| changed())?,
         })
     }
 

@@ -2,7 +2,7 @@
 //! waits for a later one.
 
 use engine::io::unix_ms;
-use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions};
+use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions, RevokeRequest};
 use hamster_node::error::Result;
 use hamster_node::{rights, text};
 use s3::http::time::iso8601_string;
@@ -82,7 +82,10 @@ pub fn plan_keys(
         })?;
     }
 
-    plan_revocations(plan, keys, state, options);
+    let declared_pairs = requests
+        .iter()
+        .filter_map(|(_, _, request)| request.pair.as_ref());
+    plan_revocations(plan, keys, &Vec::from_iter(declared_pairs), state, options);
     Ok(())
 }
 
@@ -162,7 +165,7 @@ impl Planner<'_> {
         plan: &mut Plan,
         all: &[(&Place<'_>, Option<String>, KeyRequest)],
     ) -> Result<()> {
-        let mut request = self.request.clone();
+        let request = self.request.clone();
         let name = &self.request.name;
         let conflict = |place: Place<'_>, why: &str| Step::conflict(place, Phase::KeyGrants, why);
 
@@ -193,10 +196,7 @@ impl Planner<'_> {
             let gives_up_id = all
                 .iter()
                 .any(|(_, _, other)| other.name == owner.name && other.pair.is_some());
-            if !plan.keys.contains(&owner.name) {
-                request.revive = true;
-                plan.renamed_keys.push(name.clone());
-            } else if !gives_up_id {
+            if plan.keys.contains(&owner.name) && !gives_up_id {
                 let why = format!("the key {} has this id: choose another", owner.name);
                 return plan.add(self.place, conflict(self.place.at("access-key-id"), &why));
             }
@@ -382,8 +382,14 @@ impl Planner<'_> {
 }
 
 /// Adds a step for each key that the plan does not keep. Revoking a user takes its service accounts along, so they go
-/// first.
-fn plan_revocations(plan: &mut Plan, keys: &Declared<'_, Key>, state: &State, options: &Options) {
+/// first. A key whose credentials are among the `declared_pairs` is only being renamed.
+fn plan_revocations(
+    plan: &mut Plan,
+    keys: &Declared<'_, Key>,
+    declared_pairs: &[&Pair],
+    state: &State,
+    options: &Options,
+) {
     let mut revoked = Vec::from_iter(
         state
             .keys
@@ -421,12 +427,20 @@ fn plan_revocations(plan: &mut Plan, keys: &Declared<'_, Key>, state: &State, op
         } else if options.is_own_key(key) {
             Step::conflict(format!("--prune: {name}"), Phase::Secrets, OWN_KEY)
         } else {
+            let mut pairs = declared_pairs.iter().copied();
+            let successor =
+                pairs.find(|pair| key.access_key_id.as_ref() == Some(&pair.access_key_id));
+            let request = RevokeRequest {
+                name: name.clone(),
+                successor: successor.cloned(),
+            };
+
             let title = format!("revoke the key {name}");
             Step::new(
                 format!("--prune: {name}"),
                 Phase::Secrets,
                 title,
-                Action::Revoke(name.clone()),
+                Action::Revoke(request),
             )
         };
 

@@ -76,7 +76,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         is_dry_run: flags.dry_run,
         on_change: &mut |summary| remote.say(&mut *out, summary),
     }
-    .apply(&files, options)?;
+    .apply(&files, &options)?;
 
     for warning in &warnings {
         note(format_args!("warning: {warning}"));

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hamster_node::admin::api::{
-    HistoryRequest, KeyRequest, NewBucket, PrefixQuotaRequest, QuotaRequest, SettingRequest,
-    TargetRequest,
+    HistoryRequest, KeyRequest, NewBucket, PrefixQuotaRequest, QuotaRequest, RevokeRequest,
+    SettingRequest, TargetRequest,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
@@ -121,7 +121,7 @@ pub enum Action {
     Credentials(KeyRequest),
     /// Fails for this reason unless the key has these credentials already.
     CheckCredentials(KeyRequest, String),
-    Revoke(String),
+    Revoke(RevokeRequest),
     /// Fails for this reason: the cluster's state does not allow what the file declares.
     Conflict(String),
 }
@@ -266,8 +266,6 @@ pub struct Plan {
     /// The declared buckets that may admit, before or after the plan, a key without permissions. Each has the key's
     /// name, or `None` for all keys.
     pub guests: BTreeSet<(String, Option<String>)>,
-    /// The new keys that take over the access key id of a key which the plan revokes.
-    pub renamed_keys: Vec<String>,
 }
 
 impl Plan {

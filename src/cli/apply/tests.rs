@@ -317,12 +317,14 @@ impl Executor for Model {
             Action::Credentials(request) if must_fail => {
                 _ = self.failed_rotations.insert(request.name.clone())
             }
-            Action::Revoke(name) if must_fail => _ = self.failed_rotations.insert(name.clone()),
+            Action::Revoke(request) if must_fail => {
+                _ = self.failed_rotations.insert(request.name.clone())
+            }
             _ if must_fail => {}
             Action::Credentials(request) => _ = self.cluster.leaked.remove(&request.name),
-            Action::Revoke(name) => {
-                self.cluster.keys.remove(name);
-                self.cluster.leaked.remove(name);
+            Action::Revoke(request) => {
+                self.cluster.keys.remove(&request.name);
+                self.cluster.leaked.remove(&request.name);
             }
             Action::Key(request) => {
                 if let Some(permissions) = request.permissions.clone() {

@@ -38,7 +38,8 @@ pub use super::history::{
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
-    PreviousPair, RotateRequest, is_valid_name as is_valid_key_name, key_name_for_minio,
+    PreviousPair, RevokeRequest, RotateRequest, is_valid_name as is_valid_key_name,
+    key_name_for_minio,
 };
 pub use super::level::{Caller, Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
@@ -313,7 +314,7 @@ operations! {
     /// Gives a key new credentials.
     RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
     /// Deletes a key.
-    RevokeKey = 49: KeyName => KeyName, TIMEOUT, keys::revoke, Operate;
+    RevokeKey = 49: RevokeRequest => KeyName, TIMEOUT, keys::revoke, Operate;
     /// Reports one key.
     ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
     /// Lists one page of the keys after a name.

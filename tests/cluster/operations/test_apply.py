@@ -350,8 +350,7 @@ def test_revoked_or_replaced_credentials_come_back_only_on_purpose(lab):
     importing = ["key", "import", "other", "--access-key-id", "app", "--secret-file", path.parent / "secret"]
     assert "stay revoked" in node.refuses(*importing) and lists(node, "first-secret") == "InvalidAccessKeyId"
     node.does(*importing, "--revive")
-    # A file that renames a key keeps its credentials.
-    node.does("apply", path, "--prune")
+    node.does("apply", path, "--prune", "--revive", "app")
     assert lists(node, "first-secret") == "ok"
 
     # An earlier version of the file must not undo a rotation.
@@ -361,6 +360,28 @@ def test_revoked_or_replaced_credentials_come_back_only_on_purpose(lab):
     assert "stay revoked" in node.refuses("apply", path) and lists(node, "second-secret") == "ok"
     node.does("apply", path, "--revive", "app")
     assert lists(node, "first-secret") == "ok" and "nothing differs" in node.does("apply", path)
+
+
+def test_a_rename_keeps_the_present_credentials_and_revives_no_others(lab):
+    node = lab.add(extra_env={"APP_SECRET": "stolen-secret"})
+    first_name = save(KEY)
+    second_name = save(KEY.replace("keys.app", "keys.web"))
+    node.does("apply", first_name, "--prune")
+
+    # The new key is held back after the old one was revoked. The next run completes the rename.
+    deny = policy(statement("GetObject", f"{BUCKET}/*", effect="Deny", Principal={"AWS": f"{ACCOUNT}:user/typo"}))
+    held_back = save(f"{second_name.read_text()}[buckets.{BUCKET}]\npolicy = '{deny}'\n")
+    node.refuses("apply", held_back, "--prune")
+    assert lists(node, "stolen-secret") == "InvalidAccessKeyId"
+    node.does("apply", second_name, "--prune")
+    assert lists(node, "stolen-secret") == "ok"
+
+    # Regression: an earlier file with another name for the same id brought the stolen secret back.
+    node.extra_env["APP_SECRET"] = "fresh-secret"
+    node.does("apply", second_name, "--prune")
+    node.extra_env["APP_SECRET"] = "stolen-secret"
+    assert "stay revoked" in node.refuses("apply", first_name, "--prune")
+    assert lists(node, "stolen-secret") != "ok"
 
 
 def test_a_secret_is_replaced_even_if_the_new_access_key_id_is_taken(lab):

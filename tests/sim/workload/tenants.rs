@@ -13,9 +13,9 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, spawn};
 use hamster_node::admin::api::{
-    ChangePrefixQuota, ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions,
-    PrefixName, PrefixQuotaRequest, QuotaRequest, RemovePrefixQuota, RevokeKey, RotateAccessKey,
-    RotateRequest,
+    ChangePrefixQuota, ChangeQuota, CreateKey, KeyRequest, Operation, Pair, Permissions,
+    PrefixName, PrefixQuotaRequest, QuotaRequest, RemovePrefixQuota, RevokeKey, RevokeRequest,
+    RotateAccessKey, RotateRequest,
 };
 use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
@@ -198,11 +198,7 @@ impl Tenants {
                 self.try_key(&key, KeyState::Revoked).await;
             }
             while self.pause(1000).await {
-                let revoked = self
-                    .admin::<RevokeKey>(&KeyName {
-                        name: key.id.clone(),
-                    })
-                    .await;
+                let revoked = self.admin::<RevokeKey>(&RevokeRequest::of(&key.id)).await;
                 if revoked
                     .err()
                     .is_none_or(|error| error.code() == ErrorCode::NotFound)

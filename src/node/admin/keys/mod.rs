@@ -22,7 +22,7 @@ use s3::name::BucketName;
 use sha2::{Digest, Sha256};
 pub use types::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
-    PreviousPair, RotateRequest,
+    PreviousPair, RevokeRequest, RotateRequest,
 };
 
 use super::{Admin, minio, unexpected};
@@ -196,6 +196,18 @@ async fn change_key(
     old: Option<&KeyRecord>,
     new: Option<&KeyRecord>,
 ) -> RpcResult<()> {
+    let revoked = revoked::ended_by(admin, name, new).await;
+    commit_change(admin, name, old, new, revoked).await
+}
+
+/// Like [`change_key`], with the fingerprints that the cluster is to remember.
+async fn commit_change(
+    admin: &Admin,
+    name: &str,
+    old: Option<&KeyRecord>,
+    new: Option<&KeyRecord>,
+    revoked: Vec<raft::state::record::RevokedPair>,
+) -> RpcResult<()> {
     // No node is ready while a key that is in use cannot be decrypted.
     let is_unusable = |key| key_state(admin, key) == KeyState::Unusable;
     if new.is_some_and(is_unusable) && old.is_some_and(|old| !is_unusable(old)) {
@@ -209,7 +221,7 @@ async fn change_key(
         name: name.to_owned(),
         old: old.cloned(),
         new: new.cloned(),
-        revoked: revoked::ended_by(admin, name, new).await,
+        revoked,
     };
     let message = match admin
         .commit(CommandKind::ChangeKey(Box::new(change)))
@@ -610,14 +622,21 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 
 /// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all
 /// that is needed.
-pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
+pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<KeyName> {
+    let RevokeRequest { name, successor } = request;
     catch_up(admin).await?;
     let user = find_key(admin, &name)?;
+
     // They go first, so that repeating an interrupted command still finds them.
     for account in minio::accounts_of(admin, &user) {
         change_key(admin, &account.name, None, None).await?;
     }
-    change_key(admin, &name, None, None).await?;
+
+    let mut revoked = revoked::ended_by(admin, &name, None).await;
+    if let Some(successor) = &successor {
+        revoked::spare(admin, &mut revoked, successor).await;
+    }
+    commit_change(admin, &name, None, None, revoked).await?;
     Ok(KeyName { name })
 }
 

@@ -66,7 +66,7 @@ pub(in crate::admin) async fn reconcile(
         if may_revive || has_credentials(admin, &old, credentials) {
             return Ok(());
         }
-        let revival = format!("with `hamster apply --revive {}`", old.name);
+        let revival = format!("with --revive, as in `hamster apply --revive {}`", old.name);
         revoked::refuse(admin, credentials, &revival).await
     };
 

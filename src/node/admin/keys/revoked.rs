@@ -11,6 +11,7 @@ use raft::state::record::{KeyRecord, RevokedPair};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+use super::Pair;
 use crate::admin::Admin;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials::Credentials;
@@ -73,6 +74,25 @@ pub(super) async fn ended_by(
         }
     }
     fingerprints
+}
+
+/// Removes the fingerprint of credentials that stay in use under another key. If that fails, the fingerprint stays.
+pub(super) async fn spare(admin: &Admin, fingerprints: &mut Vec<RevokedPair>, pair: &Pair) {
+    let id = &pair.access_key_id;
+    match hash_secret(admin, id, pair.secret_access_key.as_bytes()).await {
+        Ok(secret_hash) => {
+            let spared = RevokedPair {
+                id_hash: hash_id(id),
+                secret_hash: Some(secret_hash),
+            };
+            fingerprints.retain(|fingerprint| *fingerprint != spared);
+        }
+        Err(error) => tracing::warn!(
+            access_key_id = id,
+            error = error.message,
+            "cannot keep credentials usable for another key"
+        ),
+    }
 }
 
 /// Fails if the credentials were revoked or replaced. `revival` ends the advice "bring them back ...". The caller has

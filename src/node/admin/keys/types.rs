@@ -107,6 +107,30 @@ pub struct KeyName {
     pub name: String,
 }
 
+/// The request of [`RevokeKey`](crate::admin::api::RevokeKey). Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RevokeRequest {
+    /// The key's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The credentials of the key that is about to take this one's place. If they are this key's, they are not
+    /// remembered as revoked.
+    #[prost(message, optional, tag = "2")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub successor: Option<Pair>,
+}
+
+impl RevokeRequest {
+    /// Returns the request that revokes a key and its credentials.
+    pub fn of(name: impl Into<String>) -> RevokeRequest {
+        RevokeRequest {
+            name: name.into(),
+            successor: None,
+        }
+    }
+}
+
 /// The request of [`RotateAccessKey`](crate::admin::api::RotateAccessKey).
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
