@@ -291,7 +291,11 @@ impl Planner<'_, '_> {
 
     fn versioning_and_lock(&mut self, bucket: &Bucket) -> Result<()> {
         let wants_lock = bucket.object_lock == Some(true);
-        if bucket.retention.is_some() && !wants_lock {
+        let wants_retention = bucket
+            .retention
+            .as_ref()
+            .is_some_and(|retention| !retention.is_empty());
+        if wants_retention && !wants_lock {
             return Err(self
                 .place
                 .at("retention")
@@ -322,10 +326,23 @@ impl Planner<'_, '_> {
                 "Object Lock cannot be turned off: remove the line",
             );
         }
-        if wants_lock && (!has_lock || bucket.retention.is_some()) {
+
+        if (wants_lock && !has_lock) || (has_lock && bucket.retention.is_some()) {
             self.object_lock(bucket.retention.as_ref())?;
+        } else if !wants_lock && self.has_default_retention()? {
+            // Whoever may configure the bucket can turn it on, and nothing ends a COMPLIANCE retention.
+            self.plan.warnings.push(format!(
+                "{}: the bucket locks every new object by a default retention that the file does not declare: \
+                 declare it, or remove it with retention = {{}}",
+                self.place
+            ));
         }
         Ok(())
+    }
+
+    fn has_default_retention(&self) -> Result<bool> {
+        let lock = from_xml(self.bucket.document(BucketSetting::ObjectLock))?;
+        Ok(lock.is_some_and(|lock| lock.contains_key("Rule")))
     }
 
     fn object_lock(&mut self, retention: Option<&Table>) -> Result<()> {
@@ -343,8 +360,7 @@ impl Planner<'_, '_> {
             .map_err(|why| self.place.at(field).error(why))?;
 
         // A retention that replaces another may be shorter, and so lets the bucket's users delete more.
-        let present = from_xml(self.bucket.document(BucketSetting::ObjectLock))?;
-        let replaces_retention = present.is_some_and(|lock| lock.contains_key("Rule"));
+        let replaces_retention = self.has_default_retention()?;
         let phase = if replaces_retention {
             Phase::Exchanges
         } else {
@@ -515,7 +531,7 @@ impl Planner<'_, '_> {
             if self.has(setting) {
                 self.conflict(
                     "versioning",
-                    format!("{} needs versioning: set versioning = true", setting.name()),
+                    format!("the bucket has the setting {}, which needs versioning: set versioning = true", setting.name()),
                 );
                 return Ok(());
             }

@@ -490,6 +490,22 @@ def test_nothing_that_a_thief_does_to_a_bucket_prevents_the_cure(lab, trick, con
         warns_of_skipped_changes(node)
 
 
+def test_a_default_retention_that_a_thief_has_set_is_reported_and_can_be_removed(lab):
+    node = lab.add()
+    guarded = save("[buckets.app]\nretention = {}\n")
+    node.does("apply", guarded)
+    s3 = node.boto3()
+    assert outcome(s3.get_object_lock_configuration, Bucket="app") != "ok"
+
+    s3.put_bucket_versioning(Bucket="app", VersioningConfiguration={"Status": "Enabled"})
+    lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Years": 50}}}
+    s3.put_object_lock_configuration(Bucket="app", ObjectLockConfiguration=lock)
+    assert "a default retention that the file does not declare" in node.does("apply", save("[buckets.app]\n"))
+
+    node.does("apply", guarded)
+    assert "Rule" not in s3.get_object_lock_configuration(Bucket="app")["ObjectLockConfiguration"]
+
+
 def test_a_public_policy_is_narrowed_even_if_a_block_refuses_the_declared_one(lab):
     node = lab.add()
     s3 = node.boto3()
