@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair,
-    Permissions, RevokeKey, RevokeRequest, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
+    CheckKey, CheckRequest, CreateKey, DeclaredKey, KeyName, KeyPage, KeyReport, KeyRequest,
+    ListKeys, Pair, Permissions, ReconcileKey, RevokeKey, RevokeRequest, RotateAccessKey,
+    RotateRequest, ShowKey, UpdateKey,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::data_dir::files;
@@ -43,7 +44,7 @@ enum Action {
         /// File with the secret access key; - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         secret_file: PathBuf,
-        /// Accept credentials that were revoked or replaced
+        /// Accept credentials that were revoked or replaced, also for a key that still has this id
         #[arg(long)]
         revive: bool,
     },
@@ -298,11 +299,14 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                     .trim_end_matches(['\n', '\r'])
                     .to_owned(),
             });
-            remote.call::<CreateKey>(&KeyRequest {
-                pair,
-                revive,
-                ..request
-            })?
+            import(
+                &remote,
+                KeyRequest {
+                    pair,
+                    revive,
+                    ..request
+                },
+            )?
         }
         Action::Update {
             settings,
@@ -366,6 +370,23 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         )));
     }
     Ok(())
+}
+
+/// Creates a key with the given credentials. With `--revive`, a key that has this name and this access key id gets its
+/// earlier secret back instead.
+fn import(remote: &Remote, request: KeyRequest) -> Result<KeyReport> {
+    let id = request.pair.as_ref().map(|pair| pair.access_key_id.clone());
+    let is_same_key = |key: &KeyReport| key.name == request.name && key.access_key_id == id;
+    if !request.revive || !all_keys(remote)?.keys.iter().any(is_same_key) {
+        return remote.call::<CreateKey>(&request);
+    }
+
+    let name = request.name.clone();
+    remote.call::<ReconcileKey>(&DeclaredKey {
+        key: request,
+        dry_run: false,
+    })?;
+    remote.call::<ShowKey>(&KeyName { name })
 }
 
 fn update(remote: &Remote, mut request: KeyRequest, no_permissions: bool) -> Result<KeyReport> {

@@ -361,6 +361,11 @@ def test_revoked_or_replaced_credentials_come_back_only_on_purpose(lab):
     node.does("apply", path, "--revive", "app")
     assert lists(node, "first-secret") == "ok" and "nothing differs" in node.does("apply", path)
 
+    # The advice of `mc admin user add` works for a key that still exists, and keeps its permissions.
+    (path.parent / "secret").write_text("second-secret")
+    node.does("key", "import", "app", *importing[3:], "--revive")
+    assert lists(node, "second-secret") == "ok"
+
 
 def test_a_rename_keeps_the_present_credentials_and_revives_no_others(lab):
     node = lab.add(extra_env={"APP_SECRET": "stolen-secret"})
