@@ -311,7 +311,7 @@ def test_updates_roll_by_default_and_each_pod_waits_until_it_may_stop():
     pod = pod_of(objects)["spec"]
     (container,) = pod["containers"]
     assert container["readinessProbe"]["httpGet"]["path"] == "/health/settled"
-    assert container["lifecycle"]["preStop"]["exec"]["command"][-1] == "hamster can-stop --wait 600s; sleep 0"
+    assert container["lifecycle"]["preStop"]["exec"]["command"][-1] == "hamster can-stop --reserve --wait 600s; sleep 0"
     assert pod["terminationGracePeriodSeconds"] == 720
 
 

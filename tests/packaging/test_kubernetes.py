@@ -154,6 +154,16 @@ def test_an_operator_can_end_the_wait_of_a_deleted_pod(install):
     poll(lambda: deleted not in pod_ids(release), "the pod to end")
 
 
+def test_pods_that_are_deleted_together_stop_one_after_the_other(install):
+    release = install()
+    old_pods = pod_ids(release)
+
+    with Application(release.endpoint):
+        release.kubectl("delete", "pod", "hamster-0", "hamster-1", "--wait=false")
+        poll(lambda: len(pod_ids(release) - old_pods) == 2, "two new pods")
+        release.wait_rolled_out()
+
+
 def test_four_pods_become_three_and_four_again(install):
     release = install(replicas=4)
 

@@ -156,7 +156,7 @@ spec:
           lifecycle:
             preStop:
               exec:
-                command: [sh, -c, "hamster can-stop --wait {{ $waitSeconds }}s; sleep {{ $delaySeconds }}"]
+                command: [sh, -c, "hamster can-stop --reserve --wait {{ $waitSeconds }}s; sleep {{ $delaySeconds }}"]
           terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ toJson .Values.resources }}
           securityContext: {{- include "hamster.containerSecurityContext" . | nindent 12 }}

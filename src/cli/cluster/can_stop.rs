@@ -1,10 +1,11 @@
 //! `hamster can-stop`: checks whether a node can be stopped, for example for an upgrade, without
 //! loss of availability.
 
+use std::ops::Range;
 use std::thread::park_timeout;
 use std::time::Duration;
 
-use engine::io::now;
+use engine::io::{now, random_u128};
 use hamster_node::admin::api::{CanStop, CanStopRequest, StopVerdict};
 use hamster_node::error::{Error, Result};
 
@@ -12,8 +13,9 @@ use crate::cli::Out;
 use crate::cli::remote::Remote;
 use crate::cli::values::parse_duration;
 
-/// The pause between two questions of `--wait`. Each question makes the node ask all its peers.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The bounds of the pause between two questions of `--wait`, milliseconds. The pause is random, so that two nodes do not
+/// keep refusing each other's reservation.
+const PAUSE_MS: Range<u64> = 1000..3000;
 /// `--wait` gives its reason after this long, and then at every `REPORT_INTERVAL`.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(4);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,15 +37,22 @@ pub struct Flags {
     /// Wait up to this long for the answer YES, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
+    /// Announce that the node that is asked is to stop: after a YES, all other nodes get NO for a minute
+    #[arg(long, conflicts_with_all = ["node", "operand"])]
+    reserve: bool,
 }
 
 /// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
-    let node = flags.node.or(flags.operand);
+    let request = CanStopRequest {
+        node: flags.node.or(flags.operand),
+        logs_refusal: false,
+        reserves: flags.reserve,
+    };
     let verdict = match flags.wait {
-        Some(limit) => wait(remote, node.as_deref(), limit, out)?,
-        None => ask(remote, node.as_deref(), false)?,
+        Some(limit) => wait(remote, request, limit, out)?,
+        None => ask(remote, &request)?,
     };
 
     let StopVerdict { node, reason, .. } = &verdict;
@@ -58,14 +67,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     Err(Error::No)
 }
 
-fn ask(remote: &Remote, node: Option<&str>, logs_refusal: bool) -> Result<StopVerdict> {
-    let request = CanStopRequest {
-        node: node.map(str::to_owned),
-        logs_refusal,
-    };
-
+fn ask(remote: &Remote, request: &CanStopRequest) -> Result<StopVerdict> {
     // Exit code 1 means NO, so a failure must exit with another code.
-    let response = remote.connection.call::<CanStop>(&request);
+    let response = remote.connection.call::<CanStop>(request);
     response.map_err(|error| match error {
         Error::Failed(cause) => Error::Refused(cause),
         other => other,
@@ -73,16 +77,22 @@ fn ask(remote: &Remote, node: Option<&str>, logs_refusal: bool) -> Result<StopVe
 }
 
 /// Asks until the answer is yes, the time is up, or waiting is of no use. Returns the last answer.
-fn wait(remote: &Remote, node: Option<&str>, limit: Duration, out: Out<'_>) -> Result<StopVerdict> {
+fn wait(
+    remote: &Remote,
+    mut request: CanStopRequest,
+    limit: Duration,
+    out: Out<'_>,
+) -> Result<StopVerdict> {
     let began = now();
     let mut served_at = began;
     let mut report_at = began + FIRST_REPORT_DELAY;
 
     loop {
         let is_report_due = now() >= report_at;
-        let answer = ask(remote, node, is_report_due);
+        request.logs_refusal = is_report_due;
+        let answer = ask(remote, &request);
         match &answer {
-            Ok(verdict) if verdict.can_stop || verdict.has_too_few_nodes => return answer,
+            Ok(verdict) if verdict.can_stop || verdict.is_final => return answer,
             Ok(verdict) if !verdict.is_node_unready => served_at = now(),
             Err(Error::Usage(_)) => return answer,
             Ok(_) | Err(_) => {}
@@ -95,6 +105,7 @@ fn wait(remote: &Remote, node: Option<&str>, limit: Duration, out: Out<'_>) -> R
             remote.say(out, &format!("waiting: {}", verdict.reason))?;
             report_at = now() + REPORT_INTERVAL;
         }
-        park_timeout(POLL_INTERVAL);
+        let pause_ms = PAUSE_MS.start + random_u128() as u64 % (PAUSE_MS.end - PAUSE_MS.start);
+        park_timeout(Duration::from_millis(pause_ms));
     }
 }

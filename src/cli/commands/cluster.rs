@@ -107,13 +107,14 @@ pub const OPERATIONS: &[Command] = &[
 Prints YES if, without the node, the others are ready, keep a quorum, and can read every object and
 store new ones. You can ask any member.
 
---wait ends early if the cluster has fewer than three nodes, or if the node has not served requests
-for 15 seconds. While it waits, the reason also appears in the log of the node that is asked.
+--wait ends early if the cluster has fewer than three nodes, if all running nodes ask with --reserve,
+or if the node has not served requests for 15 seconds. While it waits, the reason also appears in
+the log of the node that is asked.
 
 Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         examples: &[
             "hamster can-stop --data-dir /var/lib/hamster --node node-2",
-            "hamster can-stop --data-dir /var/lib/hamster --wait 1h",
+            "hamster can-stop --data-dir /var/lib/hamster --wait 1h --reserve",
         ],
         flags: can_stop::Flags::augment_args,
         run: |matches, out| can_stop::run(flags(matches)?, out),

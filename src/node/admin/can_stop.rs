@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::forecast::{self, Remedy, Risk};
 use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
-use crate::cluster::RpcResult;
-use crate::health::awaited_replacement;
+use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::{Member, MemberState, Status};
 use crate::health::settling::NODES_TO_STOP_ONE;
+use crate::health::{StopIntent, awaited_replacement};
 use crate::jobs::repair::awaits_readmission;
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
@@ -25,6 +25,10 @@ pub struct CanStopRequest {
     #[prost(bool, tag = "2")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub logs_refusal: bool,
+    /// Whether the node that is asked is to stop. After a yes, the other nodes then get no for a minute.
+    #[prost(bool, tag = "3")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reserves: bool,
 }
 
 /// The response of [`super::api::CanStop`]. Field numbers are frozen.
@@ -39,49 +43,69 @@ pub struct StopVerdict {
     /// Why the node cannot be stopped; empty if it can.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// Whether the cluster has so few nodes that none of them can ever be stopped safely.
+    /// Whether waiting for a yes is of no use, because the cluster has fewer than three nodes, or because all running
+    /// nodes are to stop.
     #[prost(bool, tag = "4")]
-    pub has_too_few_nodes: bool,
+    pub is_final: bool,
     /// Whether the node cannot serve requests anyway. It is known only if that node itself was asked.
     #[prost(bool, tag = "5")]
     pub is_node_unready: bool,
 }
 
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
+    if request.reserves && request.node.is_some() {
+        return Err(ErrorCode::InvalidRequest
+            .with("only the node that is asked can reserve its stop: leave out the node"));
+    }
     admin.wait_for_start().await?;
 
+    let announce = |intent| {
+        if request.reserves {
+            admin.monitoring.health.announce_stop(intent);
+        }
+    };
+    announce(StopIntent::Waiting);
+
     // Check the members first: that needs no quorum, so a NO does not wait for one.
-    let (node, mut risks) = check_members(admin, &request, &[]).await?;
-    if risks.is_empty() {
+    let mut check = check_members(admin, &request, &[]).await?;
+    if check.risks.is_empty() {
         let topology = admin.current_topology().await?;
-        risks.extend(data_objection(admin, &topology, &node).await?);
-        if risks.is_empty() {
-            // The barrier may have brought changes of the members, and a node may have failed
-            // meanwhile.
+        let objection = data_objection(admin, &topology, &check.node).await?;
+        check.risks.extend(objection);
+
+        if check.risks.is_empty() {
+            // Each node reserves before it asks the others for the last time. Of two nodes that do so at once, at least
+            // one therefore sees the other's reservation.
+            announce(StopIntent::Reserved);
+
+            // The barrier may have brought changes of the members, and a node may have failed meanwhile.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
             let verified_drives: Vec<DriveId> = drives
                 .filter(|drive| topology.is_verified(*drive))
                 .collect();
-            (_, risks) = check_members(admin, &request, &verified_drives).await?;
+            check = check_members(admin, &request, &verified_drives).await?;
         }
     }
 
-    let reason = describe(&risks);
-    if request.logs_refusal && !risks.is_empty() {
+    let can_stop = check.risks.is_empty();
+    let reason = describe(&check.risks);
+    let node = check.node;
+    if !can_stop {
+        announce(StopIntent::Waiting);
+    }
+    if !can_stop && request.logs_refusal {
         tracing::warn!(
             "`hamster can-stop --wait` delays the stop of {}: {reason}",
             node.name
         );
     }
 
-    let members = admin.peers.members();
-    let counted = members.iter().filter(|member| member.record.is_counted());
     let is_this_node = node.number == u32::from(admin.peers.number());
     Ok(StopVerdict {
-        can_stop: risks.is_empty(),
+        can_stop,
         node: node.name,
         reason,
-        has_too_few_nodes: counted.count() < NODES_TO_STOP_ONE,
+        is_final: check.is_final,
         is_node_unready: is_this_node && !admin.monitoring.health.is_ready(),
     })
 }
@@ -133,12 +157,22 @@ async fn data_objection(
     Ok(None)
 }
 
-/// Asks the peers. Returns the requested node, and the [`objections`] to stopping it.
+/// What the reports of the members say about a stop.
+struct MemberCheck {
+    /// The node to stop.
+    node: Member,
+    /// The [`objections`].
+    risks: Vec<Risk>,
+    /// See [`StopVerdict::is_final`].
+    is_final: bool,
+}
+
+/// Asks the peers.
 async fn check_members(
     admin: &Admin,
     request: &CanStopRequest,
     verified_drives: &[DriveId],
-) -> RpcResult<(Member, Vec<Risk>)> {
+) -> RpcResult<MemberCheck> {
     let status = status::with_peers(admin).await;
     let node_selector = request
         .node
@@ -147,7 +181,18 @@ async fn check_members(
     let node = find_member(&node_selector, &status.members, |member| {
         (&member.name, member.number, member.node_id.parse().ok())
     })?;
-    Ok((node.clone(), objections(&status, node, verified_drives)))
+
+    let members = admin.peers.members();
+    let counted = members.iter().filter(|member| member.record.is_counted());
+    let mut running = status.members.iter().filter(|member| member.reachable);
+    let do_all_stop =
+        running.all(|member| status.of(member).is_some_and(|report| report.wants_to_stop));
+
+    Ok(MemberCheck {
+        node: node.clone(),
+        risks: objections(&status, node, verified_drives),
+        is_final: counted.count() < NODES_TO_STOP_ONE || do_all_stop,
+    })
 }
 
 /// Returns why the state of the other members does not allow stopping `node`; empty if it does.
@@ -158,7 +203,18 @@ fn objections(status: &Status, node: &Member, verified_drives: &[DriveId]) -> Ve
     if members.all(|member| stops(member) || member.state() == MemberState::Joining) {
         return vec![Risk::OnlyNode];
     }
-    forecast::without(status, stops, verified_drives).risks
+
+    let mut risks = forecast::without(status, stops, verified_drives).risks;
+    for member in status.members.iter().filter(|member| !stops(member)) {
+        if status
+            .of(member)
+            .is_some_and(|report| report.has_reserved_stop)
+        {
+            let node = member.name.clone();
+            risks.push(Risk::AboutToStop { node });
+        }
+    }
+    risks
 }
 
 #[cfg(test)]

@@ -44,6 +44,8 @@ pub enum Risk {
     OnlyNode,
     /// A node that the cluster relies on is down.
     Down { node: String },
+    /// A node has reserved the next stop.
+    AboutToStop { node: String },
     /// A node whose shards count did not send its report.
     Silent { node: String },
     /// A node that the cluster relies on cannot serve.
@@ -187,6 +189,7 @@ impl fmt::Display for Risk {
         match self {
             Risk::OnlyNode => out.write_str("it is the only node"),
             Risk::Down { node } => write!(out, "{node} is down"),
+            Risk::AboutToStop { node } => write!(out, "{node} is about to stop"),
             Risk::Silent { node } => write!(out, "{node} does not respond"),
             Risk::NotReady { node, needs } => {
                 write!(

@@ -32,6 +32,6 @@ pub mod settling;
 pub use check::{Check, CheckKind, Finding, Health, Severity};
 pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};
 pub(crate) use links::{Links, bad_links, count_badly_linked, faulty_links};
-pub use node::{Need, NodeHealth, Stage, Warning};
+pub use node::{Need, NodeHealth, Stage, StopIntent, Warning};
 pub(crate) use node_monitor::{NodeMonitor, NodeSetup};
 pub use rules::{RECENT_ERROR, awaited_replacement, dead_drive_step, verdict, why_stuck};

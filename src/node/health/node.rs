@@ -1,9 +1,10 @@
 //! What keeps this node from being ready, and what else is wrong with it.
 
 use std::fmt;
+use std::time::Duration;
 
 use engine::drives::DiskFault;
-use engine::io::Fallback;
+use engine::io::{Fallback, Instant, now};
 use parking_lot::Mutex;
 use raft::Unavailable;
 
@@ -332,6 +333,25 @@ impl fmt::Display for Warning {
     }
 }
 
+/// What `hamster can-stop --reserve` has announced at this node. It expires, because the stop may never come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopIntent {
+    /// The node is to stop, but the answer was no.
+    Waiting,
+    /// The answer was yes, or is being confirmed. The other nodes must not count on this one.
+    Reserved,
+}
+
+impl StopIntent {
+    fn lifetime(self) -> Duration {
+        match self {
+            // Each question renews it.
+            StopIntent::Waiting => Duration::from_secs(15),
+            StopIntent::Reserved => Duration::from_secs(60),
+        }
+    }
+}
+
 /// The result of one run of the node monitor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Problems {
@@ -349,6 +369,8 @@ struct Latest {
     stage: Stage,
     problems: Problems,
     obstacle: Option<Obstacle>,
+    /// The intent, and when it expires.
+    stop_intent: Option<(StopIntent, Instant)>,
 }
 
 impl Default for Latest {
@@ -357,6 +379,7 @@ impl Default for Latest {
             stage: Stage::default(),
             problems: Problems::default(),
             obstacle: Some(Obstacle::FirstCheck),
+            stop_intent: None,
         }
     }
 }
@@ -411,6 +434,16 @@ impl NodeHealth {
 
     pub(crate) fn set_obstacle(&self, obstacle: Option<Obstacle>) {
         self.0.lock().obstacle = obstacle;
+    }
+
+    /// Returns the announced stop of this node, unless it has expired.
+    pub fn stop_intent(&self) -> Option<StopIntent> {
+        let (intent, expires_at) = self.0.lock().stop_intent?;
+        (now() < expires_at).then_some(intent)
+    }
+
+    pub(crate) fn announce_stop(&self, intent: StopIntent) {
+        self.0.lock().stop_intent = Some((intent, now() + intent.lifetime()));
     }
 
     pub(super) fn set_problems(&self, problems: Problems) {

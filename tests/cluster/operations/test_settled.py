@@ -144,6 +144,26 @@ def test_can_stop_waits_for_a_yes_and_logs_why(lab):
         assert "YES" in answer.result()
 
 
+@pytest.mark.ci
+@pytest.mark.shape(cores=1, drives=0)
+def test_of_two_nodes_that_reserve_at_once_one_waits_until_all_are_to_stop(lab):
+    """Regression: two pods that were deleted together both got a yes."""
+    first, second, third = lab.cluster(3)
+    first.does("can-stop", "--wait", "60s")
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        answers = {
+            pool.submit(node.run_command, "can-stop", "--reserve", "--wait", "2m"): node for node in (first, second)
+        }
+        until(lambda: any("is about to stop" in node.log() for node in (first, second)), what="a node to wait")
+        (granted,), (waiting,) = concurrent.futures.wait(answers, return_when="FIRST_COMPLETED")
+        assert granted.result()[0] == 0
+        assert f"{answers[granted].name} is about to stop" in third.refuses("can-stop")
+
+        third.refuses("can-stop", "--reserve", "--wait", "2m")
+        assert waiting.result()[0] == 1
+
+
 @pytest.mark.shape(cores=1, drives=0)
 def test_can_stop_does_not_wait_in_vain(lab):
     """Neither answer can change, and the limit of the test's commands is far below the hour."""

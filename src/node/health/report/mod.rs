@@ -209,6 +209,12 @@ pub struct Status {
     /// The copies and the checks of this node's metadata; absent while it starts, and in version 0.3.
     #[prost(message, optional, tag = "32")]
     pub metadata: Option<MetadataStatus>,
+    /// `hamster can-stop --reserve` has recently been run at this node, whatever its answer was.
+    #[prost(bool, tag = "34")]
+    pub wants_to_stop: bool,
+    /// Its answer was yes, so no other node may stop.
+    #[prost(bool, tag = "35")]
+    pub has_reserved_stop: bool,
 }
 
 /// The CA in a status report. Field numbers are frozen.

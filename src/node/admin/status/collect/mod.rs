@@ -26,7 +26,7 @@ use crate::health::report::{
     LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status,
     TargetLoad, Tolerates, WritePath, eta_seconds,
 };
-use crate::health::{dead_drive_step, verdict};
+use crate::health::{StopIntent, dead_drive_step, verdict};
 use crate::telemetry::metrics::HistoryStats;
 use crate::telemetry::metrics::JobStats;
 
@@ -212,6 +212,8 @@ fn build(
         asked_peers,
         generation: admin.metadata.generation(),
         is_recovering: admin.metadata.settings().is_recovering,
+        wants_to_stop: health.stop_intent().is_some(),
+        has_reserved_stop: health.stop_intent() == Some(StopIntent::Reserved),
         ca: crate::admin::ca::status(admin),
         metadata: admin
             .start
