@@ -1,9 +1,11 @@
 //! The sender of a request, and its permissions.
 
+use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine::FixedState;
 use raft::state::audit::{Actor, Route};
 use raft::state::command::{AccessVersion, Authority};
 use raft::state::record::{Caller, CallerKind, KeyRecord};
@@ -79,9 +81,9 @@ pub struct Identity {
     pub policies: Vec<(PolicySource, Policy)>,
     /// When the credentials expire, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
-    /// When the key was created, in milliseconds since 1970. A revoked key may be imported again
-    /// with its name and its id.
-    pub created_ms: u64,
+    /// Tells apart the secrets that an access key id has had, as when its key gets a new one, or is revoked and imported
+    /// again. It is a hash of the random salt that comes with each secret.
+    pub secret_id: u64,
     /// The versions of the key records that this identity depends on: the key itself and, for a
     /// session, the key that assumed it.
     pub records: Vec<AccessVersion>,
@@ -204,18 +206,18 @@ impl Identity {
                 Policy::stored(&text, Holder::Key),
             ));
         }
+
+        let mut pairs = key.pairs.iter();
+        let pair = pairs.find(|pair| *pair.access_key_id == *access_key);
         // A pair that was replaced works only until the end of its grace period.
-        let grace_ms = key
-            .pairs
-            .iter()
-            .find(|pair| *pair.access_key_id == *access_key)
-            .and_then(|pair| pair.until_ms);
+        let grace_ms = pair.and_then(|pair| pair.until_ms);
         // A disabled key counts as expired, so everything that ends with a key also ends then.
         let expires_ms = if key.is_disabled {
             Some(0)
         } else {
             key.expires_ms.into_iter().chain(grace_ms).min()
         };
+
         Identity {
             name: key.name.as_str().into(),
             is_role: key.web_identity.is_some(),
@@ -223,7 +225,7 @@ impl Identity {
             is_read_only_admin: key.is_read_only_admin,
             policies,
             expires_ms,
-            created_ms: key.created_ms,
+            secret_id: pair.map_or(0, |pair| FixedState.hash_one(&pair.session_salt)),
             records: vec![AccessVersion {
                 name: key.name.clone(),
                 version: key.access_version,

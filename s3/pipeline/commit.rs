@@ -267,12 +267,12 @@ impl Exchange<'_, '_> {
                 token,
                 now_ms / 1000,
             )?;
-            // If the key was revoked and a new one has the same id, the signature proves nothing
-            // about the new key.
+
+            // If the id has another secret by now, the request's signature proves nothing any more.
             let new_identity = signer.principal.identity();
-            let is_same_key = new_identity
-                .is_some_and(|new_identity| new_identity.created_ms == old_identity.created_ms);
-            if !is_same_key {
+            let has_same_secret = new_identity
+                .is_some_and(|new_identity| new_identity.secret_id == old_identity.secret_id);
+            if !has_same_secret {
                 return Err(
                     Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old_identity.access_key)
                 );

@@ -218,6 +218,28 @@ def test_every_kind_of_write_ends_with_its_permission(nodes, root, bucket, user)
     assert versions(root, bucket) == ["k"]
 
 
+def test_a_write_ends_with_its_secret_even_if_the_access_key_id_stays(nodes, root, bucket, user, tmp_path):
+    """Regression: a thief held a bucket policy back until `hamster apply` had replaced the stolen secret."""
+    declaration = tmp_path / "hamster.toml"
+    declaration.write_text(
+        f'[keys.{user.key_name}]\naccess-key-id = "{user.access_key}"\nsecret = {{ file = "secret" }}\n'
+        f"policy = '{policy(statement('*', bucket, f'{bucket}/*'))}'\n"
+    )
+    (tmp_path / "secret").write_text("the-new-secret")
+    public = policy(statement("*", f"{bucket}/*", Principal="*")).encode()
+
+    with (
+        held(user, "PUT", f"/{bucket}", [("policy", "")], body=public) as finish_policy,
+        held(user, "PUT", f"/{bucket}/k") as finish_object,
+    ):
+        nodes[1].does("apply", declaration)
+        assert finish_policy().status == 403
+        assert finish_object().status == 403
+
+    assert outcome(root.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
+    assert versions(root, bucket) == []
+
+
 def test_delete_objects_decides_each_key_again(root, bucket, user):
     with held(user, "POST", f"/{bucket}", *delete_objects("free", "kept")) as finish:
         deny(root, bucket, "DeleteObject", "kept")
