@@ -47,8 +47,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let request = CanStopRequest {
         node: flags.node.or(flags.operand),
-        logs_refusal: false,
         reserves: flags.reserve,
+        ..CanStopRequest::default()
     };
     let verdict = match flags.wait {
         Some(limit) => wait(remote, request, limit, out)?,
@@ -91,6 +91,8 @@ fn wait(
         let is_report_due = now() >= report_at;
         request.logs_refusal = is_report_due;
         let answer = ask(remote, &request);
+        request.is_repeated = true;
+
         match &answer {
             Ok(verdict) if verdict.can_stop || verdict.is_final => return answer,
             Ok(verdict) if !verdict.is_node_unready => served_at = now(),

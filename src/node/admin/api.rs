@@ -260,7 +260,8 @@ operations! {
     // have saved.
     ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
     /// Decides whether a node can be stopped without loss of availability.
-    CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe;
+    CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe,
+        Operate if CanStopRequest::is_reservation => "it reserves the stop";
     /// Starts to move all shards off a node or a drive.
     // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the
     // profile or the tolerance.
@@ -460,6 +461,7 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
         ListHistory::KIND => {
             ListHistoryRequest::decode(body).is_ok_and(|request| !request.cursor.is_empty())
         }
+        CanStop::KIND => CanStopRequest::decode(body).is_ok_and(|request| request.is_repeated),
         ListAudit::KIND => AuditRequest::decode(body).is_ok_and(|request| request.from_id != 0),
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
         ReadChanges::KIND => {

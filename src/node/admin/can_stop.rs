@@ -29,6 +29,17 @@ pub struct CanStopRequest {
     #[prost(bool, tag = "3")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reserves: bool,
+    /// Whether the caller is waiting for a yes and has asked before. Such a request is logged only at the level `debug`.
+    #[prost(bool, tag = "4")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_repeated: bool,
+}
+
+impl CanStopRequest {
+    /// Whether the request can keep other nodes from stopping.
+    pub fn is_reservation(&self) -> bool {
+        self.reserves
+    }
 }
 
 /// The response of [`super::api::CanStop`]. Field numbers are frozen.

@@ -134,6 +134,7 @@ OPERATE = [
     ("tune", {"default_acls": False}),
     ("tune", {"signature_v2": True}),
     ("tune", {"node": "absent", "capacity_bytes": 1}),
+    ("can-stop", {"node": "absent", "reserves": True}),
     ("drain", {}),
     ("undrain", {}),
     ("optimize", {"action": "start"}),
