@@ -261,8 +261,15 @@ groups:
             * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
           )
 
+      # A refused upload takes no space, so a cluster that only gets large objects never uses up its last room.
       - record: hamster:cluster:unwritable
-        expr: max without (check) (hamster:cluster:check{check="writes_impossible"})
+        expr: |
+          max without (check) (hamster:cluster:check{check="writes_impossible"})
+          or group by (namespace, cluster_id, cluster_name) (
+            (increase(hamster_requests_total{status="507"}[30m]) > 0)
+            * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
+            and on (cluster_id) hamster:drive:filling
+          )
 
       - record: hamster:cluster:repairing
         expr: |
@@ -271,23 +278,27 @@ groups:
             * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
           )
 
-      # Targets whose failing requests have a known cause.
-      - record: hamster:node:troubled
+      # Targets with a known cause that can make any number of their requests fail.
+      - record: hamster:node:disabled
         expr: |
           group by (namespace, instance) (
-            hamster:node:unready or hamster:drive:failed or hamster:node:full
+            hamster:node:unready or hamster:node:full
             or hamster:target and on (cluster_id, node_name) (hamster:node:down or hamster:node:cut_off)
             or hamster:target and on (cluster_id) (
               hamster:cluster:dark or hamster:cluster:leaderless or hamster:cluster:unwritable
-              or hamster:cluster:blobs{state=~"unavailable|lost"} > 0
+              or hamster:cluster:blobs{state="unavailable"} > 0
             )
           )
+
+      # Those, and the targets with a known cause that makes only a few requests fail or slow.
+      - record: hamster:node:troubled
+        expr: hamster:node:disabled or group by (namespace, instance) (hamster:drive:failed)
 
       # Targets whose failing background work has a known cause.
       - record: hamster:node:disturbed
         expr: |
           hamster:node:troubled or group by (namespace, instance) (
-            hamster:target and on (cluster_id) hamster:cluster:outages
+            hamster:target and on (cluster_id) (hamster:cluster:outages or hamster:cluster:blobs{state="lost"} > 0)
           )
 
       # ---- Alerts: availability
@@ -419,15 +430,22 @@ groups:
           summary: "{{ $labels.node_name }} restarted {{ $value }} times within an hour"
           runbook_url: '{{ or (query "hamster:runbooks" | first | label "site") $externalURL }}/consoles/hamster.html#hamsterrestarts'
 
-      # It waits for longer than its window, so that the errors of a past failure do not raise it.
+      - record: hamster:node:server_error_ratio
+        expr: |
+          sum by (namespace, instance) (rate(hamster_requests_total{status=~"5..",status!~"501|503|507"}[5m]))
+          / sum by (namespace, instance) (rate(hamster_requests_total[5m]))
+          * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
+
+      # It waits for longer than its window, so that the errors of a past failure do not raise it. A failed drive or a
+      # lost object explains only a small share of errors.
       - alert: HamsterServerErrors
         expr: |
-          (
-            sum by (namespace, instance) (rate(hamster_requests_total{status=~"5..",status!~"501|503|507"}[5m]))
-            / sum by (namespace, instance) (rate(hamster_requests_total[5m])) > 0.001
+          (hamster:node:server_error_ratio > 0.05 unless on (namespace, instance) hamster:node:disabled)
+          or (
+            hamster:node:server_error_ratio > 0.001
+            unless on (namespace, instance) hamster:node:troubled
+            unless on (cluster_id) hamster:cluster:blobs{state="lost"} > 0
           )
-          * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
-          unless on (namespace, instance) hamster:node:troubled
         for: 6m
         labels: {severity: critical}
         annotations:
@@ -442,7 +460,7 @@ groups:
             / sum by (namespace, instance) (rate(hamster_requests_total[5m])) > 0.01
           )
           * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
-          unless on (namespace, instance) hamster:node:troubled
+          unless on (namespace, instance) hamster:node:disabled
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -636,11 +654,21 @@ groups:
             has reported the finding {{ $labels.check }} for an hour
           runbook_url: '{{ or (query "hamster:runbooks" | first | label "site") $externalURL }}/consoles/hamster.html#hamsterunhealthy'
 
-      - alert: HamsterJobFailing
+      - record: hamster:job:failing
         expr: |
           (sum by (namespace, instance, name) (increase(hamster_job_errors_total[15m])) > 0)
           * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
-          unless on (namespace, instance) hamster:node:disturbed
+
+      # The jobs in the first line work only on the metadata, so the outage of another node does not explain their errors.
+      - alert: HamsterJobFailing
+        expr: |
+          (hamster:job:failing{name=~"lifecycle|usage|upkeep"} unless on (namespace, instance) hamster:node:disabled)
+          or (
+            hamster:job:failing unless on (namespace, instance) hamster:node:disturbed
+            unless (
+              hamster:job:failing{name=~"spread|transition|optimize|rebalance"} and on (cluster_id) hamster:drive:filling
+            )
+          )
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -323,6 +323,28 @@ def test_a_dead_node_hides_no_independent_problem(cluster, raises, alert):
     raises([cluster], "Down n3", alert)
 
 
+def test_a_dead_node_hides_no_failure_of_a_job_on_the_metadata(cluster, raises):
+    cluster.kill(cluster[3])
+    cluster[1].count("job_errors_total", 5, 60, name="lifecycle")
+    raises([cluster], "Down n3", "JobFailing n1")
+
+
+@pytest.mark.parametrize(("errors", "more"), [(5, []), (500, ["ServerErrors n2"])], ids=["few", "many"])
+def test_a_lost_object_and_a_dead_drive_explain_only_a_few_server_errors(cluster, raises, errors, more):
+    show_symptom(cluster[2], "UnreadableBlobs")
+    cluster.break_drive(cluster[2], "1")
+    cluster[2].count("requests_total", errors, 60, status="500")
+    raises([cluster], "UnreadableBlobs", "DriveFault n2 1", *more)
+
+
+def test_a_cluster_with_room_for_only_small_objects_raises_a_critical_alert(cluster, raises):
+    for node in cluster.nodes:
+        for drive in "12":
+            node.set("drive_room_bytes", 800_000, drive=drive)
+    cluster[1].count("requests_total", 1, 60, status="507")
+    raises([cluster], "ClusterAlmostFull", "WritesImpossible", at_end=["WritesImpossible"])
+
+
 def test_a_wrong_clock_of_one_of_two_voters_raises_one_alert(raises):
     cluster = Cluster(2)
     cluster[2].count("clock_seconds", -40, end=START + 1)
