@@ -306,6 +306,24 @@ fn write_data(page: &mut Page, status: &Status) {
             data.profile
         ),
     );
+
+    let has_other_profile = |class: &Class| {
+        class
+            .profile
+            .as_ref()
+            .is_some_and(|own| *own != data.profile)
+    };
+    if let Some(class) = data.classes.iter().find(|class| has_other_profile(class)) {
+        page.paragraph(
+            "",
+            &format!(
+                "the room counts objects of the class {} on its drives; objects that overflow there keep the profile {}, \
+                 so another amount of them fits",
+                class.name, data.profile
+            ),
+        );
+    }
+
     let buckets = counted(data.buckets, "bucket");
     let objects = counted(data.objects, "object");
     page.paragraph(
