@@ -10,6 +10,10 @@ image:
 # claims of the removed pods. A change restarts no other pod.
 replicas: 3
 
+# The names of pods that mount their volumes but run no node, for commands such as `hamster join --readmit` and
+# `hamster recover`. A change takes effect when you delete such a pod, and restarts no other.
+stoppedPods: []
+
 # The name of a Secret with the keys access-key-id, secret-access-key and cluster-secret.
 existingSecret: ""
 # Without existingSecret, the chart creates a Secret from these values.

@@ -35,9 +35,13 @@ CLUSTER_SECRET = "0123456789abcdef" * 2
 GATEWAY = "10.78.0.254"
 CLONE_NEWNET = 0x40000000
 # Debian's smallest image has all of these. Only the tests use `unshare`.
-BASE_PROGRAMS = ("/bin/sh", "/bin/bash", "/usr/bin/install", "/usr/bin/rm", "/usr/bin/true", "/usr/bin/unshare")
+BASE_PROGRAMS = (
+    "/bin/sh",
+    "/bin/bash",
+    *(f"/usr/bin/{name}" for name in ("chmod", "install", "rm", "true", "unshare")),
+)
 # What the image for MinIO's users and its tests also need of Debian's smallest image.
-MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chmod", "chown", "flock", "sleep")
+MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chown", "flock", "sleep")
 
 
 class Image:

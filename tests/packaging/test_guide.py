@@ -29,6 +29,7 @@ HEADINGS = (
     "Update the pods and drain machines",
     "Change the number of pods",
     "If a node has lost its volume",
+    "Run a command that needs a stopped node",
 )
 
 
@@ -112,8 +113,9 @@ def test_compose_gets_its_secrets_and_the_id_of_a_lost_node(calls):
 def test_the_chart_uses_the_secret_and_has_the_pods_that_the_guide_names(calls):
     require("helm")
     (install,) = calls_of(calls, "helm install")
-    scale, upgrade = calls_of(calls, "helm upgrade")
-    for call in (scale, upgrade):
+    upgrades = calls_of(calls, "helm upgrade")
+    (upgrade,) = (call for call in upgrades if "env.HAMSTER_REPLACES=LOST_ID" in call["words"])
+    for call in upgrades:
         assert call["words"][2:4] == install["words"][2:4] and "--reuse-values" in call["words"]
     rendered = run("helm", "template", *install["words"][2:], "--set", *values_of(upgrade, "--set"), cwd=ROOT)
     objects = {(found["kind"], found["metadata"]["name"]): found for found in yaml.safe_load_all(rendered) if found}

@@ -52,7 +52,7 @@ FEATURES = {
 }
 ADDED_SINCE_0_4 = (
     *("extraEnv", "extraVolumes", "extraVolumeMounts", "nodeAffinity", "podAnnotations", "podLabels"),
-    *("podSecurityContext", "priorityClassName", "shutdown", "topologySpreadConstraints", "zones"),
+    *("podSecurityContext", "priorityClassName", "shutdown", "stoppedPods", "topologySpreadConstraints", "zones"),
 )
 
 
@@ -118,6 +118,7 @@ def pods(network, objects, own_secrets=()):
         yield network.container(
             name,
             name=f"{name}.{stateful['serviceName']}.{NAMESPACE}.svc.cluster.local",
+            entrypoint=container["command"],
             args=container["args"],
             env=env,
             volume=mounts[claims[0]],
@@ -315,8 +316,8 @@ def test_updates_roll_by_default_and_each_pod_waits_until_it_may_stop():
     assert pod["terminationGracePeriodSeconds"] == 720
 
 
-@pytest.mark.parametrize("change", [{"replicas": 4}, {"env.HAMSTER_REPLACES": "an-id"}], ids=["scale", "replace"])
-def test_scaling_and_replacing_restart_no_other_pod(change):
+@pytest.mark.parametrize("change", [{"replicas": 4}, {"env.HAMSTER_REPLACES": "an-id"}, {"stoppedPods": "{a,b}"}])
+def test_scaling_replacing_and_stopping_restart_no_other_pod(change):
     before = render(REQUIRED)
     after = render({**REQUIRED, **change})
     assert pod_of(after) == pod_of(before)

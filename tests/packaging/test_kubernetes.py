@@ -203,6 +203,38 @@ def test_the_pods_run_as_any_user(install):
         release.wait_rolled_out()
 
 
+def test_a_change_of_the_volumes_group_does_not_stop_a_node(install):
+    """Regression: Kubernetes opened the key files to the group, and the pod crashed even after a rollback."""
+    release = install(drives={"count": 1, "size": "2Gi"})
+
+    with Application(release.endpoint):
+        release.upgrade(podSecurityContext={"fsGroup": 1234})
+        release.wait_rolled_out()
+
+
+def test_a_pod_that_has_only_its_drive_left_is_readmitted_as_the_guide_says(install):
+    release = install(drives={"count": 1, "size": "2Gi"})
+    members = {member["node_id"] for member in release.status("hamster-0")["members"]}
+
+    with Application(release.endpoint):
+        release.kubectl("delete", "persistentvolumeclaim", "data-hamster-1", "--wait=false")
+        release.kubectl("delete", "pod", "hamster-1")
+        advice = poll(lambda: re.search(r"`hamster (join --readmit .*) TOKEN`", release.log("hamster-1")), "the advice")
+
+        release.upgrade(stoppedPods=["hamster-1"])
+        release.kubectl("delete", "pod", "hamster-1")
+        poll(lambda: "runs no node" in release.log("hamster-1"), "the pod without its node")
+        token = release.hamster("hamster-0", "token").split()[-1]
+        release.hamster("hamster-1", *shlex.split(advice[1]), token)
+
+        release.upgrade(stoppedPods=[])
+        release.kubectl("delete", "pod", "hamster-1")
+        release.wait_rolled_out()
+        wait_until_whole(release)
+
+    assert {member["node_id"] for member in release.status("hamster-0")["members"]} == members
+
+
 def test_each_node_has_the_zone_of_its_machine_and_uninstalling_waits_for_nothing(install):
     release = install(zones={"enabled": True})
     machines = release.cluster.machines

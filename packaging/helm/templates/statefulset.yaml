@@ -91,12 +91,11 @@ spec:
         - name: hamster
           image: {{ $image | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          {{- if $hasZones }}
-          command: [sh, -c, 'read -r HAMSTER_ZONE </run/hamster-zone/zone && export HAMSTER_ZONE && exec hamster "$@"', sh]
-          {{- end }}
+          command: [bash, -c, {{ .Files.Get "files/start" | quote }}, start]
           args: [serve]
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: STOPPED_PODS, valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: stopped}}}
             - {name: HAMSTER_LISTEN, value: "0.0.0.0:7946"}
             # A new pod cannot find itself among the peers while DNS still gives the address of its predecessor.
             - {name: HAMSTER_ADVERTISE, value: "$(POD_NAME){{ include "hamster.peerSuffix" . }}"}
