@@ -233,10 +233,11 @@ impl fmt::Display for Risk {
                 write!(out, "{objects} cannot be read without {node}; {remedy}")
             }
             Risk::NoRoom { remedy } => {
-                out.write_str("too few drives with room would be left for new objects")?;
-                remedy
-                    .iter()
-                    .try_for_each(|remedy| write!(out, "; {remedy}"))
+                out.write_str("too few drives with room would be left for new objects; ")?;
+                match remedy {
+                    Some(remedy) => write!(out, "{remedy}"),
+                    None => out.write_str("`hamster status` names the drives that are full"),
+                }
             }
         }
     }

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use engine::drives::NodeDrive;
 use engine::io::{Instant, now, sleep};
-use engine::placement::plan::Topology;
+use engine::placement::plan::{Condition, Topology};
 use engine::transport::wire;
 use prost::Message;
 use raft::state::record::{Member, MemberState};
 
 use super::Admin;
 use super::api::{GetStatus, Operation, StatusRequest};
+use super::status::tolerance::accepts_writes;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Status;
 use crate::health::settling::{Debts, NODES_TO_STOP_ONE, Obstacle};
@@ -45,7 +46,7 @@ pub struct SettlingMonitor {
 struct Scan {
     topology: Topology,
     groups_version: u64,
-    must_wait: bool,
+    obstacle: Option<Obstacle>,
 }
 
 impl SettlingMonitor {
@@ -101,8 +102,7 @@ impl SettlingMonitor {
             return Ok(Some(obstacle));
         }
 
-        let must_wait = self.must_wait_for_shards(&members).await?;
-        Ok(must_wait.then_some(Obstacle::Shards))
+        self.storage_obstacle(&members).await
     }
 
     fn membership_obstacle(&self, members: &[Member]) -> Option<Obstacle> {
@@ -228,53 +228,73 @@ impl SettlingMonitor {
         Ok(reached.map(|member| member.number.into()).collect())
     }
 
-    async fn must_wait_for_shards(&mut self, members: &[Member]) -> RpcResult<bool> {
-        let counted = || members.iter().filter(|member| member.record.is_counted());
-        if counted().count() < NODES_TO_STOP_ONE {
-            return Ok(false);
+    /// Finds out whether the next stop depends on shards or on room that this node owes.
+    async fn storage_obstacle(&mut self, members: &[Member]) -> RpcResult<Option<Obstacle>> {
+        let counted = members.iter().filter(|member| member.record.is_counted());
+        let numbers: BTreeSet<u16> = counted.map(|member| member.number).collect();
+        if numbers.len() < NODES_TO_STOP_ONE {
+            return Ok(None);
         }
-        if let Some(must_wait) = self.result_without_scan() {
-            return Ok(must_wait);
+
+        let cluster = self.admin.peers.cluster.clone();
+        let newest_member = numbers.last().copied().unwrap_or_default();
+        let running = || {
+            let numbers = numbers.iter().copied();
+            BTreeSet::from_iter(numbers.filter(|number| cluster.is_reachable(*number)))
+        };
+        if let Some(scan) = &self.last_scan
+            && self.is_still_valid(scan, &running())
+        {
+            return Ok(scan.obstacle.clone());
         }
 
         // The barrier makes sure that the census has the shards that a drive has reported as missing.
         let topology = self.admin.current_topology().await?;
+        let running = running();
         let census = self.admin.metadata.census();
         let groups_version = census.versions().groups;
 
-        let cluster = &self.admin.peers.cluster;
-        let numbers = || counted().map(|member| member.number);
-        let running = numbers()
-            .filter(|number| cluster.is_reachable(*number))
-            .collect();
-        let mut debts = Debts::new(&topology, &running, numbers().max().unwrap_or_default());
+        let mut debts = Debts::new(&topology, &running, newest_member);
         census
             .for_each(|_| true, |group, _| debts.add(&group))
             .await;
-        let must_wait = debts.must_wait(cluster.number());
+        let owing_room = nodes_that_owe_room(&topology, &running);
+        for node in &owing_room {
+            debts.add_debtor(*node);
+        }
 
+        let obstacle = if !debts.must_wait(cluster.number()) {
+            None
+        } else if owing_room.contains(&cluster.number()) {
+            Some(Obstacle::Room)
+        } else {
+            Some(Obstacle::Shards)
+        };
         self.last_scan = Some(Scan {
             topology,
             groups_version,
-            must_wait,
+            obstacle: obstacle.clone(),
         });
-        Ok(must_wait)
+        Ok(obstacle)
     }
 
-    /// Returns the result of the last scan if it is still valid.
-    fn result_without_scan(&self) -> Option<bool> {
-        let scan = self.last_scan.as_ref()?;
+    /// Whether another scan would give the same result.
+    fn is_still_valid(&self, scan: &Scan, running: &BTreeSet<u16>) -> bool {
+        let topology = self.admin.peers.cluster.topology();
 
         // The published redundancy is a second old. It may delay a wait, but must not end one.
         let tolerance = self.admin.monitoring.stats.redundancy().tolerance;
         let tolerates_a_node = tolerance.is_none_or(|tolerance| tolerance.nodes > 0);
-        if self.has_settled && !scan.must_wait && tolerates_a_node {
-            return Some(false);
+        if self.has_settled
+            && scan.obstacle.is_none()
+            && tolerates_a_node
+            && nodes_that_owe_room(&topology, running).is_empty()
+        {
+            return true;
         }
 
-        let is_unchanged = scan.groups_version == self.admin.metadata.census().versions().groups
-            && scan.topology == self.admin.peers.cluster.topology();
-        is_unchanged.then_some(scan.must_wait)
+        scan.groups_version == self.admin.metadata.census().versions().groups
+            && scan.topology == topology
     }
 
     /// Logs each obstacle of a long wait once, and the end of that wait.
@@ -295,5 +315,29 @@ impl SettlingMonitor {
             );
             self.logged = Some(obstacle.clone());
         }
+    }
+}
+
+/// Returns the running nodes without a drive that takes new shards, if the stop of another node would end all writes.
+fn nodes_that_owe_room(topology: &Topology, running: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let mut without_room = running.clone();
+    for (drive, condition) in topology.layout.drives().iter().zip(&topology.conditions) {
+        // A drive that is opening, or is behind a faulty link, is an obstacle of another kind.
+        if matches!(
+            condition,
+            Condition::Up | Condition::Opening | Condition::Skipped
+        ) {
+            without_room.remove(&drive.id.node());
+        }
+    }
+
+    let ends_writes = |node: &u16| !accepts_writes(topology, |drive| drive.node() == *node);
+    let is_room_needed = !without_room.is_empty()
+        && accepts_writes(topology, |_| false)
+        && running.iter().any(ends_writes);
+    if is_room_needed {
+        without_room
+    } else {
+        BTreeSet::new()
     }
 }

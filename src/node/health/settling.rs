@@ -5,7 +5,7 @@
 //! fails that check. The rules therefore keep two promises:
 //! - While the stop of one node would make readable objects unreadable, at least one node is down or has not settled.
 //! - One failure never unsettles all nodes. No node waits for a node that is down, the leader waits for no link after its
-//!   start, and at most half of the running nodes, rounded up, wait for shards.
+//!   start, and at most half of the running nodes, rounded up, wait for shards or room.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,6 +32,8 @@ pub enum Obstacle {
     Link(String),
     /// Objects would be unreadable without one more node, and this node owes shards of them.
     Shards,
+    /// New objects could not be stored without one more node, and no drive of this node takes any.
+    Room,
 }
 
 impl fmt::Display for Obstacle {
@@ -48,6 +50,10 @@ impl fmt::Display for Obstacle {
             Obstacle::Shards => out.write_str(
                 "its shards to be verified or rebuilt, because some objects would be unreadable \
                  without one more node (`hamster status` shows the progress, or what repair needs)",
+            ),
+            Obstacle::Room => out.write_str(
+                "a working drive with room, because new objects could not be stored without one more node \
+                 (`hamster status` says what to do)",
             ),
         }
     }
@@ -111,6 +117,11 @@ impl<'a> Debts<'a> {
         {
             self.debtors.insert(self.newest_member);
         }
+    }
+
+    /// Adds a node that owes the cluster room for new blobs.
+    pub fn add_debtor(&mut self, node: u16) {
+        self.debtors.insert(node);
     }
 
     /// Whether a node must fail the check. If too many nodes owe shards, the oldest members pass, so that clients are

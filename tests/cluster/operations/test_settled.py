@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from support.faults.disk import fill, mounted
 from support.nodes.lab import MIB, start_together, until
 
 
@@ -69,9 +70,28 @@ def test_only_the_node_with_a_dead_drive_is_unsettled_and_nobody_waits_for_a_dea
     assert third.stop() == 0
     shutil.move(third.drives[0], third.drives[0].with_name("unmounted"))
     third.start()
-    wait_unsettled(third, "rebuilt")
+    wait_unsettled(third, "a working drive")
     wait_settled(first, second)
     third.wait_logged("fails /health/settled")
+
+
+@pytest.mark.root
+@pytest.mark.shape(cores=1, drives=0)
+def test_a_node_without_room_is_unsettled_while_writes_depend_on_both_others(lab):
+    first, second = lab.cluster(2)
+    disk = mounted(1024)
+    third = lab.node()
+    third.drives = [disk]
+    third.start()
+    wait_settled(first, second, third)
+
+    ballast = fill(disk, MIB)
+    wait_unsettled(third, "room")
+    until(lambda: "too few drives with room" in first.run_command("can-stop")[1])
+    wait_settled(first, second)
+
+    ballast.unlink()
+    wait_settled(third)
 
 
 @pytest.mark.shape(cores=1, drives=1)
