@@ -203,6 +203,18 @@ def test_the_pods_run_as_any_user(install):
         release.wait_rolled_out()
 
 
+def test_pods_without_the_hook_are_not_restarted_by_an_upgrade(install):
+    """Regression: the first upgrade from the chart 0.4 stopped two pods while the third had lost its volume."""
+    release = install()
+    without_hook = '[{"op": "remove", "path": "/spec/template/spec/containers/0/lifecycle"}]'
+    # Under Helm's name, so that the upgrade may overwrite the change.
+    release.kubectl("patch", "statefulset/hamster", "--type=json", "--field-manager=helm", f"--patch={without_hook}")
+    release.wait_rolled_out()
+
+    release.upgrade(env={"HAMSTER_LOG_FILTER": "info"})
+    assert release.get("statefulset/hamster")["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
 def test_a_change_of_the_volumes_group_does_not_stop_a_node(install):
     """Regression: Kubernetes opened the key files to the group, and the pod crashed even after a rollback."""
     release = install(drives={"count": 1, "size": "2Gi"})

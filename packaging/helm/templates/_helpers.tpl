@@ -75,6 +75,20 @@ capabilities: {drop: [ALL]}
 {{- toJson $constraints -}}
 {{- end -}}
 
+{{/* The pods of the chart 0.4 have no preStop hook, so an update must not stop them by itself. */}}
+{{- define "hamster.updateStrategy" -}}
+{{- $strategy := .Values.updateStrategy -}}
+{{- range $index := until (int .Values.replicas) -}}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" (include "hamster.name" $) $index) -}}
+{{- range ($pod.spec).containers -}}
+{{- if and (eq .name "hamster") (not .lifecycle) -}}
+{{- $strategy = "OnDelete" -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- $strategy -}}
+{{- end -}}
+
 {{- define "hamster.zoneLabel" -}}
 {{- (.Values.zones).label | default "topology.kubernetes.io/zone" -}}
 {{- end -}}

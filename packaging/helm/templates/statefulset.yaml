@@ -22,8 +22,9 @@ spec:
   # The first node founds the cluster only when all nodes have answered.
   podManagementPolicy: Parallel
   updateStrategy:
-    type: {{ .Values.updateStrategy }}
-    {{- if eq .Values.updateStrategy "RollingUpdate" }}
+    {{- $strategy := include "hamster.updateStrategy" . }}
+    type: {{ $strategy }}
+    {{- if eq $strategy "RollingUpdate" }}
     # Without a partition, a pod that is deleted during an update may return with the old template.
     rollingUpdate: {partition: 0}
     {{- end }}
