@@ -73,8 +73,14 @@ groups:
             label_replace(max without (node_name) (hamster:link:up), "node_name", "$1", "peer", "(.*)")
           )
 
+      # A node that keeps freezing counts as dead also in the moments in which it answers.
       - record: hamster:node:dead
-        expr: hamster:node:reached == 0 unless on (cluster_id, node_name) hamster:target:scraped
+        expr: |
+          (hamster:node:reached == 0 unless on (cluster_id, node_name) hamster:target:scraped)
+          or (
+            0 * hamster:node:reached
+            and avg_over_time(hamster:node:reached[10m]) < 0.5 and changes(hamster:node:reached[10m]) >= 4
+          )
 
       # Targets that do not answer, except those of dead nodes. Nameless targets are taken for the dead nodes that have
       # no known target, if there are enough of those.

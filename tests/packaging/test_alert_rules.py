@@ -209,6 +209,12 @@ def test_a_node_that_keeps_crashing_raises_one_alert(cluster, raises):
     raises([cluster], "Restarts n3")
 
 
+def test_a_node_that_keeps_freezing_raises_one_alert(cluster, raises):
+    for minute in range(START, MINUTES, 3):
+        cluster.kill(cluster[3], minute, min(minute + 2, MINUTES))
+    raises([cluster], "Down n3")
+
+
 @pytest.mark.ci
 def test_a_dead_drive_raises_one_alert_also_after_its_replacement(cluster, raises):
     cluster.break_drive(cluster[2], "1", end=90)
