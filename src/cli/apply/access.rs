@@ -251,18 +251,28 @@ fn policy_step(
         }
         result => result?,
     };
-    if step.is_none() || !is_spelt_out || text.is_empty() {
+    if !is_spelt_out || text.is_empty() {
         return Ok(step);
     }
 
     let policy = Policy::stored(text, Holder::Bucket(&planner.bucket.name));
-    for warning in policy.warnings() {
-        planner.plan.warnings.push(format!("{place}: {warning}"));
-    }
-
     let unknown_key = policy
         .key_names()
         .find(|name| !planner.plan.keys.contains(*name));
+    if step.is_none() {
+        if let Some(name) = unknown_key {
+            planner.plan.warnings.push(format!(
+                "{place}: no key has the name {}, so its statements apply to nobody: if that key was renamed, \
+                 change the policy too",
+                quoted(name)
+            ));
+        }
+        return Ok(None);
+    }
+
+    for warning in policy.warnings() {
+        planner.plan.warnings.push(format!("{place}: {warning}"));
+    }
     Ok(match unknown_key {
         Some(name) => Some(Step::conflict(
             place,

@@ -381,6 +381,11 @@ def test_a_rename_keeps_the_present_credentials_and_revives_no_others(lab):
     node.does("apply", second_name, "--prune")
     assert lists(node, "stolen-secret") == "ok"
 
+    # A policy that stays as it is would no longer bind the renamed key.
+    bound = f"[buckets.{BUCKET}]\npolicy = '{deny.replace('typo', 'web')}'\n"
+    node.does("apply", save(second_name.read_text() + bound))
+    assert "if that key was renamed" in node.does("apply", save(KEY + bound), "--prune", "--dry-run")
+
     # Regression: an earlier file with another name for the same id brought the stolen secret back.
     node.extra_env["APP_SECRET"] = "fresh-secret"
     node.does("apply", second_name, "--prune")
