@@ -660,20 +660,16 @@ groups:
             has reported the finding {{ $labels.check }} for an hour
           runbook_url: '{{ or (query "hamster:runbooks" | first | label "site") $externalURL }}/consoles/hamster.html#hamsterunhealthy'
 
-      - record: hamster:job:failing
+      # An outage explains no errors of the jobs that work only on the metadata. A full drive explains those of moves.
+      - alert: HamsterJobFailing
         expr: |
           (sum by (namespace, instance, name) (increase(hamster_job_errors_total[15m])) > 0)
           * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
-
-      # The jobs in the first line work only on the metadata, so the outage of another node does not explain their errors.
-      - alert: HamsterJobFailing
-        expr: |
-          (hamster:job:failing{name=~"lifecycle|usage|upkeep"} unless on (namespace, instance) hamster:node:disabled)
-          or (
-            hamster:job:failing unless on (namespace, instance) hamster:node:disturbed
-            unless (
-              hamster:job:failing{name=~"spread|transition|optimize|rebalance"} and on (cluster_id) hamster:drive:filling
-            )
+          unless on (namespace, instance) hamster:node:disabled
+          unless on (namespace, instance, name) (
+            hamster_job_errors_total{name!~"lifecycle|usage|upkeep"} and on (namespace, instance) hamster:node:disturbed
+            or hamster_job_errors_total{name=~"spread|transition|optimize|rebalance"}
+            and on (namespace, instance) (hamster:target and on (cluster_id) hamster:drive:filling)
           )
         for: 30m
         labels: {severity: warning}
