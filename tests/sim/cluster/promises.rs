@@ -340,7 +340,8 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     .map(|count| count.blobs);
     let is_exact = (data.buckets, data.objects, data.object_bytes)
         == (totals.buckets, totals.objects, totals.object_bytes)
-        && data.profile == format!("{k}+{m}")
+        && data.cluster_profile == format!("{k}+{m}")
+        && (data.profile == data.cluster_profile || !data.classes.is_empty())
         && counted[..if is_whole { 1 } else { 4 }].iter().sum::<u64>() == blobs.len() as u64;
     if !is_exact {
         return Err(format!(
