@@ -316,6 +316,12 @@ def test_updates_roll_by_default_and_each_pod_waits_until_it_may_stop():
     assert pod["terminationGracePeriodSeconds"] == 720
 
 
+def test_a_wait_that_is_not_a_number_is_refused():
+    """Regression: it counted as no wait at all."""
+    done = attempt("helm", "template", CHART, *flags({**REQUIRED, "shutdown.waitSeconds": "1h"}))
+    assert done.returncode != 0 and "shutdown.waitSeconds is 1h" in done.stderr
+
+
 @pytest.mark.parametrize("change", [{"replicas": 4}, {"env.HAMSTER_REPLACES": "an-id"}, {"stoppedPods": "{a,b}"}])
 def test_scaling_replacing_and_stopping_restart_no_other_pod(change):
     before = render(REQUIRED)

@@ -3,6 +3,11 @@
 {{- $image := printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion | toString) }}
 {{- /* The parentheses allow for missing values, as after `helm upgrade --reuse-values` from an earlier chart. */}}
 {{- $hasZones := (.Values.zones).enabled }}
+{{- range $setting, $seconds := .Values.shutdown }}
+{{- if not (regexMatch "^[0-9]+$" (toJson $seconds | trimAll "\"")) }}
+{{- fail (printf "shutdown.%s is %v: give a whole number of seconds" $setting $seconds) }}
+{{- end }}
+{{- end }}
 {{- $waitSeconds := dig "waitSeconds" 3600 (.Values.shutdown | default dict) | int }}
 {{- $delaySeconds := dig "delaySeconds" 5 (.Values.shutdown | default dict) | int }}
 {{- $drives := list }}
