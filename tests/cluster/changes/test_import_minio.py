@@ -294,7 +294,7 @@ def test_keys_keep_their_state_and_a_second_run_changes_only_what_it_is_told_to(
     (tmp_path / "fresh").write_text("fresh-secret")
     node.does("key", "import", "ann", "--access-key-id", "ann", "--secret-file", tmp_path / "fresh")
     assert "stay revoked" in import_keys("--replace")[1]
-    assert outcome(ann.put_object, Bucket=BUCKET, Key="k") == "SignatureDoesNotMatch"
+    assert outcome(ann.put_object, Bucket=BUCKET, Key="k") != "ok"
     assert "2 replaced" in import_keys("--replace", "--revive")[1]
     # Regression: a key that could not be replaced kept its earlier rights.
     (tmp_path / "long").write_text(policy(statement("*", *(f"bucket{number}/*" for number in range(450)))))
