@@ -322,7 +322,8 @@ fn removal_error(volume_claims: &[String]) -> Error {
     let pod = identity::host_name();
     Error::refused(format!(
         "{REMOVED}. The cluster no longer uses this pod's volumes. To make the pod a new node, run \
-         `kubectl delete --wait=false {claims}pod/{pod}`; otherwise lower the number of replicas"
+         `kubectl delete --wait=false {claims}pod/{pod}`. If it is the pod with the highest number, you \
+         can lower the number of replicas instead"
     ))
 }
 
