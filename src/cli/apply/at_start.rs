@@ -76,6 +76,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
     if files.is_empty() {
         return Ok(None);
     }
+
     let set_up = SetUp {
         may_begin: Latch::closed(),
         done: Latch::closed(),
@@ -86,6 +87,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
         done,
         skipped_changes,
     } = set_up.clone();
+
     let data_dir = data_dir.to_owned();
     let shutdown = signals::watch()?;
     let spawned = engine::io::spawn_thread("apply", move || {
@@ -106,6 +108,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
             Err(error) => fatal::exit(&error),
         }
     });
+
     spawned.map_err(|error| {
         Error::refused(format!(
             "cannot start a thread ({error}): raise `ulimit -u`"

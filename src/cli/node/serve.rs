@@ -266,6 +266,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         labels,
     } = flags;
     join_flags.check_force()?;
+
     let secret = credentials::variable_or_file(&environment, "HAMSTER_CLUSTER_SECRET")?;
     let secret = secret
         .map(|secret| ClusterSecret::new(&secret))
@@ -275,6 +276,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             "--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET",
         ));
     }
+
     // What follows would take a node that this user cannot read for a new or a damaged one.
     if !identity::is_absent(&serve.data_dir) {
         access::check_data_dir(&serve.data_dir)?;
@@ -297,6 +299,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         Err(_) if identity::exists(&serve.data_dir) => None,
         Err(error) => return Err(error),
     };
+
     let config = config(serve)?;
     startup::begin(&config)?;
     let credentials = match credentials::from_environment(environment)? {
@@ -307,6 +310,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     if token.is_none() {
         automatic::restore_if_lost(&config)?;
     }
+
     // Validate the token or identity before taking the lock, which would create the directory.
     let forms_cluster = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
     let pending_join = if forms_cluster {
@@ -319,6 +323,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     } else {
         Replaces::Nobody
     };
+
     user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = pending_join {
@@ -342,6 +347,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             return Ok(());
         }
     }
+
     let on_ready = Box::new(|addresses: &Addresses| {
         let _ = writeln!(std::io::stdout(), "{}", ready_line(addresses));
     });

@@ -65,6 +65,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         &shared.plan.launch.volume_claims,
     );
     follow_cluster_changes(core, &shared, &metadata, peer_pool.clone());
+
     let context = Context {
         metadata: metadata.clone(),
         shards: shards.clone(),
@@ -85,6 +86,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if shared.plan.config.settings.health.is_some() && !shared.plan.launch.opens_s3_late {
         LazyCell::force(&service);
     }
+
     let mut group = None;
     if let Some((init, opener)) = parts.group {
         match start_raft(init, &shared, &context, &peer_pool).await {
@@ -100,6 +102,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if shared.start_cancelled.load(Ordering::Acquire) {
         return close(&shared, &shards, group).await;
     }
+
     // A core whose drives opened after the group had started has not read its feed yet.
     metadata.wait_until_loaded().await;
     shards.set_incarnation(metadata.incarnation());
@@ -111,6 +114,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if core + 1 == shared.cores {
         jobs::start_on_last_core(&context, outlets(&shared.plan));
     }
+
     if group.is_some() {
         commit_initial_state(&metadata, &shared.plan.launch, &shared.plan.shutdown).await;
         shared.initial_state_stored.open();
@@ -121,6 +125,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if set_up.is_some_and(|set_up| !set_up.done.is_open()) {
         return close(&shared, &shards, group).await;
     }
+
     if let Some(service) = &*service {
         service.set_starting(false);
     }
@@ -136,6 +141,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         },
     ));
     shared.core_ready();
+
     shared.plan.shutdown.wait().await;
     if core == 0 {
         tracing::info!("shutting down");

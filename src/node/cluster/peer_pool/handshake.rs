@@ -288,11 +288,13 @@ impl PeerPool {
             }
             return dialled.map(|(stream, _)| stream);
         }
+
         let raft = self.raft()?;
         let dialled = async {
             let last_seen = raft.last_seen(member).await?;
             let connect = self.connect_to(member, address, purpose, Some(last_seen));
             let (stream, hello) = with_timeout(DIAL_TIMEOUT, connect).await?;
+
             if self.is_duplicate(member, hello.nonce, &last_seen) {
                 return Err(io::Error::other(
                     "a duplicate process of that member listens at this address",
@@ -303,6 +305,7 @@ impl PeerPool {
             if hello.duplicate {
                 return Err(io::Error::other(DuplicateProcess));
             }
+
             self.bind_process(member, hello.nonce);
             self.record_address(member, &stream);
             Ok(stream)

@@ -177,6 +177,7 @@ fn build(
     let keys = stats.keys();
     let asked_peers = reports.is_some();
     let mut reports = reports.unwrap_or_default();
+
     let mut members = Vec::new();
     for stored_member in known_members(admin) {
         let number = u64::from(stored_member.number);
@@ -194,6 +195,7 @@ fn build(
             ..member(admin, stored_member, drives)
         });
     }
+
     let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: record.cluster_id().to_string(),
@@ -244,6 +246,7 @@ fn build(
             .collect(),
         ..Status::default()
     };
+
     let consumers = stats.consumers();
     status.targets = TargetLoad::all(&consumers, admin.moment());
     status.rules = Rule::worst(&consumers, admin.moment());
@@ -252,12 +255,14 @@ fn build(
     if asked_peers {
         status.jobs = all_jobs(&status);
     }
+
     status.data.tolerates = with_quorum_and_metadata(&status, status.data.tolerates);
     let mut classes = std::mem::take(&mut status.data.classes);
     for class in &mut classes {
         class.tolerates = with_quorum_and_metadata(&status, class.tolerates);
     }
     status.data.classes = classes;
+
     add_drive_steps(&mut status);
     status.health = verdict(&status);
     status
