@@ -185,7 +185,8 @@ impl Repairer {
             let advice = if reason == Reason::Transition {
                 "Add drives of its class, or delete objects"
             } else {
-                "Lower its node's capacity with `hamster tune`"
+                "If other nodes have more room, lower its node's capacity with `hamster tune`; otherwise add a drive, or \
+                 delete objects"
             };
             return Err(format!("{to} is almost full. {advice}").into());
         }
