@@ -22,6 +22,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// `--wait` gives up on a node that has not served for this long, because a restart may be its cure. An election takes
 /// less time.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(15);
+/// `--wait` gives up once all running nodes have wanted to stop for this long. A node that is restarting returns sooner.
+const ALL_STOPPING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flags of `can-stop`.
 #[derive(clap::Args)]
@@ -85,6 +87,7 @@ fn wait(
 ) -> Result<StopVerdict> {
     let began = now();
     let mut served_at = began;
+    let mut needed_at = began;
     let mut report_at = began + FIRST_REPORT_DELAY;
 
     loop {
@@ -99,7 +102,16 @@ fn wait(
             Err(Error::Usage(_)) => return answer,
             Ok(_) | Err(_) => {}
         }
-        if began.elapsed() >= limit || served_at.elapsed() >= UNREADY_TIMEOUT {
+        if !answer
+            .as_ref()
+            .is_ok_and(|verdict| verdict.do_running_nodes_stop)
+        {
+            needed_at = now();
+        }
+
+        let is_in_vain =
+            served_at.elapsed() >= UNREADY_TIMEOUT || needed_at.elapsed() >= ALL_STOPPING_TIMEOUT;
+        if is_in_vain || began.elapsed() >= limit {
             return answer;
         }
 

@@ -107,9 +107,9 @@ pub const OPERATIONS: &[Command] = &[
 Prints YES if, without the node, the others are ready, keep a quorum, and can read every object and
 store new ones. You can ask any member.
 
---wait ends early if the cluster has fewer than three nodes, if all running nodes ask with --reserve,
-or if the node has not served requests for 15 seconds. While it waits, the reason also appears in
-the log of the node that is asked.
+--wait ends early if the cluster has fewer than three nodes, if the node has not served requests for
+15 seconds, or if all nodes ask with --reserve. If some are down, the others must do so for two
+minutes. While it waits, the reason also appears in the log of the node that is asked.
 
 Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         examples: &[

@@ -54,13 +54,16 @@ pub struct StopVerdict {
     /// Why the node cannot be stopped; empty if it can.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// Whether waiting for a yes is of no use, because the cluster has fewer than three nodes, or because all running
-    /// nodes are to stop.
+    /// Whether waiting for a yes is of no use, because the cluster has fewer than three nodes, or because all of them
+    /// are to stop.
     #[prost(bool, tag = "4")]
     pub is_final: bool,
     /// Whether the node cannot serve requests anyway. It is known only if that node itself was asked.
     #[prost(bool, tag = "5")]
     pub is_node_unready: bool,
+    /// Whether all nodes that this one reaches are to stop. The others may be only restarting.
+    #[prost(bool, tag = "6")]
+    pub do_running_nodes_stop: bool,
 }
 
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
@@ -104,7 +107,12 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
     if !can_stop {
         announce(StopIntent::Waiting);
     }
-    if !can_stop && request.logs_refusal {
+
+    if can_stop && request.reserves {
+        tracing::info!("this node has reserved the next stop");
+    } else if check.is_final && request.reserves {
+        tracing::warn!("this node is to stop without waiting, as no wait can help: {reason}");
+    } else if !can_stop && request.logs_refusal {
         tracing::warn!(
             "`hamster can-stop --wait` delays the stop of {}: {reason}",
             node.name
@@ -117,6 +125,7 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
         node: node.name,
         reason,
         is_final: check.is_final,
+        do_running_nodes_stop: check.do_running_nodes_stop,
         is_node_unready: is_this_node && !admin.monitoring.health.is_ready(),
     })
 }
@@ -176,6 +185,8 @@ struct MemberCheck {
     risks: Vec<Risk>,
     /// See [`StopVerdict::is_final`].
     is_final: bool,
+    /// See [`StopVerdict::do_running_nodes_stop`].
+    do_running_nodes_stop: bool,
 }
 
 /// Asks the peers.
@@ -193,16 +204,19 @@ async fn check_members(
         (&member.name, member.number, member.node_id.parse().ok())
     })?;
 
-    let members = admin.peers.members();
-    let counted = members.iter().filter(|member| member.record.is_counted());
-    let mut running = status.members.iter().filter(|member| member.reachable);
-    let do_all_stop =
-        running.all(|member| status.of(member).is_some_and(|report| report.wants_to_stop));
+    let is_counted =
+        |member: &&Member| !matches!(member.state(), MemberState::Joining | MemberState::Leaving);
+    let counted = || status.members.iter().filter(is_counted);
+    let wants_to_stop =
+        |member: &Member| status.of(member).is_some_and(|report| report.wants_to_stop);
 
     Ok(MemberCheck {
         node: node.clone(),
         risks: objections(&status, node, verified_drives),
-        is_final: counted.count() < NODES_TO_STOP_ONE || do_all_stop,
+        is_final: counted().count() < NODES_TO_STOP_ONE || counted().all(wants_to_stop),
+        do_running_nodes_stop: counted()
+            .filter(|member| member.reachable)
+            .all(wants_to_stop),
     })
 }
 

@@ -185,6 +185,22 @@ def test_of_two_nodes_that_reserve_at_once_one_waits_until_all_are_to_stop(lab):
 
 
 @pytest.mark.shape(cores=1, drives=0)
+def test_two_nodes_that_are_to_stop_wait_for_a_third_that_restarts(lab):
+    """Regression: all running nodes wanted to stop, so both waits ended at once."""
+    first, second, third = lab.cluster(3)
+    assert third.stop() == 0
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        answers = [pool.submit(node.run_command, "can-stop", "--reserve", "--wait", "40s") for node in (first, second)]
+        for node in (first, second):
+            node.wait_logged("delays the stop")
+        assert not any(answer.done() for answer in answers)
+
+        third.start()
+        assert sorted(answer.result()[0] for answer in answers) == [0, 1]
+
+
+@pytest.mark.shape(cores=1, drives=0)
 def test_can_stop_does_not_wait_in_vain(lab):
     """Neither answer can change, and the limit of the test's commands is far below the hour."""
     first = lab.add()
