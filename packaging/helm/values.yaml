@@ -100,7 +100,7 @@ shutdown:
   # How long a pod that is deleted waits until `hamster can-stop` says yes. After that time it stops anyway.
   # The disruption budget holds back evictions without any limit, but it does not apply to updates or to `kubectl delete`.
   waitSeconds: 3600
-  # How long the pod then goes on serving, until the Services and the Ingress no longer send it new connections.
+  # How long the pod then goes on serving, until the Services and the Ingress no longer send it new connections. At most 45.
   delaySeconds: 5
 
 service:

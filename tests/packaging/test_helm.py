@@ -316,10 +316,10 @@ def test_updates_roll_by_default_and_each_pod_waits_until_it_may_stop():
     assert pod["terminationGracePeriodSeconds"] == 720
 
 
-def test_a_wait_that_is_not_a_number_is_refused():
-    """Regression: it counted as no wait at all."""
-    done = attempt("helm", "template", CHART, *flags({**REQUIRED, "shutdown.waitSeconds": "1h"}))
-    assert done.returncode != 0 and "shutdown.waitSeconds is 1h" in done.stderr
+@pytest.mark.parametrize(("name", "value"), [("shutdown.waitSeconds", "1h"), ("shutdown.delaySeconds", 90)])
+def test_a_time_that_would_turn_the_protection_off_is_refused(name, value):
+    done = attempt("helm", "template", CHART, *flags({**REQUIRED, name: value}))
+    assert done.returncode != 0 and name in done.stderr
 
 
 @pytest.mark.parametrize("change", [{"replicas": 4}, {"env.HAMSTER_REPLACES": "an-id"}, {"stoppedPods": "{a,b}"}])

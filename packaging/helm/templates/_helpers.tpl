@@ -75,18 +75,16 @@ capabilities: {drop: [ALL]}
 {{- toJson $constraints -}}
 {{- end -}}
 
-{{/* The pods of the chart 0.4 have no preStop hook, so an update must not stop them by itself. */}}
-{{- define "hamster.updateStrategy" -}}
-{{- $strategy := .Values.updateStrategy -}}
+{{/* Not empty while a pod of the chart 0.4 exists. It has no preStop hook, so an update must not stop it by itself. */}}
+{{- define "hamster.hasOldPods" -}}
 {{- range $index := until (int .Values.replicas) -}}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" (include "hamster.name" $) $index) -}}
 {{- range ($pod.spec).containers -}}
 {{- if and (eq .name "hamster") (not .lifecycle) -}}
-{{- $strategy = "OnDelete" -}}
+yes
 {{- end -}}
 {{- end -}}
 {{- end -}}
-{{- $strategy -}}
 {{- end -}}
 
 {{- define "hamster.zoneLabel" -}}

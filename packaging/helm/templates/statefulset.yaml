@@ -10,6 +10,9 @@
 {{- end }}
 {{- $waitSeconds := dig "waitSeconds" 3600 (.Values.shutdown | default dict) | int }}
 {{- $delaySeconds := dig "delaySeconds" 5 (.Values.shutdown | default dict) | int }}
+{{- if gt $delaySeconds 45 }}
+{{- fail "shutdown.delaySeconds may be at most 45, because a pod's turn to stop is reserved for only a minute" }}
+{{- end }}
 {{- $drives := list }}
 {{- range $index := until (int (.Values.drives).count) }}
 {{- $drives = append $drives (printf "drive-%d" (add1 $index)) }}
@@ -27,7 +30,7 @@ spec:
   # The first node founds the cluster only when all nodes have answered.
   podManagementPolicy: Parallel
   updateStrategy:
-    {{- $strategy := include "hamster.updateStrategy" . }}
+    {{- $strategy := ternary "OnDelete" .Values.updateStrategy (ne (include "hamster.hasOldPods" .) "") }}
     type: {{ $strategy }}
     {{- if eq $strategy "RollingUpdate" }}
     # Without a partition, a pod that is deleted during an update may return with the old template.
@@ -140,11 +143,11 @@ spec:
             - {name: console, containerPort: 9001}
             - {name: metrics, containerPort: 9002}
             - {name: cluster, containerPort: 7946}
-          # The metrics port is closed while a node waits for its peers. This allows an hour.
+          # The metrics port is closed while a node waits for its peers. That, or a command in a stopped pod, may take a day.
           startupProbe:
             httpGet: {path: /health/live, port: metrics}
             periodSeconds: 5
-            failureThreshold: 720
+            failureThreshold: 17280
             terminationGracePeriodSeconds: 120
           livenessProbe:
             httpGet: {path: /health/live, port: metrics}
