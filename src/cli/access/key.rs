@@ -44,7 +44,7 @@ enum Action {
         /// File with the secret access key; - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         secret_file: PathBuf,
-        /// Accept credentials that were revoked or replaced, also for a key that still has this id
+        /// Accept credentials that were revoked or replaced, also for a key that still exists
         #[arg(long)]
         revive: bool,
     },
@@ -372,12 +372,9 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Creates a key with the given credentials. With `--revive`, a key that has this name and this access key id gets its
-/// earlier secret back instead.
+/// Creates a key with the given credentials. With `--revive`, a key of this name gets revoked credentials back instead.
 fn import(remote: &Remote, request: KeyRequest) -> Result<KeyReport> {
-    let id = request.pair.as_ref().map(|pair| pair.access_key_id.clone());
-    let is_same_key = |key: &KeyReport| key.name == request.name && key.access_key_id == id;
-    if !request.revive || !all_keys(remote)?.keys.iter().any(is_same_key) {
+    if !request.revive || !is_revival_of_existing_key(remote, &request)? {
         return remote.call::<CreateKey>(&request);
     }
 
@@ -387,6 +384,30 @@ fn import(remote: &Remote, request: KeyRequest) -> Result<KeyReport> {
         dry_run: false,
     })?;
     remote.call::<ShowKey>(&KeyName { name })
+}
+
+/// Whether the request names a key that exists, and has credentials that were revoked and are free.
+fn is_revival_of_existing_key(remote: &Remote, request: &KeyRequest) -> Result<bool> {
+    let keys = all_keys(remote)?.keys;
+    let id = request.pair.as_ref().map(|pair| pair.access_key_id.clone());
+    let exists = keys.iter().any(|key| key.name == request.name);
+    let is_id_taken = keys
+        .iter()
+        .any(|key| key.name != request.name && key.access_key_id == id);
+    if !exists || is_id_taken {
+        return Ok(false);
+    }
+
+    // The credentials were revoked if the node refuses them without `revive`. Any other cause also fails the revival.
+    let key = KeyRequest {
+        revive: false,
+        ..request.clone()
+    };
+    match remote.call::<ReconcileKey>(&DeclaredKey { key, dry_run: true }) {
+        Ok(_) => Ok(false),
+        Err(Error::Failed(_)) => Ok(true),
+        Err(error) => Err(error),
+    }
 }
 
 fn update(remote: &Remote, mut request: KeyRequest, no_permissions: bool) -> Result<KeyReport> {

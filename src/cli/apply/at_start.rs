@@ -149,6 +149,7 @@ fn apply(files: &[File], data_dir: &Path) -> Result<Report> {
     let (report, warnings) = Run {
         remote: &Remote::local(data_dir.to_owned()),
         is_dry_run: false,
+        renamed: Vec::new(),
         on_change: &mut |summary| {
             tracing::info!("applied: {summary}");
             Ok(())

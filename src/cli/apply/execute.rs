@@ -3,14 +3,14 @@
 use hamster_node::admin::api::{
     ChangeBucket, ChangeEncryption, ChangeHistory, ChangePrefixQuota, ChangeQuota, CreateBucket,
     DeclaredKey, DeclaredTarget, Differences, Empty, EncryptionRequest, KeyRequest, ListTargets,
-    ReconcileKey, ReconcileTarget, RevokeKey, SettingRequest,
+    Pair, ReconcileKey, ReconcileTarget, RevokeKey, RevokeRequest, SettingRequest,
 };
 use hamster_node::error::{Error, Result};
 
 use super::file::File;
 use super::plan::{Options, plan};
 use super::state::State;
-use super::steps::{Action, Executor, Outcome, Phase, Report, Step};
+use super::steps::{Action, Executor, Outcome, Phase, Report, Revocation, Step};
 use crate::cli::remote::Remote;
 
 /// Applies files to the cluster of a node.
@@ -20,6 +20,8 @@ pub struct Run<'a> {
     pub is_dry_run: bool,
     /// Receives the line of each change as soon as it is made.
     pub on_change: &'a mut dyn FnMut(&str) -> Result<()>,
+    /// The credentials of the keys that are being renamed. They were in use, so they count as not revoked.
+    pub renamed: Vec<Pair>,
 }
 
 impl Run<'_> {
@@ -46,7 +48,7 @@ impl Run<'_> {
         Ok((Report { changes, ..report }, current.warnings))
     }
 
-    fn call(&self, step: &Step) -> Result<Outcome> {
+    fn call(&mut self, step: &Step) -> Result<Outcome> {
         let remote = self.remote;
         let dry_run = self.is_dry_run;
         let changed = || Outcome::Changed(Vec::new());
@@ -63,7 +65,15 @@ impl Run<'_> {
                 Outcome::Unchanged => Outcome::Unchanged,
                 _ => Outcome::Failed(Error::failed(why)),
             },
-            Action::Key(key) => self.reconcile(key, dry_run).map(|_| changed())?,
+            Action::Key(key) => {
+                let mut key = key.clone();
+                key.revive |= key
+                    .pair
+                    .as_ref()
+                    .is_some_and(|pair| self.renamed.contains(pair));
+                self.reconcile(&key, dry_run).map(|_| changed())?
+            }
+            Action::Revoke(revocation) => self.revoke(revocation).map(|()| changed())?,
             Action::Setting(request) => {
                 remote.call::<ChangeBucket>(&SettingRequest {
                     dry_run,
@@ -86,8 +96,33 @@ impl Run<'_> {
                 .call::<ChangePrefixQuota>(request)
                 .map(|_| changed())?,
             Action::History(request) => remote.call::<ChangeHistory>(request).map(|_| changed())?,
-            Action::Revoke(request) => remote.call::<RevokeKey>(request).map(|_| changed())?,
         })
+    }
+
+    /// Revokes a key, unless the credentials of its successor would be refused. An old file must not end the key that has
+    /// replaced a stolen one.
+    fn revoke(&mut self, Revocation { name, successor }: &Revocation) -> Result<()> {
+        let pair = successor.as_ref().and_then(|key| key.pair.clone());
+        if let Some(successor) = successor {
+            let as_present_key = KeyRequest {
+                name: name.clone(),
+                revive: true,
+                ..successor.clone()
+            };
+            if self.reconcile(&as_present_key, true)?.fields.is_empty() {
+                self.renamed.extend(pair.clone());
+            } else {
+                self.reconcile(successor, true)?;
+            }
+        }
+
+        if !self.is_dry_run {
+            self.remote.call::<RevokeKey>(&RevokeRequest {
+                name: name.clone(),
+                successor: pair,
+            })?;
+        }
+        Ok(())
     }
 
     fn reconcile(&self, key: &KeyRequest, dry_run: bool) -> Result<Differences> {

@@ -2,7 +2,7 @@
 //! waits for a later one.
 
 use engine::io::unix_ms;
-use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions, RevokeRequest};
+use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions};
 use hamster_node::error::Result;
 use hamster_node::{rights, text};
 use s3::http::time::iso8601_string;
@@ -11,7 +11,7 @@ use s3::iam::policy::{Holder, Policy};
 use super::file::{Key, Place};
 use super::plan::{Declared, Options};
 use super::state::State;
-use super::steps::{Action, Guard, Phase, Plan, Step, Topic};
+use super::steps::{Action, Guard, Phase, Plan, Revocation, Step, Topic};
 use crate::cli::access::key::parse_expiry;
 use crate::cli::values::parse_period_ms;
 
@@ -82,10 +82,9 @@ pub fn plan_keys(
         })?;
     }
 
-    let declared_pairs = requests
-        .iter()
-        .filter_map(|(_, _, request)| request.pair.as_ref());
-    plan_revocations(plan, keys, &Vec::from_iter(declared_pairs), state, options);
+    let declared = requests.iter().map(|(_, _, request)| request);
+    let new_keys = Vec::from_iter(declared.filter(|key| !state.keys.contains_key(&key.name)));
+    plan_revocations(plan, keys, &new_keys, state, options);
     Ok(())
 }
 
@@ -382,11 +381,11 @@ impl Planner<'_> {
 }
 
 /// Adds a step for each key that the plan does not keep. Revoking a user takes its service accounts along, so they go
-/// first. A key whose credentials are among the `declared_pairs` is only being renamed.
+/// first. One of the `new_keys` may take over a revoked key's access key id.
 fn plan_revocations(
     plan: &mut Plan,
     keys: &Declared<'_, Key>,
-    declared_pairs: &[&Pair],
+    new_keys: &[&KeyRequest],
     state: &State,
     options: &Options,
 ) {
@@ -427,12 +426,18 @@ fn plan_revocations(
         } else if options.is_own_key(key) {
             Step::conflict(format!("--prune: {name}"), Phase::Secrets, OWN_KEY)
         } else {
-            let mut pairs = declared_pairs.iter().copied();
-            let successor =
-                pairs.find(|pair| key.access_key_id.as_ref() == Some(&pair.access_key_id));
-            let request = RevokeRequest {
+            let successor = new_keys.iter().find(|new| {
+                let id = new.pair.as_ref().map(|pair| &pair.access_key_id);
+                id.is_some() && id == key.access_key_id.as_ref()
+            });
+            let revocation = Revocation {
                 name: name.clone(),
-                successor: successor.cloned(),
+                successor: successor.map(|new| KeyRequest {
+                    name: new.name.clone(),
+                    pair: new.pair.clone(),
+                    revive: new.revive,
+                    ..KeyRequest::default()
+                }),
             };
 
             let title = format!("revoke the key {name}");
@@ -440,7 +445,7 @@ fn plan_revocations(
                 format!("--prune: {name}"),
                 Phase::Secrets,
                 title,
-                Action::Revoke(request),
+                Action::Revoke(revocation),
             )
         };
 

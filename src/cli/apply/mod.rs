@@ -74,6 +74,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let (report, warnings) = Run {
         remote,
         is_dry_run: flags.dry_run,
+        renamed: Vec::new(),
         on_change: &mut |summary| remote.say(&mut *out, summary),
     }
     .apply(&files, &options)?;

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hamster_node::admin::api::{
-    HistoryRequest, KeyRequest, NewBucket, PrefixQuotaRequest, QuotaRequest, RevokeRequest,
-    SettingRequest, TargetRequest,
+    HistoryRequest, KeyRequest, NewBucket, PrefixQuotaRequest, QuotaRequest, SettingRequest,
+    TargetRequest,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
@@ -121,7 +121,7 @@ pub enum Action {
     Credentials(KeyRequest),
     /// Fails for this reason unless the key has these credentials already.
     CheckCredentials(KeyRequest, String),
-    Revoke(RevokeRequest),
+    Revoke(Revocation),
     /// Fails for this reason: the cluster's state does not allow what the file declares.
     Conflict(String),
 }
@@ -266,6 +266,14 @@ pub struct Plan {
     /// The declared buckets that may admit, before or after the plan, a key without permissions. Each has the key's
     /// name, or `None` for all keys.
     pub guests: BTreeSet<(String, Option<String>)>,
+}
+
+/// The revocation of a key that no file declares.
+pub struct Revocation {
+    /// The key's name.
+    pub name: String,
+    /// The name and the credentials of a new key that takes over the access key id.
+    pub successor: Option<KeyRequest>,
 }
 
 impl Plan {

@@ -350,7 +350,8 @@ def test_revoked_or_replaced_credentials_come_back_only_on_purpose(lab):
     importing = ["key", "import", "other", "--access-key-id", "app", "--secret-file", path.parent / "secret"]
     assert "stay revoked" in node.refuses(*importing) and lists(node, "first-secret") == "InvalidAccessKeyId"
     node.does(*importing, "--revive")
-    node.does("apply", path, "--prune", "--revive", "app")
+    # A file that renames a key keeps its credentials.
+    node.does("apply", path, "--prune")
     assert lists(node, "first-secret") == "ok"
 
     # An earlier version of the file must not undo a rotation.
@@ -364,6 +365,13 @@ def test_revoked_or_replaced_credentials_come_back_only_on_purpose(lab):
     # The advice of `mc admin user add` works for a key that still exists, and keeps its permissions.
     (path.parent / "secret").write_text("second-secret")
     node.does("key", "import", "app", *importing[3:], "--revive")
+    assert lists(node, "second-secret") == "ok"
+
+    # It also works after a rotation, but not with a secret that the key never had.
+    node.does("key", "rotate", "app")
+    node.does("key", "import", "app", *importing[3:], "--revive")
+    (path.parent / "secret").write_text("mistyped-secret")
+    assert "exists" in node.refuses("key", "import", "app", *importing[3:], "--revive")
     assert lists(node, "second-secret") == "ok"
 
 
@@ -391,7 +399,7 @@ def test_a_rename_keeps_the_present_credentials_and_revives_no_others(lab):
     node.does("apply", second_name, "--prune")
     node.extra_env["APP_SECRET"] = "stolen-secret"
     assert "stay revoked" in node.refuses("apply", first_name, "--prune")
-    assert lists(node, "stolen-secret") != "ok"
+    assert lists(node, "stolen-secret") != "ok" and lists(node, "fresh-secret") == "ok"
 
 
 def test_a_secret_is_replaced_even_if_the_new_access_key_id_is_taken(lab):
