@@ -80,6 +80,9 @@ groups:
           or (
             0 * hamster:node:reached
             and avg_over_time(hamster:node:reached[10m]) < 0.5 and changes(hamster:node:reached[10m]) >= 4
+            unless on (cluster_id, node_name) (
+              hamster:target and on (namespace, instance) min_over_time(up{job="hamster"}[10m]) == 1
+            )
           )
 
       # Targets that do not answer, except those of dead nodes. Nameless targets are taken for the dead nodes that have
@@ -267,12 +270,18 @@ groups:
             * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
           )
 
-      # A refused upload takes no space, so a cluster that only gets large objects never uses up its last room.
       - record: hamster:cluster:unwritable
+        expr: max without (check) (hamster:cluster:check{check="writes_impossible"})
+
+      # A refused upload takes no space, so a cluster that only gets large objects never uses up its last room. A series
+      # begins with its first refusals.
+      - record: hamster:cluster:refusing_uploads
         expr: |
-          max without (check) (hamster:cluster:check{check="writes_impossible"})
-          or group by (namespace, cluster_id, cluster_name) (
-            (increase(hamster_requests_total{status="507"}[30m]) > 0)
+          group by (namespace, cluster_id, cluster_name) (
+            (
+              increase(hamster_requests_total{status="507"}[30m]) > 0
+              or (hamster_requests_total{status="507"} > 0 unless hamster_requests_total{status="507"} offset 30m)
+            )
             * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
             and on (cluster_id) hamster:drive:filling
           )
@@ -568,7 +577,7 @@ groups:
 
       - alert: HamsterWritesImpossible
         expr: |
-          hamster:cluster:unwritable
+          (hamster:cluster:unwritable or hamster:cluster:refusing_uploads)
           unless on (cluster_id) (
             (hamster:cluster:outages == 1 or hamster:node:full or hamster:cluster:check{check="drive_opening"})
             unless on (cluster_id) hamster:drive:filling == 0

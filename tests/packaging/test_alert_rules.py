@@ -348,7 +348,9 @@ def test_a_cluster_with_room_for_only_small_objects_raises_a_critical_alert(clus
         for drive in "12":
             node.set("drive_room_bytes", 800_000, drive=drive)
     cluster[1].count("requests_total", 1, 60, status="507")
-    raises([cluster], "ClusterAlmostFull", "WritesImpossible", at_end=["WritesImpossible"])
+    cluster[2].count("requests_total", 500, 90, status="500")
+    at_end = ["WritesImpossible", "ServerErrors n2"]
+    raises([cluster], "ClusterAlmostFull", *at_end, at_end=at_end)
 
 
 def test_a_wrong_clock_of_one_of_two_voters_raises_one_alert(raises):
