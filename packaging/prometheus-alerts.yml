@@ -280,7 +280,8 @@ groups:
           group by (namespace, cluster_id, cluster_name) (
             (
               increase(hamster_requests_total{status="507"}[30m]) > 0
-              or (hamster_requests_total{status="507"} > 0 unless hamster_requests_total{status="507"} offset 30m)
+              or increase(hamster_requests_total{status="507"}[5m])
+              unless increase(hamster_requests_total{status="507"}[5m] offset 30m)
             )
             * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
             and on (cluster_id) hamster:drive:filling
@@ -676,8 +677,9 @@ groups:
           * on (namespace, instance) group_left (cluster_id, cluster_name, node_name) hamster:target
           unless on (namespace, instance) hamster:node:disabled
           unless on (namespace, instance, name) (
-            hamster_job_errors_total{name!~"lifecycle|usage|upkeep"} and on (namespace, instance) hamster:node:disturbed
-            or hamster_job_errors_total{name=~"spread|transition|optimize|rebalance"}
+            increase(hamster_job_errors_total{name!~"lifecycle|usage|upkeep"}[15m])
+            and on (namespace, instance) hamster:node:disturbed
+            or increase(hamster_job_errors_total{name=~"spread|transition|optimize|rebalance"}[15m])
             and on (namespace, instance) (hamster:target and on (cluster_id) hamster:drive:filling)
           )
         for: 30m
