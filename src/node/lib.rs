@@ -28,7 +28,6 @@ pub mod latch;
 pub mod limits;
 pub mod minio;
 pub mod recovery;
-pub mod rights;
 pub mod startup;
 mod target_secrets;
 pub mod telemetry;

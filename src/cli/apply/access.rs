@@ -3,8 +3,8 @@
 //! A tenant can have written both, and can have turned ACLs on. None of that prevents `public = false`.
 
 use hamster_node::admin::api::{BucketReport, BucketSetting};
+use hamster_node::admin::rights::policy::{Statements, is_within};
 use hamster_node::error::Result;
-use hamster_node::rights::policy::{Statements, is_within};
 use hamster_node::text::quoted;
 use s3::iam::policy::{Holder, Policy, S3_ARN};
 use serde_json::json;

@@ -3,8 +3,9 @@
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions};
+use hamster_node::admin::rights;
 use hamster_node::error::Result;
-use hamster_node::{rights, text};
+use hamster_node::text;
 use s3::http::time::iso8601_string;
 use s3::iam::policy::{Holder, Policy};
 

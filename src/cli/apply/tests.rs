@@ -291,7 +291,7 @@ impl Model {
                     .public_access_block
                     .is_some_and(|block| block.block_policy)
                     && Policy::stored(&text, Holder::Bucket(name)).is_public()
-                    && !hamster_node::rights::policy::is_within(
+                    && !hamster_node::admin::rights::policy::is_within(
                         &text,
                         record.policy.as_deref().unwrap_or_default(),
                     );

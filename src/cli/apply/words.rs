@@ -2,7 +2,7 @@
 //! under its name, so that no difference is hidden.
 
 use hamster_node::admin::api::{BucketSetting, VERSIONING_ENABLED};
-use hamster_node::rights;
+use hamster_node::admin::rights;
 use hamster_node::text::{self, counted, listed};
 use toml::{Table, Value};
 

@@ -31,6 +31,7 @@ mod prefix_quota;
 mod progress;
 mod quota;
 mod recovery;
+pub mod rights;
 mod settings;
 mod settling;
 mod status;

@@ -22,8 +22,8 @@ pub use setting::{BucketSetting, ENCRYPTION_AES256, VERSIONING_ENABLED, VERSIONI
 
 use super::api::{CheckRequest, Empty};
 use super::{Admin, history, keys, lost_authority, too_many_changes};
+use crate::admin::rights;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::rights;
 use crate::text::quoted;
 
 /// Names a bucket. Field numbers are frozen.

@@ -12,9 +12,9 @@ use super::{
 };
 use crate::admin::Admin;
 use crate::admin::differences::Differences;
+use crate::admin::rights;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials::Credentials;
-use crate::rights;
 
 /// The request of [`ReconcileKey`](crate::admin::api::ReconcileKey). Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
