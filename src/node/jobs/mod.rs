@@ -99,6 +99,13 @@ pub(crate) fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
     });
 }
 
+/// Returns the pause after a scan that has taken `scan_time`: `factor` times as long, and at least `least`. It is at most
+/// a minute, because a scan also seems slow if the process was frozen meanwhile, and other work waits for the next scan.
+fn pause_after_scan(scan_time: Duration, factor: u32, least: Duration) -> Duration {
+    const LONGEST: Duration = Duration::from_secs(60);
+    scan_time.saturating_mul(factor).min(LONGEST).max(least)
+}
+
 /// Runs a call that may block on a thread of its own. After `limit` it fails, and the thread goes on alone.
 pub(crate) async fn blocking<T: Send + 'static>(
     limit: Duration,

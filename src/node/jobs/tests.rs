@@ -62,3 +62,13 @@ fn a_job_goes_on_after_errors_which_are_counted_and_is_busy_until_it_is_idle() {
         (2, "step 2 failed")
     );
 }
+
+/// Regression: after a freeze of 35 s during a scan of the buckets, a rewind did not begin for twelve minutes.
+#[test]
+fn a_freeze_during_a_scan_delays_the_next_scan_by_at_most_a_minute() {
+    let pause_s = |scan_s| {
+        let scan_time = Duration::from_secs(scan_s);
+        pause_after_scan(scan_time, 20, Duration::from_secs(5)).as_secs()
+    };
+    assert_eq!([0, 1, 35].map(pause_s), [5, 20, 60]);
+}

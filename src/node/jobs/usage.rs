@@ -9,7 +9,7 @@ use engine::io::{Instant, now};
 use raft::state::generation::QUOTA_GENERATION;
 use raft::state::record::{HistoryRecord, Quota, QuotaPrefix, Usage};
 
-use super::{Context, Job, JobError, Next};
+use super::{Context, Job, JobError, Next, pause_after_scan};
 use crate::telemetry::metrics::{HistoryStats, JobProgress};
 
 /// The number of buckets that have metrics.
@@ -18,7 +18,7 @@ const SHOWN_BUCKETS: usize = 100;
 const SHOWN_PREFIXES: usize = 1000;
 /// The least time between two scans of the buckets.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The pause is at least this multiple of a scan's duration.
+/// The pause is this multiple of a scan's duration, within limits.
 const PAUSE_FACTOR: u32 = 20;
 
 /// The job. It runs on core 0.
@@ -130,7 +130,7 @@ impl Job for BucketUsage {
 
         let uncounted_buckets = self.publish_buckets().await?;
         let uncounted_prefixes = self.publish_prefixes().await?;
-        self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+        self.due = now() + pause_after_scan(began.elapsed(), PAUSE_FACTOR, INTERVAL);
 
         // Stop between two counts once the metrics are due again. An upgraded cluster may have thousands of buckets to count.
         let metadata = &self.context.metadata;

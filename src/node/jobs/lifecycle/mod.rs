@@ -28,7 +28,7 @@ use crate::telemetry::metrics::JobProgress;
 
 /// The interval at which the position of a pass is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause between two scans of the buckets is at least this multiple of a scan's duration.
+/// The pause between two scans of the buckets is this multiple of a scan's duration, within limits.
 const PAUSE_FACTOR: u32 = 20;
 
 /// The job. It runs on core 0, and works only while this node is the leader.
@@ -241,7 +241,8 @@ impl Job for Lifecycle {
         if self.planned != Some(inputs) && began >= self.plan_after {
             self.plan(day).await?;
             self.planned = Some(inputs);
-            self.plan_after = now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+            self.plan_after =
+                now() + super::pause_after_scan(began.elapsed(), PAUSE_FACTOR, JOB_POLL_INTERVAL);
         }
         let clock = self.check_clock(now_ms, began).await?;
         // After a failure, this page is scanned again when the other buckets have had their turn.
