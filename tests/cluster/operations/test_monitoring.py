@@ -12,8 +12,10 @@ MATCHER = re.compile(r'(\w+)=~?"([^"]*)"')
 # A healthy, idle node has none of the series that these select.
 SEEN_ONLY_LATER = {
     *(("hamster_job_done_blobs_total", "name", job) for job in ("repair", "drain", "spread")),
+    *(("hamster_job_errors_total", "name", job) for job in ("spread", "transition", "optimize", "rebalance")),
     ("hamster_log_events_total", "level", "error"),
     ("hamster_requests_total", "status", "503"),
+    ("hamster_requests_total", "status", "507"),
     ("hamster_requests_total", "status", "5.."),
     ("hamster_requests_total", "status", "[45].."),
     ("hamster_rule_lag_seconds", "kind", "notification"),
