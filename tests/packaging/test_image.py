@@ -92,9 +92,9 @@ def test_the_build_context_has_the_whole_workspace_and_no_build_output(image, fo
     (folder / "Containerfile").write_text("FROM scratch\nCOPY . /\n")
     run(*image.buildah, "build", "--isolation", "chroot", "--tag", "context", "--file", folder / "Containerfile", ROOT)
     context = pathlib.Path(run(*image.buildah, "mount", run(*image.buildah, "from", "--pull-never", "context")))
-    assert (context / "Cargo.lock").exists() and not any(
-        (context / name).exists() for name in ("target", ".git", "docs")
-    )
+    assert (context / "Cargo.lock").exists() and not any((context / name).exists() for name in ("target", ".git"))
+    # The binary contains the runbooks, and no other page of the book.
+    assert [page.name for page in (context / "docs").rglob("*.md")] == ["alerts.md"]
     # This fails if a member of the workspace, or the source of a benchmark, is missing.
     run("cargo", "metadata", "--no-deps", "--offline", "--format-version", "1", cwd=context)
     run(context / "packaging" / "collect-licences", folder / "licences")
