@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import subprocess
 
 import pytest
@@ -228,7 +229,8 @@ def test_only_an_administrator_may_call_and_only_with_the_setting(admin, node, t
     assert "signature" in add_user(caller(node, node.access_key, "wrong-secret"))
     admin("policy attach store consoleAdmin --user app")
     assert "Added" in add_user(caller(node, *APP))
-    until(lambda: "the key app from 127.0.0.1 with mc admin" in node.log_tail(200), 10)
+    record = until(lambda: re.search(r"create the access key other .*", node.log_tail(200)), 10)[0]
+    assert 'caller="the key app from 127.0.0.1"' in record and 'route="mc-admin"' in record
     assert "other-secret" not in node.log_tail(200)
     assert "`hamster key revoke`" in admin("user remove store other", check=False)
     node.cli("tune", "--minio-compat", "off", "--data-dir", node.data_dir)
