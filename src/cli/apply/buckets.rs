@@ -207,7 +207,11 @@ impl Planner<'_, '_> {
         let request = NewBucket {
             name: name.clone(),
             object_lock: false,
-            history_window_s: declared_window_s.filter(|_| self.state.default_history_s > 0),
+            history_window_s: if self.state.default_history_s > 0 {
+                declared_window_s
+            } else {
+                None
+            },
         };
 
         let step = match self.state.unreadable_buckets.get(name) {

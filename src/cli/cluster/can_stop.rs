@@ -100,6 +100,7 @@ fn wait(
             Ok(verdict) if verdict.can_stop || verdict.is_final => return answer,
             Ok(verdict) if !verdict.is_node_unready => served_at = now(),
             Err(Error::Usage(_)) => return answer,
+            // An error may pass, as during an election. The last one is returned.
             Ok(_) | Err(_) => {}
         }
         if !answer

@@ -488,7 +488,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     };
     apply_request(admin, request, &mut key).await?;
     catch_up(admin).await?;
-    if let Some(pair) = imported.as_ref().filter(|_| !may_revive) {
+    if !may_revive && let Some(pair) = &imported {
         revoked::refuse(admin, pair, "with --revive").await?;
     }
 
