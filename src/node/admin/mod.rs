@@ -18,6 +18,7 @@ mod drives;
 mod encryption;
 mod failure;
 mod forecast;
+pub(crate) mod gateway;
 mod history;
 mod join;
 mod keys;

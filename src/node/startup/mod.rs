@@ -28,6 +28,7 @@ use s3::{Balancer, Inbox};
 
 pub use self::prepare::{Startup, begin, prepare};
 use crate::admin::Admin;
+use crate::admin::gateway::Queue;
 use crate::changes::destination::Connector;
 use crate::cluster::LocalNode;
 use crate::cluster::discovery::ClusterSecret;
@@ -245,7 +246,7 @@ pub struct NodeContext {
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
     /// Carries the requests of `mc admin` to core 0.
-    pub(crate) minio_admin: crate::admin::minio::server::Queue,
+    pub(crate) minio_admin: Queue<s3::minio::admin::Request, s3::minio::admin::Response>,
     /// The number of cores that have opened their segments, and of the index entries that they found.
     opened: AtomicUsize,
     index_entries: AtomicUsize,

@@ -4,19 +4,13 @@
 //!
 //! Source: the Go library minio/madmin-go, version 3.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::{self, Instant, timeout, unix_ms};
-use engine::transport::wire::HEAD_BYTES;
-use prost::Message;
+use engine::io::{self, Instant, unix_ms};
 use raft::state::record::KeyRecord;
-use s3::auth::sigv4::Verifier;
-use s3::error::Code;
 use s3::http::time::iso8601_string;
 use s3::http::uri::Query;
-use s3::minio::admin::{Call, Handler, Request, Response};
+use s3::minio::admin::{Call, Request, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -26,90 +20,29 @@ use super::{
     MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest, MinioUserRequest, begin,
     cipher, find_user, is_user, no_such_policy, policies_of, read_policies,
 };
+use crate::admin::Admin;
 use crate::admin::api::{
-    self, AddMinioServiceAccount, AttachMinioPolicies, Caller, ChangeMinioPolicy, Level, Operation,
-    PutMinioUser,
+    AddMinioServiceAccount, AttachMinioPolicies, ChangeMinioPolicy, Operation, PutMinioUser,
 };
+use crate::admin::gateway::{Client, Queue};
 use crate::admin::keys::{Pair, invalid};
-use crate::admin::level::Authorise;
-use crate::admin::{Admin, lost_authority};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::credentials;
 use crate::jobs::blocking;
 
-/// The maximum number of requests that wait for their turn.
-const QUEUE_LENGTH: usize = 64;
-/// A request that has waited for this long is not started.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit of decrypting or encrypting a body.
 const CIPHER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time within which core 0 answers, unless it is stuck.
-const RESPONSE_TIME: Duration = QUEUE_TIMEOUT
-    .saturating_add(CIPHER_TIMEOUT.saturating_mul(2))
+
+/// The longest time that one request takes.
+pub(crate) const WORK_TIME: Duration = CIPHER_TIMEOUT
+    .saturating_mul(2)
     .saturating_add(PutMinioUser::RESPONSE_TIME);
 
-struct Job {
-    request: Request,
-    queued: Instant,
-    answer: flume::Sender<Response>,
-}
-
-/// Carries the requests from all cores to core 0. Clones share it.
-#[derive(Clone)]
-pub struct Queue {
-    sender: flume::Sender<Job>,
-    receiver: flume::Receiver<Job>,
-}
-
-impl Default for Queue {
-    fn default() -> Queue {
-        let (sender, receiver) = flume::bounded(QUEUE_LENGTH);
-        Queue { sender, receiver }
-    }
-}
-
-impl Queue {
-    /// Returns the function with which a core's S3 service submits a request.
-    pub(crate) fn handler(&self) -> Handler {
-        let sender = self.sender.clone();
-        Box::new(move |request| {
-            let (answer, response) = flume::bounded(1);
-            let job = Job {
-                request,
-                queued: io::now(),
-                answer,
-            };
-            let is_queued = sender.try_send(job).is_ok();
-            Box::pin(async move {
-                if !is_queued {
-                    return Err(Code::SlowDown.into());
-                }
-                match timeout(RESPONSE_TIME, response.recv_async()).await {
-                    Ok(Ok(response)) => Ok(response),
-                    _ => Err(Code::ServiceUnavailable.with(
-                        "The node did not respond, and the request may still take effect. Try again.",
-                    )),
-                }
-            })
-        })
-    }
-
-    /// Answers requests for as long as the core runs.
-    pub(crate) async fn serve(self, admin: Admin) {
-        let started = io::now();
-        while let Ok(job) = self.receiver.recv_async().await {
-            let result = if job.queued.elapsed() > QUEUE_TIMEOUT {
-                Err(ErrorCode::Unavailable
-                    .with("the node has too many requests, so nothing was done: try again"))
-            } else {
-                run(&admin, &job.request, started).await
-            };
-            // The receiver is gone if the client's connection has ended.
-            let _ = job
-                .answer
-                .send(result.unwrap_or_else(|error| refusal(&error)));
-        }
-    }
+/// Answers requests for as long as the core runs.
+pub(crate) async fn serve(queue: Queue<Request, Response>, admin: Admin) {
+    let started = io::now();
+    let run = async |request: &Request| run(&admin, request, started).await;
+    queue.serve(run, |error| refusal(&error)).await;
 }
 
 fn ok(body: Vec<u8>) -> Response {
@@ -238,40 +171,27 @@ struct Association {
 struct Session<'a> {
     admin: &'a Admin,
     request: &'a Request,
-    authorise: Authorise,
+    client: Client<'a>,
 }
 
 impl<'a> Session<'a> {
     /// Fails if the caller has ceased to be an administrator while its request waited.
     fn new(admin: &'a Admin, request: &'a Request) -> RpcResult<Session<'a>> {
-        let roots = admin.root_credentials().ok_or_else(lost_authority)?;
-        let keys = admin.metadata.keys().clone();
-        let verifier = RefCell::new(Verifier::with_keys("", roots.clone(), keys));
-        let id = request.access_key_id.clone();
-        let secret = request.secret.clone();
-        let authorise: Authorise = Rc::new(move || {
-            let mut verifier = verifier.borrow_mut();
-            let verified = verifier.verify_secret(&id, &secret, None, unix_ms() / 1000);
-            let principal = verified.ok()?.principal;
-            principal.is_administrator().then(|| principal.authority())
-        });
-        authorise().ok_or_else(lost_authority)?;
+        let client = Client::administrator(
+            admin,
+            &request.actor,
+            &request.access_key_id,
+            &request.secret,
+        )?;
         Ok(Session {
             admin,
             request,
-            authorise,
+            client,
         })
     }
 
     async fn call<O: Operation>(&self, request: O::Request) -> RpcResult<O::Response> {
-        let caller = Caller {
-            actor: &self.request.actor,
-            level: Level::Operate,
-            authorise: Some(self.authorise.clone()),
-        };
-        let body = Zeroizing::new(request.encode_to_vec());
-        let response = Box::pin(api::dispatch(self.admin, caller, O::KIND, &body)).await?;
-        Ok(O::Response::decode(&response[HEAD_BYTES..])?)
+        self.client.call::<O>(request).await
     }
 
     /// Returns a parameter of the query; empty if it is absent.
