@@ -73,6 +73,8 @@ pub const BUCKET_LIMIT_GENERATION: u32 = 10;
 pub const SHORT_WALK_GENERATION: u32 = 10;
 /// The generation from which the cluster remembers the credentials that were revoked or replaced.
 pub const REVOKED_PAIRS_GENERATION: u32 = 10;
+/// The generation that added the users of the IAM API.
+pub const IAM_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -212,7 +212,8 @@ impl Identity {
         // A pair that was replaced works only until the end of its grace period.
         let grace_ms = pair.and_then(|pair| pair.until_ms);
         // A disabled key counts as expired, so everything that ends with a key also ends then.
-        let expires_ms = if key.is_disabled {
+        let is_inactive = pair.is_some_and(|pair| pair.is_inactive);
+        let expires_ms = if key.is_disabled || is_inactive {
             Some(0)
         } else {
             key.expires_ms.into_iter().chain(grace_ms).min()

@@ -240,7 +240,10 @@ async fn session_for_signed_request(
     let Some(key) = ex.service.metadata.keys().named(&role) else {
         return Err(no_such_role(&role));
     };
-    let session = new_session(ex, parameters, &key.pairs[0].access_key_id)?;
+    let Some(pair) = key.current_pairs().next() else {
+        return Err(no_such_role(&role));
+    };
+    let session = new_session(ex, parameters, &pair.access_key_id)?;
     Ok(SessionToken {
         caller_id: Some(caller_key_id.to_string()),
         ..session

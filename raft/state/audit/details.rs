@@ -15,7 +15,7 @@ use crate::state::command::{
     SteerConsumer,
 };
 use crate::state::record::{
-    BucketLock, KeyRecord, Lifecycle, LockMode, Ownership, PlainSetting, StoredDriveClass,
+    BucketLock, KeyPair, Lifecycle, LockMode, Ownership, PlainSetting, StoredDriveClass,
     TargetServer, Versioning,
 };
 
@@ -249,8 +249,14 @@ impl Details for ChangeKey {
         };
         let old = self.old.as_ref();
 
-        let secret = |key: &KeyRecord| key.pairs.first().map(|it| it.encrypted_secret.clone());
+        let is_known = |pair: &KeyPair| {
+            let mut old_pairs = old.iter().flat_map(|old| &old.pairs);
+            old_pairs.any(|it| it.encrypted_secret == pair.encrypted_secret)
+        };
         let ids: Vec<&str> = new.pairs.iter().map(|it| &*it.access_key_id).collect();
+        let inactive = new.pairs.iter().filter(|it| it.is_inactive);
+        let inactive_ids: Vec<&str> = inactive.map(|it| &*it.access_key_id).collect();
+
         let old_trust = old.and_then(|old| old.web_identity.as_ref());
         let trust = new.web_identity.as_ref().map(|trust| {
             json!({
@@ -269,10 +275,12 @@ impl Details for ChangeKey {
             "is_disabled": new.is_disabled,
             "expires_ms": new.expires_ms,
             "access_key_ids": ids,
-            "sets_secret": old.and_then(secret) != secret(new),
+            "inactive_access_key_ids": (!inactive_ids.is_empty()).then_some(inactive_ids),
+            "sets_secret": !new.pairs.iter().all(is_known),
             "read": new.read,
             "write": new.write,
             "trust": trust,
+            "inline_policies": new.iam.as_ref().map(|user| Vec::from_iter(user.policies.keys())),
             "named_policies": new.minio.as_ref().map(|account| &account.policies),
         })
     }

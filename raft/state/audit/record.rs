@@ -31,6 +31,8 @@ pub enum Route {
     Node = 5,
     /// A node with a join token.
     Join = 6,
+    /// The IAM API.
+    Iam = 7,
 }
 
 impl Route {
@@ -44,6 +46,7 @@ impl Route {
             Route::MinioAdmin => "mc-admin",
             Route::Node => "node",
             Route::Join => "join",
+            Route::Iam => "iam",
         }
     }
 }
@@ -163,7 +166,10 @@ impl AuditRecord {
         let is_revocation = match command.operation() {
             CommandKind::ChangeKey(change) => match (&change.old, &change.new) {
                 (_, None) => true,
-                (Some(old), Some(new)) => new.is_disabled && !old.is_disabled,
+                (Some(old), Some(new)) => {
+                    let ends_access_key = new.current_pairs().count() < old.current_pairs().count();
+                    ends_access_key || (new.is_disabled && !old.is_disabled)
+                }
                 (None, Some(_)) => false,
             },
             _ => false,

@@ -8,7 +8,9 @@ use crate::Result;
 use crate::limits::{KEY_PAIRS_MAX, KEYS_MAX, REVOKED_PAIRS_MAX};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{AccessVersion, KeyRefusal, Outcome};
-use crate::state::generation::{MINIO_GENERATION, OLDEST_GENERATION, REVOKED_PAIRS_GENERATION};
+use crate::state::generation::{
+    IAM_GENERATION, MINIO_GENERATION, OLDEST_GENERATION, REVOKED_PAIRS_GENERATION,
+};
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, MinioAccount, Record};
 use crate::state::{key, read};
@@ -37,7 +39,8 @@ pub struct KeyRecord {
     /// The buckets that the key may write.
     #[prost(string, repeated, tag = "7")]
     pub write: Vec<String>,
-    /// The current key pair, followed by the earlier pairs that have a grace period.
+    /// The current key pair, followed by the earlier pairs that have a grace period. An IAM user has its access keys
+    /// here instead, oldest first, and may have none.
     #[prost(message, repeated, tag = "8")]
     pub pairs: Vec<KeyPair>,
     /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
@@ -53,10 +56,40 @@ pub struct KeyRecord {
     /// Set while `mc admin` manages the key's permissions. Since generation 9.
     #[prost(message, optional, tag = "14")]
     pub minio: Option<MinioAccount>,
+    /// Set for a user that the IAM API manages. Since generation 10.
+    #[prost(message, optional, tag = "15")]
+    pub iam: Option<IamUser>,
     /// The id of the command that last changed the key. Set by apply; see
     /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "10")]
     pub access_version: Option<Bytes16>,
+}
+
+impl KeyRecord {
+    /// Returns the pairs that work without a time limit of their own: the current pair, or the active access keys of an
+    /// IAM user.
+    pub fn current_pairs(&self) -> impl Iterator<Item = &KeyPair> {
+        let count = match self.iam {
+            Some(_) => self.pairs.len(),
+            None => 1,
+        };
+        let candidates = self.pairs.iter().take(count);
+        candidates.filter(|pair| !pair.is_inactive)
+    }
+}
+
+/// What the IAM API knows about a user, besides its access keys.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct IamUser {
+    /// A random id. A later user of the same name has another.
+    #[prost(string, tag = "1")]
+    pub user_id: String,
+    /// The part of the user's ARN before its name. It begins and ends with a slash.
+    #[prost(string, tag = "2")]
+    pub path: String,
+    /// The inline policies as they were given, by name. [`KeyRecord::policy`] has the statements of all of them.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub policies: BTreeMap<String, String>,
 }
 
 /// An access key id and its secret.
@@ -75,6 +108,12 @@ pub struct KeyPair {
     /// tokens.
     #[prost(bytes = "vec", tag = "4")]
     pub session_salt: Vec<u8>,
+    /// Whether this access key of an IAM user is refused, with its sessions. Since generation 10.
+    #[prost(bool, tag = "5")]
+    pub is_inactive: bool,
+    /// When this access key of an IAM user was created, milliseconds since 1970; 0 for other pairs. Since generation 10.
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
 }
 
 /// The OpenID Connect tokens whose holders may assume a role.
@@ -132,7 +171,9 @@ impl Record for KeyRecord {
         if !(1..=128).contains(&self.name.len()) {
             return Err("the name is empty or too long");
         }
-        if !(1..=KEY_PAIRS_MAX).contains(&self.pairs.len()) {
+
+        let pairs_min = usize::from(self.iam.is_none());
+        if !(pairs_min..=KEY_PAIRS_MAX).contains(&self.pairs.len()) {
             return Err("the number of key pairs is out of range");
         }
         Ok(())
@@ -192,7 +233,8 @@ pub struct ChangeKey {
     /// The key's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The expected record; `None` if the name must be unused. A delete ignores this field.
+    /// The expected record; `None` if the name must be unused. A delete ignores this field, unless it is the record of an
+    /// IAM user.
     #[prost(message, optional, tag = "2")]
     pub old: Option<KeyRecord>,
     /// The new record; `None` to delete the key.
@@ -205,7 +247,10 @@ pub struct ChangeKey {
 
 impl ChangeKey {
     pub(crate) fn generation(&self) -> u32 {
-        if !self.revoked.is_empty() {
+        let mut records = self.old.iter().chain(&self.new);
+        if records.any(|key| key.iam.is_some()) {
+            IAM_GENERATION
+        } else if !self.revoked.is_empty() {
             REVOKED_PAIRS_GENERATION
         } else if self.new.as_ref().is_some_and(|key| key.minio.is_some()) {
             MINIO_GENERATION
@@ -318,9 +363,11 @@ impl<R: Reader> Transaction<'_, R> {
         let index = self.key_index()?;
         let old_ids = ids(&stored);
         let new_ids = ids(&new);
+        let expects_iam_user = old.as_ref().is_some_and(|old| old.iam.is_some());
         let refusal = match (&stored, &new) {
             (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
             (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
+            (Some(_), None) if expects_iam_user && stored != old => Some(KeyRefusal::Changed),
             (None, _) if index.versions.len() >= KEYS_MAX => Some(KeyRefusal::TooMany),
             _ => new_ids
                 .difference(&old_ids)

@@ -15,7 +15,7 @@ pub(crate) mod tests;
 pub use bytes16::Bytes16;
 
 pub use super::catalog::access_key::{
-    ClaimRule, KeyPair, KeyRecord, KeyUseRecord, RevokedPair, RevokedPairs, WebIdentity,
+    ClaimRule, IamUser, KeyPair, KeyRecord, KeyUseRecord, RevokedPair, RevokedPairs, WebIdentity,
 };
 pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};

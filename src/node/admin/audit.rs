@@ -77,7 +77,7 @@ pub struct AuditEntry {
     /// The client's IP address; empty if it is not known.
     #[prost(string, tag = "6")]
     pub address: String,
-    /// `s3`, `console`, `admin-api`, `mc-admin`, `node`, `join` or `cluster`.
+    /// `s3`, `console`, `admin-api`, `mc-admin`, `iam`, `node`, `join` or `cluster`.
     #[prost(string, tag = "7")]
     pub route: String,
     /// The node that has received the request.

@@ -211,7 +211,8 @@ impl NodeMonitor {
         let mut example = None;
         for key in self.metadata.keys().all() {
             let is_in_use = !key.is_disabled && key.expires_ms.is_none_or(|ms| ms > unix_ms());
-            if is_in_use && self.setup.root_keys.decrypt_pair(&key.pairs[0]).is_none() {
+            let is_locked = |pair| self.setup.root_keys.decrypt_pair(pair).is_none();
+            if is_in_use && key.current_pairs().any(is_locked) {
                 example = Some(key.name.clone());
                 break;
             }

@@ -141,6 +141,7 @@ impl KeySecrets {
 
         for old in &self.metadata.keys().all() {
             let mut new = None;
+            let mut is_unusable = false;
             for (index, pair) in old.pairs.iter().enumerate() {
                 let id = &pair.access_key_id;
                 if writer.is_up_to_date(id, &pair.encrypted_secret) {
@@ -151,9 +152,11 @@ impl KeySecrets {
                         let record = new.get_or_insert_with(|| KeyRecord::clone(old));
                         record.pairs[index].encrypted_secret = writer.encrypt(id, &secret);
                     }
-                    None if index == 0 => pass.unusable.push(old.name.clone()),
-                    None => {}
+                    None => is_unusable |= old.current_pairs().any(|current| current == pair),
                 }
+            }
+            if is_unusable {
+                pass.unusable.push(old.name.clone());
             }
 
             match new {

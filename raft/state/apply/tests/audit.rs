@@ -38,8 +38,8 @@ fn create_admin(name: &str) -> CommandKind {
     let pair = KeyPair {
         access_key_id: format!("ID-{name}"),
         encrypted_secret: b"hidden".to_vec(),
-        until_ms: None,
         session_salt: b"hidden".to_vec(),
+        ..KeyPair::default()
     };
     let record = KeyRecord {
         name: name.into(),

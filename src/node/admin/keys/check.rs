@@ -121,10 +121,10 @@ pub(in crate::admin) async fn check(
                     lacks_context: false,
                 });
             }
-            Principal::Key(Rc::new(Identity::of_key(
-                &key,
-                key.pairs[0].access_key_id.as_str().into(),
-            )))
+            // An IAM user's policies can be checked before it has an access key.
+            let pair = key.current_pairs().next();
+            let access_key_id = pair.map_or("", |pair| &pair.access_key_id);
+            Principal::Key(Rc::new(Identity::of_key(&key, access_key_id.into())))
         }
     };
     let path = request

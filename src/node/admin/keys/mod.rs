@@ -113,7 +113,8 @@ fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
         return KeyState::Active;
     }
     let roots = admin.secrets.roots.table();
-    if roots.root_keys().decrypt_pair(&key.pairs[0]).is_some() {
+    let is_readable = |pair| roots.root_keys().decrypt_pair(pair).is_some();
+    if key.current_pairs().all(is_readable) {
         KeyState::Active
     } else {
         KeyState::Unusable
@@ -135,7 +136,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     KeyReport {
         name: key.name.clone(),
         arn: key_arn(&key.name, is_role),
-        access_key_id: if is_role {
+        access_key_id: if is_role || key.iam.is_some() {
             None
         } else {
             Some(key.pairs[0].access_key_id.clone())
@@ -273,8 +274,8 @@ pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult
     Ok(KeyPair {
         access_key_id: pair.access_key_id.clone(),
         encrypted_secret,
-        until_ms: None,
         session_salt,
+        ..KeyPair::default()
     })
 }
 

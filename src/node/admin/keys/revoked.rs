@@ -44,6 +44,8 @@ pub(super) async fn ended_by(
     // A pair counts from the start of its grace period, because no command marks the end.
     let ended_pairs = match new {
         None => &old.pairs[..],
+        // The IAM API generates all credentials itself, so no script can bring them back.
+        Some(_) if old.iam.is_some() => &[],
         Some(new) if new.pairs[0] != old.pairs[0] => &old.pairs[..1],
         Some(_) => &[],
     };

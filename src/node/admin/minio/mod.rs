@@ -102,9 +102,9 @@ async fn read_policies(admin: &Admin) -> RpcResult<Policies> {
     ))
 }
 
-/// Whether MinIO's clients see a key as a user, and not as a role or a service account.
+/// Whether MinIO's clients see a key as a user. They do not see roles and IAM users.
 fn is_user(key: &KeyRecord) -> bool {
-    key.web_identity.is_none() && parent_of(key).is_none()
+    key.web_identity.is_none() && key.iam.is_none() && parent_of(key).is_none()
 }
 
 fn parent_of(key: &KeyRecord) -> Option<&str> {
