@@ -113,7 +113,7 @@ macro_rules! operations {
             ListenNotification Service Get ["events"] "s3:ListAllMyBuckets" Other [] not_implemented::not_implemented;
             ListBuckets Service Get [] "s3:ListAllMyBuckets" List [] list::buckets::list;
             WriteGetObjectResponse Service Post ["x-amz-request-route"] "s3-object-lambda:WriteGetObjectResponse" Other [] not_implemented::not_implemented;
-            SecurityTokenService Service Post [] "in the handler" Other [] sts::call;
+            SecurityTokenService Service Post [] "in the handler" Other [] query_api::call;
 
             PreflightRequest Any Options [] "in the handler" Other [] bucket::cors::preflight;
 

@@ -70,6 +70,9 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             minio_admin: Box::new(|_| {
                 Box::pin(async { Err(crate::error::Code::NotImplemented.into()) })
             }),
+            change_iam_user: Box::new(|_| {
+                Box::pin(async { Err(crate::error::Code::NotImplemented.into()) })
+            }),
             has_wrong_credential: Default::default(),
             is_traced: Default::default(),
         };

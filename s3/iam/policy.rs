@@ -600,7 +600,12 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
     if rest == ROOT_NAME {
         return Some(rest);
     }
-    rest.strip_prefix("user/").or(rest.strip_prefix("role/"))
+
+    // The ARN of an IAM user has a path before its name. The name alone is unique.
+    match rest.strip_prefix("user/") {
+        Some(path_and_name) => path_and_name.rsplit('/').next(),
+        None => rest.strip_prefix("role/"),
+    }
 }
 
 fn parse_principals(

@@ -73,6 +73,8 @@ pub struct Identity {
     pub access_key: Arc<str>,
     /// Whether the key is a role.
     pub is_role: bool,
+    /// Set if the key is a user of the IAM API.
+    pub iam: Option<Box<IamNames>>,
     /// The key may do everything that no policy denies.
     pub is_admin: bool,
     /// The key may run read-only admin operations. This grants no S3 permissions.
@@ -89,6 +91,15 @@ pub struct Identity {
     pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
+}
+
+/// The further names by which policies know a user of the IAM API.
+#[derive(Debug, Clone, PartialEq)]
+pub struct IamNames {
+    /// The value of `aws:userid`.
+    pub user_id: String,
+    /// The part of the user's ARN before its name.
+    pub path: String,
 }
 
 /// The properties of temporary credentials.
@@ -184,13 +195,20 @@ pub fn role_arn(name: &str) -> String {
     format!("arn:aws:iam::{ACCOUNT_ID}:role/{name}")
 }
 
-/// Returns the ARN of a key as a user or as a role, or of the root credential.
-pub fn key_arn(name: &str, is_role: bool) -> String {
+/// Returns the ARN of a key as a user. `path` begins and ends with a slash.
+pub fn user_arn(path: &str, name: &str) -> String {
+    format!("arn:aws:iam::{ACCOUNT_ID}:user{path}{name}")
+}
+
+/// Returns the ARN of a key as a user or as a role, or of the root credential. Only an IAM user has a `path`.
+pub fn key_arn(name: &str, is_role: bool, path: Option<&str>) -> String {
     if is_role {
-        return role_arn(name);
+        role_arn(name)
+    } else if name == ROOT_NAME {
+        format!("arn:aws:iam::{ACCOUNT_ID}:{ROOT_NAME}")
+    } else {
+        user_arn(path.unwrap_or("/"), name)
     }
-    let kind = if name == ROOT_NAME { "" } else { "user/" };
-    format!("arn:aws:iam::{ACCOUNT_ID}:{kind}{name}")
 }
 
 impl Identity {
@@ -219,8 +237,14 @@ impl Identity {
             key.expires_ms.into_iter().chain(grace_ms).min()
         };
 
+        let iam = key.iam.as_ref().map(|user| IamNames {
+            user_id: user.user_id.clone(),
+            path: user.path.clone(),
+        });
+
         Identity {
             name: key.name.as_str().into(),
+            iam: iam.map(Box::new),
             is_role: key.web_identity.is_some(),
             is_admin: key.is_admin,
             is_read_only_admin: key.is_read_only_admin,
@@ -364,10 +388,13 @@ impl Principal {
 
     /// The ARN of the key.
     pub fn arn(&self) -> Option<String> {
-        Some(key_arn(
-            self.name()?,
-            self.identity().is_some_and(|identity| identity.is_role),
-        ))
+        let is_role = self.identity().is_some_and(|identity| identity.is_role);
+        let path = self.iam_names().map(|names| names.path.as_str());
+        Some(key_arn(self.name()?, is_role, path))
+    }
+
+    fn iam_names(&self) -> Option<&IamNames> {
+        self.identity()?.iam.as_deref()
     }
 
     /// Returns the value of a condition key that describes the caller.
@@ -418,7 +445,10 @@ impl Principal {
             (Some(role), Some(session)) if session.person.is_some() => {
                 Value::Aliased(person::user_id(role, &session.caller).into(), role)
             }
-            (name, _) => name.into(),
+            (Some(name), _) => match self.iam_names() {
+                Some(names) => Value::Aliased(names.user_id.as_str().into(), name),
+                None => Some(name).into(),
+            },
         }
     }
 

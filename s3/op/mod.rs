@@ -7,10 +7,12 @@
 
 mod acl;
 pub(crate) mod bucket;
+mod iam;
 mod list;
 mod multipart;
 mod not_implemented;
 pub(crate) mod object;
+mod query_api;
 mod sts;
 
 use crate::conn::Reply;

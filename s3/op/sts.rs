@@ -11,20 +11,19 @@ use crate::auth::identities::SessionToken;
 use crate::auth::web_identity;
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
-use crate::http::uri::{Query, QueryIndex};
+use crate::http::uri::Query;
 use crate::iam::ACCOUNT_ID;
 use crate::iam::access::Reason;
 use crate::iam::action::Action;
 use crate::iam::context::{CallerKey, Value};
 use crate::iam::policy::{Holder, Policy, key_of_arn};
 use crate::iam::principal::role_arn;
-use crate::pipeline::{Exchange, xml_body};
-use crate::request::checksum::DeclaredDigests;
+use crate::pipeline::Exchange;
 use crate::service::access::Barrier;
 use crate::xml::write::Xml;
 
 /// The maximum size of a request's body, in bytes.
-const BODY_BYTES_MAX: u64 = 32 << 10;
+pub(super) const BODY_BYTES_MAX: u64 = 32 << 10;
 /// AWS's limits of a session's policy without white space, in bytes, and of its duration, in
 /// seconds.
 const POLICY_BYTES_MAX: usize = 2048;
@@ -85,20 +84,12 @@ impl StsAction {
     }
 }
 
-/// Handles all actions. The parameters are in the body or in the query.
-pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let declared_length = ex.body.declared_length();
-    if declared_length.is_none_or(|size| size > BODY_BYTES_MAX) {
-        return Err(Code::ValidationError.with(format!(
-            "The request needs a Content-Length of at most {BODY_BYTES_MAX}."
-        )));
-    }
-    let declared = DeclaredDigests::from_head(ex.head)?;
-    let body = xml_body::read_with_digests(ex, &declared).await?;
-    let raw_parameters = [&body[..], b"&", ex.head.query().raw()].concat();
-    let mut index = QueryIndex::default();
-    index.parse(&raw_parameters)?;
-    let parameters = index.query(&raw_parameters);
+/// Handles all actions. `parameters` has those of both the body and the URL.
+pub(super) async fn call(
+    ex: &mut Exchange<'_, '_>,
+    body: &[u8],
+    parameters: Query<'_>,
+) -> S3Result<Reply> {
     let action = StsAction::parse(&parameters.get("Action")?.unwrap_or_default())?;
     for (name, _) in parameters.pairs() {
         let name = String::from_utf8_lossy(name);
@@ -119,7 +110,7 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .authenticate(
             || ex.access.as_client(ex.head),
             Barrier::First,
-            |verifier| verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000),
+            |verifier| verifier.verify_service("sts", ex.head, body, ex.now_ms / 1000),
         )
         .await?;
     let _admitted = ex.admit_caller(&verified).await?;

@@ -137,6 +137,8 @@ pub struct ServiceConfig {
     pub check_replica: ReplicaCheck,
     /// Runs the requests of `mc admin`.
     pub minio_admin: minio::admin::Handler,
+    /// Runs the requests of the IAM API that change a user.
+    pub change_iam_user: crate::iam::users::Handler,
     /// Set while `credentials` lacks the cluster's root credential. Requests are then refused,
     /// because the credential that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
@@ -177,6 +179,7 @@ pub struct Service {
     pub(crate) public_metrics: Option<MetricsSource>,
     pub(crate) check_replica: ReplicaCheck,
     pub(crate) minio_admin: minio::admin::Handler,
+    pub(crate) change_iam_user: crate::iam::users::Handler,
     has_wrong_credential: Arc<AtomicBool>,
     pub(crate) is_traced: Arc<AtomicBool>,
 }
@@ -229,6 +232,7 @@ impl Service {
             public_metrics: config.public_metrics,
             check_replica: config.check_replica,
             minio_admin: config.minio_admin,
+            change_iam_user: config.change_iam_user,
             has_wrong_credential: config.has_wrong_credential,
             is_traced: config.is_traced,
         })

@@ -144,6 +144,9 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         ready: Box::new(|| true),
         public_metrics: None,
         check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
+        change_iam_user: Box::new(|_| {
+            Box::pin(async { Err(s3::error::Code::NotImplemented.into()) })
+        }),
         minio_admin: Box::new(|_| Box::pin(async { Err(s3::error::Code::NotImplemented.into()) })),
         has_wrong_credential: Arc::default(),
         is_traced: Arc::default(),

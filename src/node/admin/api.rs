@@ -35,11 +35,12 @@ pub use super::history::{
     DropReport, DropRequest, HeldViewReport, HistoryReport, HistoryRequest, PurgeReport,
     PurgeRequest, RewindReport, SpanReport,
 };
+pub use super::iam::{IamAccessKeyRequest, IamCreated, IamPolicyRequest, IamUserRequest};
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
-    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
-    PreviousPair, RevokeRequest, RotateRequest, is_valid_name as is_valid_key_name,
-    key_name_for_minio,
+    CheckReport, CheckRequest, IamAccessKey, IamReport, KeyName, KeyPage, KeyReport, KeyRequest,
+    Pair, Permissions, PreviousPair, RevokeRequest, RotateRequest,
+    is_valid_name as is_valid_key_name, key_name_for_minio,
 };
 pub use super::level::{Caller, Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
@@ -70,7 +71,7 @@ pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
     Admin, audit, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure,
-    history, keys, locate, minio, prefix_quota, progress, quota, recovery, settings, status,
+    history, iam, keys, locate, minio, prefix_quota, progress, quota, recovery, settings, status,
     targets, token, topology, trace,
 };
 pub use crate::changes::targets::{
@@ -430,6 +431,16 @@ operations! {
     GetTraffic = 135: TrafficRequest => TrafficReport, TIMEOUT, status::traffic::get, Observe;
     /// Lists one page of the audit log.
     ListAudit = 169: AuditRequest => AuditPage, TIMEOUT, audit::list, Observe;
+    /// Creates a user of the IAM API.
+    CreateIamUser = 171: IamUserRequest => IamCreated, TIMEOUT, iam::create_user, Operate;
+    /// Deletes an IAM user that has neither access keys nor policies.
+    DeleteIamUser = 173: KeyName => Empty, TIMEOUT, iam::delete_user, Operate;
+    /// Gives an IAM user another access key.
+    CreateIamAccessKey = 175: KeyName => IamCreated, TIMEOUT, iam::create_access_key, Operate;
+    /// Activates, deactivates or deletes an access key of an IAM user.
+    ChangeIamAccessKey = 177: IamAccessKeyRequest => Empty, TIMEOUT, iam::change_access_key, Operate;
+    /// Creates, replaces or deletes an inline policy of an IAM user.
+    ChangeIamPolicy = 179: IamPolicyRequest => Empty, TIMEOUT, iam::change_policy, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -484,6 +495,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     let command = match O::KIND {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
         PutMinioUser::KIND..=AttachMinioPolicies::KIND => "key list",
+        CreateIamUser::KIND..=ChangeIamPolicy::KIND => "key list",
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
         ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",

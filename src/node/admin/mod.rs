@@ -20,6 +20,7 @@ mod failure;
 mod forecast;
 pub(crate) mod gateway;
 mod history;
+pub(crate) mod iam;
 mod join;
 mod keys;
 mod level;

@@ -22,8 +22,15 @@ pub enum ErrorCode {
     Removed = 6,
     /// The operation would lose data. The message states the loss, and the caller adds the next step.
     DataLoss = 7,
-    /// Another member has the name of the node that asks to join or, if that node is unattended, its address.
+    /// Another member has the name of the node that asks to join or, if that node is unattended, its address. Or a key
+    /// has the name of a new IAM user.
     NameTaken = 8,
+    /// An IAM user cannot be deleted while it has access keys or policies.
+    InUse = 9,
+    /// There would be too many IAM users, or a user would have too many access keys or too much policy.
+    LimitExceeded = 10,
+    /// The policy of an IAM user is not valid.
+    InvalidPolicy = 11,
 }
 
 impl ErrorCode {

@@ -20,7 +20,7 @@ use s3::service::{Port, ReplicaCheck, RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::{check_rescued, stats};
-use crate::admin::{self, Admin, SettlingMonitor, minio};
+use crate::admin::{self, Admin, SettlingMonitor, iam, minio};
 use crate::changes::Outlets;
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
@@ -303,6 +303,10 @@ async fn start_raft(
     spawn(admin.clone().monitor_cluster());
     spawn(SettlingMonitor::new(admin.clone()).run());
     spawn(admin.clone().record_load());
+    spawn(iam::server::serve(
+        shared.iam_changes.clone(),
+        admin.clone(),
+    ));
     spawn(minio::server::serve(
         shared.minio_admin.clone(),
         admin.clone(),
@@ -552,6 +556,7 @@ fn open_s3(
         ready: Box::new(move || health.is_ready()),
         public_metrics: stats::public_metrics(plan),
         check_replica: replica_check(plan, metadata),
+        change_iam_user: shared.iam_changes.handler(iam::server::WORK_TIME),
         minio_admin: shared.minio_admin.handler(minio::server::WORK_TIME),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),

@@ -245,6 +245,8 @@ pub struct NodeContext {
     pub upload_ledger: Arc<s3::service::UploadLedger>,
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
+    /// Carries the changes of IAM users to core 0.
+    pub(crate) iam_changes: Queue<s3::iam::users::Request, s3::iam::users::Response>,
     /// Carries the requests of `mc admin` to core 0.
     pub(crate) minio_admin: Queue<s3::minio::admin::Request, s3::minio::admin::Response>,
     /// The number of cores that have opened their segments, and of the index entries that they found.
@@ -329,6 +331,7 @@ impl NodeContext {
             throttle: Arc::default(),
             upload_ledger: Arc::default(),
             tracer: Arc::default(),
+            iam_changes: Default::default(),
             minio_admin: Default::default(),
             opened: AtomicUsize::new(0),
             index_entries: AtomicUsize::new(0),

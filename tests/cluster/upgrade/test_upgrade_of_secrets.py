@@ -54,6 +54,9 @@ def test_the_secrets_of_a_cluster_of_0_4_are_converted_when_its_last_node_is_upg
     users += [new_key(node, "--read", BUCKET) for node in (first, last)]
     assert {lists(at(node, user)) for node in nodes for user in users} == {"ok"}
 
+    # A node of 0.4 would drop the fields of an IAM user.
+    assert outcome(first.boto3("iam").create_user, UserName="early") == "UnmodifiableEntity"
+
     restart_with(last, binary())
     for node in nodes:
         node.wait_logged("renewed the copy of the metadata")

@@ -21,8 +21,8 @@ use s3::iam::principal::{ANONYMOUS_NAME, ROOT_NAME, bucket_and_prefix, key_arn, 
 use s3::name::BucketName;
 use sha2::{Digest, Sha256};
 pub use types::{
-    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
-    PreviousPair, RevokeRequest, RotateRequest,
+    CheckReport, CheckRequest, IamAccessKey, IamReport, KeyName, KeyPage, KeyReport, KeyRequest,
+    Pair, Permissions, PreviousPair, RevokeRequest, RotateRequest,
 };
 
 use super::{Admin, minio, unexpected};
@@ -135,7 +135,11 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     let is_role = trust.is_some();
     KeyReport {
         name: key.name.clone(),
-        arn: key_arn(&key.name, is_role),
+        arn: key_arn(
+            &key.name,
+            is_role,
+            key.iam.as_ref().map(|user| user.path.as_str()),
+        ),
         access_key_id: if is_role || key.iam.is_some() {
             None
         } else {
@@ -161,7 +165,32 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         warnings: Vec::new(),
         last_used: None,
         parent: minio::parent_key(key).map(str::to_owned),
+        mc_admin: key.minio.is_some(),
+        iam: iam_report(key),
     }
+}
+
+fn iam_report(key: &KeyRecord) -> Option<IamReport> {
+    let user = key.iam.as_ref()?;
+    let describe = |pair: &KeyPair| IamAccessKey {
+        access_key_id: pair.access_key_id.clone(),
+        active: !pair.is_inactive,
+        created: iso8601_string(pair.created_ms),
+    };
+
+    Some(IamReport {
+        access_keys: key.pairs.iter().map(describe).collect(),
+        policies: user.policies.keys().cloned().collect(),
+    })
+}
+
+/// Returns the refusal to edit an IAM user. Its manager, such as Terraform, would not see the change, or would undo it.
+fn managed_by_iam(key: &KeyRecord) -> RpcError {
+    ErrorCode::FailedPrecondition.with(format!(
+        "cannot change the key {0}, because the IAM API manages it: change its policies and access keys there, or lock \
+         it out with `hamster key disable {0}` or `hamster key revoke {0}`",
+        key.name
+    ))
 }
 
 fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
@@ -212,9 +241,13 @@ async fn commit_change(
     // No node is ready while a key that is in use cannot be decrypted.
     let is_unusable = |key| key_state(admin, key) == KeyState::Unusable;
     if new.is_some_and(is_unusable) && old.is_some_and(|old| !is_unusable(old)) {
+        let remedy = match new.and_then(|new| new.iam.as_ref()) {
+            Some(_) => "delete its older access keys through the IAM API".to_owned(),
+            None => format!("run `hamster key rotate {name}`"),
+        };
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "cannot put the key {name} back into use, because its secret was encrypted for an earlier root credential: \
-             run `hamster key rotate {name}` first"
+             {remedy} first"
         )));
     }
 
@@ -285,6 +318,11 @@ pub(super) async fn apply_request(
     request: KeyRequest,
     key: &mut KeyRecord,
 ) -> RpcResult<()> {
+    let is_edit = request.permissions.is_some() || request.expires_ms.is_some();
+    if key.iam.is_some() && is_edit {
+        return Err(managed_by_iam(key));
+    }
+
     if let Some(permissions) = request.permissions {
         permissions.check().map_err(invalid)?;
         let has_prefix = permissions.entries().any(|entry| entry.contains('/'));
@@ -579,6 +617,10 @@ fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
     let old = find_key(admin, &request.name)?;
+    if old.iam.is_some() {
+        return Err(managed_by_iam(&old));
+    }
+
     let pair = credentials::random();
     if key_state(admin, &old) == KeyState::Expired {
         return Err(invalid(format!(

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     KeyRequest, Permissions, apply_request, catch_up, check_name, commit, encrypt_pair,
-    import_pair, invalid, revoked,
+    import_pair, invalid, managed_by_iam, revoked,
 };
 use crate::admin::Admin;
 use crate::admin::differences::Differences;
@@ -42,6 +42,10 @@ pub(in crate::admin) async fn reconcile(
         created_ms: unix_ms(),
         ..KeyRecord::default()
     });
+    if old.iam.is_some() {
+        return Err(managed_by_iam(&old));
+    }
+
     let credentials = request.pair.take().map(import_pair).transpose()?;
     if request.web_identity.is_some() || (credentials.is_some() && old.web_identity.is_some()) {
         return Err(invalid(

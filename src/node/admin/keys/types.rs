@@ -153,7 +153,7 @@ pub struct KeyReport {
     /// The key's ARN, by which policies and STS requests name it.
     #[prost(string, tag = "2")]
     pub arn: String,
-    /// The key's access key id; absent for a role.
+    /// The key's access key id; absent for a role and for an IAM user.
     #[prost(string, optional, tag = "3")]
     pub access_key_id: Option<String>,
     /// The key's secret, only in the response that has generated it.
@@ -213,6 +213,39 @@ pub struct KeyReport {
     #[prost(string, optional, tag = "22")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
+    /// Whether `mc admin` manages the key's permissions.
+    #[prost(bool, tag = "23")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub mc_admin: bool,
+    /// Set for a user of the IAM API.
+    #[prost(message, optional, tag = "24")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iam: Option<IamReport>,
+}
+
+/// The access keys and the policies of an IAM user.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct IamReport {
+    /// The user's access keys, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub access_keys: Vec<IamAccessKey>,
+    /// The names of the inline policies. The key's `policy` has the statements of all of them.
+    #[prost(string, repeated, tag = "2")]
+    pub policies: Vec<String>,
+}
+
+/// An access key of an IAM user.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct IamAccessKey {
+    /// The access key id.
+    #[prost(string, tag = "1")]
+    pub access_key_id: String,
+    /// Whether the access key's status is `Active`.
+    #[prost(bool, tag = "2")]
+    pub active: bool,
+    /// When the access key was created, ISO 8601.
+    #[prost(string, tag = "3")]
+    pub created: String,
 }
 
 /// Credentials in their grace period.
@@ -235,6 +268,15 @@ impl KeyReport {
             policy: self.policy.clone(),
             is_admin: self.admin,
             is_read_only_admin: self.read_only_admin,
+        }
+    }
+
+    /// Names the interface that manages the key, unless that is `hamster key` or `hamster apply`.
+    pub fn manager(&self) -> Option<&'static str> {
+        if self.iam.is_some() {
+            Some("the IAM API")
+        } else {
+            self.mc_admin.then_some("`mc admin`")
         }
     }
 
