@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    CheckKey, CheckRequest, CreateKey, DeclaredKey, KeyName, KeyPage, KeyReport, KeyRequest,
-    ListKeys, Pair, Permissions, ReconcileKey, RevokeKey, RevokeRequest, RotateAccessKey,
-    RotateRequest, ShowKey, UpdateKey,
+    CheckKey, CheckRequest, CreateKey, DeclaredKey, IamReport, KeyName, KeyPage, KeyReport,
+    KeyRequest, ListKeys, Pair, Permissions, ReconcileKey, RevokeKey, RevokeRequest,
+    RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::data_dir::files;
@@ -505,8 +505,10 @@ fn permissions(key: &KeyReport) -> String {
     if !key.write.is_empty() {
         parts.push(format!("write {}", key.write.join(", ")));
     }
-    if key.policy.is_some() {
-        parts.push("policy".to_owned());
+    match (&key.policy, &key.iam) {
+        (Some(_), Some(user)) => parts.push(format!("IAM policies {}", user.policies.join(", "))),
+        (Some(_), None) => parts.push("policy".to_owned()),
+        (None, _) => {}
     }
     if parts.is_empty() {
         return "none of its own".to_owned();
@@ -523,7 +525,9 @@ fn describe(key: &KeyReport) -> String {
     let lines = [
         ("name", Some(key.name.clone())),
         ("arn", Some(key.arn.clone())),
+        ("managed by", key.manager().map(str::to_owned)),
         ("access key id", key.access_key_id.clone()),
+        ("access key ids", key.iam.as_ref().map(iam_access_keys)),
         ("secret access key", key.secret_access_key.clone()),
         (
             "previous ids",
@@ -556,6 +560,15 @@ fn describe(key: &KeyReport) -> String {
         }
     }
     text
+}
+
+/// Lists the access key ids of an IAM user in one line.
+fn iam_access_keys(user: &IamReport) -> String {
+    let ids = user.access_keys.iter().map(|access_key| {
+        let status = if access_key.active { "" } else { " (inactive)" };
+        format!("{}{status}", access_key.access_key_id)
+    });
+    joined(ids).unwrap_or_else(|| "(none)".to_owned())
 }
 
 fn joined(items: impl Iterator<Item = String>) -> Option<String> {
@@ -618,9 +631,15 @@ fn key_row(key: &KeyReport) -> [String; 6] {
     // The timestamp starts with the date, YYYY-MM-DD.
     let expiry_date = key.expires.as_ref().and_then(|time| time.get(..10));
     let use_date = key.last_used.as_ref().and_then(|time| time.get(..10));
+    let access_key_ids = match (&key.iam, &key.access_key_id) {
+        (Some(user), _) => format!("IAM: {}", iam_access_keys(user)),
+        (None, Some(id)) => id.clone(),
+        (None, None) => "(role)".to_owned(),
+    };
+
     [
         key.name.clone(),
-        key.access_key_id.clone().unwrap_or("(role)".to_owned()),
+        access_key_ids,
         key.state.clone(),
         expiry_date.unwrap_or("never").to_owned(),
         use_date.unwrap_or("-").to_owned(),

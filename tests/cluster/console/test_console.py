@@ -504,6 +504,23 @@ def shown_pair(console):
     )
 
 
+def test_an_iam_user_is_shown_and_revoked_but_not_edited(console):
+    iam = console.node.boto3("iam")
+    iam.create_user(UserName="tenant")
+    iam.put_user_policy(UserName="tenant", PolicyName="own", PolicyDocument=policy(statement("GetObject", "a/*")))
+    access_key_id = iam.create_access_key(UserName="tenant")["AccessKey"]["AccessKeyId"]
+    iam.update_access_key(UserName="tenant", AccessKeyId=access_key_id, Status="Inactive")
+
+    console.go("keys")
+    row = console.page.get_by_role("row").filter(has_text="tenant")
+    for text in ("IAM user", f"{access_key_id} (inactive)", "policies own"):
+        console.sees(text, row)
+    assert row.get_by_role("button").all_inner_texts() == ["Revoke"]
+
+    console.submit("Revoke tenant", "Revoke")
+    assert outcome(iam.get_user, UserName="tenant") == "NoSuchEntity"
+
+
 def test_keys(console, bucket, tmp_path):
     console.go("keys")
     console.submit("Create key", "Create", {"Name": "gallery", "may read": bucket, "may write": bucket})

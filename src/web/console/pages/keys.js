@@ -157,7 +157,15 @@ async function revoke(key, reload) {
   await reload();
 }
 
+function iamIdentity(user) {
+  const line = (pair) =>
+    h("small.line", h("code", pair.access_key_id), !pair.active && " (inactive)");
+  const accessKeys = user.access_keys.map(line);
+  return ["IAM user", accessKeys.length > 0 ? accessKeys : h("small.line", "No access keys")];
+}
+
 function identity(key) {
+  if (key.iam) return iamIdentity(key.iam);
   if (!key.oidc_issuer) {
     const earlier = (pair) => h("small.line", `${pair.access_key_id} until ${time(pair.expires)}`);
     return [h("code", key.access_key_id), key.previous.map(earlier)];
@@ -179,7 +187,7 @@ function row(key, buckets, reload) {
     key.read_only_admin && badge("read-only admin", "accent"),
     key.read.length > 0 && badge(`read ${key.read.map(marked).join(", ")}`),
     key.write.length > 0 && badge(`write ${key.write.map(marked).join(", ")}`),
-    key.policy && badge("policy"),
+    key.policy && badge(key.iam ? `policies ${key.iam.policies.join(", ")}` : "policy"),
   ].filter(Boolean);
   const action = (text, run, kind = "small") =>
     button(text, () => run(key, reload), kind, { "aria-label": `${text} ${key.name}` });
@@ -192,8 +200,8 @@ function row(key, buckets, reload) {
     mayOperate() &&
       h(
         ".actions",
-        action("Edit", change),
-        action("Rotate", rotate),
+        // The IAM API manages the policies and the access keys of its users.
+        !key.iam && [action("Edit", change), action("Rotate", rotate)],
         action("Revoke", revoke, "small.danger"),
       ),
   ];
