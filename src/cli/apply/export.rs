@@ -37,7 +37,10 @@ pub(super) fn contents(state: &State) -> Result<Contents> {
         contents.quotas.insert(prefix.clone(), quota);
     }
     for (name, report) in &state.keys {
-        contents.keys.insert(name.clone(), key(report));
+        // A file cannot declare an IAM user, and `--prune` leaves such a user alone.
+        if report.iam.is_none() {
+            contents.keys.insert(name.clone(), key(report));
+        }
     }
     for (name, report) in &state.targets {
         contents.targets.insert(name.clone(), target(report));

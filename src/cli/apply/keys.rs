@@ -1,6 +1,8 @@
 //! Plans the steps for keys. A key's secret, its restrictions and its grants are separate steps, so that none of them
 //! waits for a later one.
 
+use std::collections::BTreeMap;
+
 use engine::io::unix_ms;
 use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions};
 use hamster_node::admin::rights;
@@ -73,6 +75,12 @@ pub fn plan_keys(
             continue;
         };
 
+        if stored.iam.is_some() {
+            let why = "the IAM API manages a user of this name: choose another name, or revoke that user first";
+            plan.add(place, Step::conflict(place, Phase::Secrets, why))?;
+            continue;
+        }
+
         planner.plan_credentials(plan, stored, declared_id);
         planner.plan_lifetime(plan, stored)?;
         planner.plan_permissions(plan, stored, |guard| {
@@ -87,6 +95,43 @@ pub fn plan_keys(
     let new_keys = Vec::from_iter(declared.filter(|key| !state.keys.contains_key(&key.name)));
     plan_revocations(plan, keys, &new_keys, state, options);
     Ok(())
+}
+
+/// Exempts the keys of the IAM API and of `mc admin` from `--prune`, and says so. The plan has the declared keys.
+pub fn keep_keys_of_other_managers(plan: &mut Plan, state: &State) {
+    /// A longer list is cut off.
+    const NAMES_SHOWN: usize = 10;
+
+    let is_kept = |name: &String| {
+        plan.keys.contains(name)
+            || state
+                .keys
+                .get(name)
+                .is_some_and(|key| key.manager().is_some())
+    };
+    let mut names_by_manager: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for key in state.keys.values() {
+        // A service account cannot outlast its user.
+        if let Some(manager) = key.manager()
+            && !plan.keys.contains(&key.name)
+            && key.parent.as_ref().is_none_or(is_kept)
+        {
+            names_by_manager.entry(manager).or_default().push(&key.name);
+        }
+    }
+
+    for (manager, names) in names_by_manager {
+        plan.keys
+            .extend(names.iter().map(|name| (*name).to_owned()));
+
+        let mut list = names[..names.len().min(NAMES_SHOWN)].join(", ");
+        if names.len() > NAMES_SHOWN {
+            list = format!("{list} and {} more", names.len() - NAMES_SHOWN);
+        }
+        plan.warnings.push(format!(
+            "--prune leaves the keys alone that {manager} manages ({list}): `hamster key revoke` ends one"
+        ));
+    }
 }
 
 /// Checks a declaration, and returns all that it asks for.

@@ -48,7 +48,7 @@ pub struct Flags {
     /// Show the differences, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Revoke all keys and roles that no file declares
+    /// Revoke the keys and roles that no file declares, except those of the IAM API and of `mc admin`
     #[arg(long)]
     prune: bool,
     /// Give this key the declared credentials even if they were revoked or replaced; repeatable

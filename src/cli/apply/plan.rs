@@ -51,7 +51,9 @@ pub fn plan(files: &[File], state: &State, options: &Options) -> Result<Plan> {
 
     let mut plan = Plan::default();
     plan.keys.extend(keys.keys().map(|name| (*name).to_owned()));
-    if !options.prunes {
+    if options.prunes {
+        keys::keep_keys_of_other_managers(&mut plan, state);
+    } else {
         plan.keys.extend(state.keys.keys().cloned());
     }
     for (name, target) in &state.targets {

@@ -186,13 +186,24 @@ def test_a_service_account_never_has_more_than_its_user(admin, node):
     path = admin.folder / "hamster.toml"
     rights = json.dumps(key_command(node, "show", "app+child")["policy"])
     path.write_text(f'[keys."app+child"]\npolicy = {rights}\n[keys."app+imported"]\n')
+    pruned = run("apply", path, "--prune")
+    assert pruned.returncode == 0 and "that `mc admin` manages (app, app+late)" in pruned.stderr
+
+    # A user of `hamster key` is pruned, and takes its service accounts along. The key of this account is named
+    # `minio-…`, so it does not sort after its user's.
+    user = key_command(node, "create", "z" * 60)
+    admin(f"user svcacct add store {user['access_key_id']} --access-key other-child --secret-key child-secret")
+    [account] = [key["name"] for key in key_command(node, "list")["keys"] if key.get("parent") == user["name"]]
+    path.write_text(f'[keys."{account}"]\n[keys."app+imported"]\n')
     assert "declare both" in run("apply", path, "--prune").stderr
-    # The key of this account is named `minio-…`, so it does not sort after its user's.
-    admin(f"user add store {'z' * 60} long-secret")
-    admin(f"user svcacct add store {'z' * 60} --access-key other-child --secret-key child-secret")
     path.write_text('[keys."app+imported"]\n')
     assert run("apply", path, "--prune").returncode == 0
-    assert [key["name"] for key in key_command(node, "list")["keys"]] == ["app+imported"]
+    assert [key["name"] for key in key_command(node, "list")["keys"]] == [
+        "app",
+        "app+child",
+        "app+imported",
+        "app+late",
+    ]
 
 
 def test_a_rotation_does_not_change_the_user_name_in_policies(admin, node):
