@@ -293,3 +293,15 @@ def test_a_file_sets_up_buckets_and_keys(desk):
         assert "nothing differs" in terminal.run("hamster apply present.toml")
         terminal.save("reference.toml", *Page("reference/apply.md").blocks("`[buckets.NAME]`", "toml"))
         assert "would make" in terminal.run("SITE_B_SECRET=secret hamster apply reference.toml --dry-run")
+
+
+def test_the_aws_cli_creates_an_iam_user(desk):
+    with Page("reference/iam.md") as page:
+        desk.serve(page)
+        client().create_bucket(Bucket="photos")
+        client().put_object(Bucket="photos", Key="cat.jpg")
+
+        output = desk.administrator(page).run(*page.blocks("IAM API"))
+        viewer = client(*(re.search(f'"{name}": "(.*)"', output)[1] for name in ("AccessKeyId", "SecretAccessKey")))
+        assert reads(viewer) == "ok"
+        assert outcome(viewer.put_object, Bucket="photos", Key="cat.jpg") == "AccessDenied"
