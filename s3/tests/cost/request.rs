@@ -146,16 +146,19 @@ impl Request {
         }
     }
 
-    fn is_for_sts(&self) -> bool {
-        self.method == "POST" && self.path == "/"
+    /// Returns the service for which the request is signed.
+    fn service(&self) -> &'static str {
+        if self.method != "POST" || self.path != "/" {
+            "s3"
+        } else if self.body.starts_with("Version=2010-05-08") {
+            "iam"
+        } else {
+            "sts"
+        }
     }
 
     fn scope(&self, time: &str) -> String {
-        format!(
-            "{}/{REGION}/{}/aws4_request",
-            &time[..8],
-            if self.is_for_sts() { "sts" } else { "s3" }
-        )
+        format!("{}/{REGION}/{}/aws4_request", &time[..8], self.service())
     }
 
     /// Returns the sorted names of the signed headers.
@@ -192,7 +195,7 @@ impl Request {
             let values: Vec<String> = values.map(|(_, value)| collapsed(value)).collect();
             canonical += &format!("{name}:{}\n", values.join(","));
         }
-        let payload = if self.is_for_sts() {
+        let payload = if self.service() != "s3" {
             sha256(&self.body)
         } else {
             "UNSIGNED-PAYLOAD".to_owned()

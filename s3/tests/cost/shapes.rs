@@ -106,6 +106,7 @@ pub const SHAPES: &[(&str, Shape)] = &[
     ("CompleteMultipartUpload", completion),
     ("policy document", policy_document),
     ("STS", sts),
+    ("IAM", iam),
     ("form", form),
     ("form with variables", form_variables),
     ("form with a policy", form_policy),
@@ -581,6 +582,17 @@ fn sts(draft: &mut Draft<'_>) -> Request {
         )
     };
     Request::new("POST", "/").body(body)
+}
+
+fn iam(draft: &mut Draft<'_>) -> Request {
+    let start = draft.random.pick(&[
+        "ListUsers&",
+        "ListUsers&PathPrefix=",
+        "GetUser&UserName=",
+        "PutUserPolicy&UserName=a&PolicyName=a&PolicyDocument=",
+    ]);
+    let rest = draft.random.items(URI, FIELDS_BYTES, usize::MAX).join("&");
+    Request::new("POST", "/").body(format!("Version=2010-05-08&Action={start}{rest}"))
 }
 
 fn form(draft: &mut Draft<'_>) -> Request {
