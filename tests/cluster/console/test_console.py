@@ -537,6 +537,8 @@ def test_keys(console, bucket, tmp_path):
             timeout=120,
         )
         assert ran.returncode == 0 and bucket in ran.stdout, ran
+    saved = (tmp_path / ".config/rclone/rclone.conf").read_text()
+    assert "list_url_encode = true" in saved and "use_already_exists = true" in saved
     console.close_dialog()
     assert outcome(key.boto3().put_object, Bucket=bucket, Key="k") == "ok"
     until(lambda: key_command(console.node, "show", "gallery")["last_used"], 60)

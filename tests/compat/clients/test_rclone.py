@@ -1,10 +1,13 @@
-"""rclone: copy, sync, check and multipart uploads."""
+"""rclone, with the settings of the guide to clients: copy, sync, check and multipart uploads."""
 
+import http.server
 import shutil
 import subprocess
+import threading
 
 import pytest
 
+from support.book import Page
 from support.clients.values import value
 from support.nodes.server import clean_env
 
@@ -14,11 +17,19 @@ MIB = 1 << 20
 
 @pytest.fixture
 def rclone(server, tmp_path):
-    config = tmp_path / "rclone.conf"
+    return configured_rclone(server, tmp_path)
+
+
+def configured_rclone(server, folder):
+    """Returns a function that runs rclone, for which the server is the remote `h`."""
+    (recipe,) = Page("how-to/clients.md").blocks("rclone", "ini")
+    config = folder / "rclone.conf"
     config.write_text(
-        "[h]\ntype = s3\nprovider = Other\n"
-        f"access_key_id = {server.access_key}\nsecret_access_key = {server.secret_key}\n"
-        f"endpoint = {server.endpoint}\nregion = {server.region}\n"
+        recipe.text.replace("[hamster]", "[h]")
+        .replace("http://127.0.0.1:9000", server.endpoint)
+        .replace("us-east-1", server.region)
+        .replace("YOUR_KEY_ID", server.access_key)
+        .replace("YOUR_SECRET", server.secret_key)
     )
 
     def run(*args, ok=True):
@@ -102,3 +113,52 @@ def test_old_versions_are_listed_and_read(rclone, s3, bucket, tmp_path):
     assert len(rclone("lsf", "--s3-versions", f"h:{bucket}").stdout.split()) == 2
     rclone("backend", "cleanup-hidden", f"h:{bucket}")
     assert "Versions" not in s3.list_object_versions(Bucket=bucket)
+
+
+def test_names_with_control_characters_come_back(rclone, bucket, tmp_path):
+    """Regression: the guide's settings listed without URL encoding, so such files were uploaded but never restored."""
+    source = tmp_path / "source"
+    for name in ("plain", "pasted\x0btitle", "bell\x07/inside", "a+b c%20d", "z\x1b"):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_text(name)
+
+    without = "--s3-list-url-encode=false"
+    rclone("sync", without, source, f"h:{bucket}")
+    assert rclone("copy", without, f"h:{bucket}", tmp_path / "garbled", ok=False).returncode != 0
+
+    # With pages of one key, each name is also a marker.
+    for page_keys in ("1000", "1"):
+        rclone("copy", "--s3-list-chunk", page_keys, f"h:{bucket}", tmp_path / page_keys)
+        same(source, tmp_path / page_keys)
+
+
+@pytest.mark.parametrize("region", ["us-east-1", "eu-west-1"])
+def test_a_bucket_that_exists_can_be_created_again(own_server, tmp_path, region):
+    """`use_already_exists` relies on this, because rclone creates the bucket before it uploads."""
+    node = own_server(region=region)
+    node.boto3().create_bucket(Bucket="photos")
+    configured_rclone(node, tmp_path)("mkdir", "h:photos")
+
+
+class NameIsTaken(http.server.BaseHTTPRequestHandler):
+    """Refuses to create a bucket, as AWS does for the bucket of another account. Hamster has only one account."""
+
+    def do_PUT(self):
+        body = b"<Error><Code>BucketAlreadyExists</Code></Error>"
+        self.send_response(409)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+def test_use_already_exists_makes_rclone_report_a_name_that_is_taken(rclone):
+    knows_setting = "use_already_exists" in rclone("help", "backend", "s3").stdout
+    with http.server.HTTPServer(("127.0.0.1", 0), NameIsTaken) as other:
+        threading.Thread(target=other.serve_forever, daemon=True).start()
+        remote = f"h,endpoint='http://127.0.0.1:{other.server_port}'"
+        with_setting = rclone("mkdir", f"{remote}:taken", ok=False)
+        without_setting = rclone("mkdir", f"{remote},use_already_exists=false:taken", ok=False)
+        other.shutdown()
+
+    assert without_setting.returncode == 0, without_setting.stderr
+    assert (with_setting.returncode != 0) == knows_setting, with_setting.stderr

@@ -15,6 +15,7 @@ const CLIENTS = {
   rclone: ({ name, id, secret, endpoint, region }) => [
     `rclone config create ${name} s3 provider=Other \\`,
     `  endpoint=${endpoint} region=${region} \\`,
+    "  list_url_encode=true use_already_exists=true \\",
     `  access_key_id=${id} \\`,
     `  secret_access_key=${secret}`,
     `rclone lsd ${name}:`,
