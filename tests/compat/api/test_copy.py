@@ -196,6 +196,35 @@ def test_a_malformed_source_is_refused(s3, bucket, refused):
         s3.copy_object(Bucket=bucket, Key="dst", CopySource="nokey")
 
 
+def test_a_plus_is_a_plus_in_a_path_but_a_space_in_a_source_and_a_query(s3, raw, bucket):
+    def unencoded(target):
+        return target.replace("a%2Bb", "a+b")
+
+    def copy(source, query=()):
+        return raw.request("PUT", f"/{bucket}/copy", query, headers={"x-amz-copy-source": f"{bucket}/{source}"})
+
+    s3.put_object(Bucket=bucket, Key="a+b", Body=b"plus")
+    assert copy("a+b").code == "NoSuchKey"
+    s3.put_object(Bucket=bucket, Key="a b", Body=b"space")
+
+    path = raw.signer.presign("GET", raw.host, f"/{bucket}/a%2Bb")
+    assert [raw.plain("GET", target).body for target in (path, unencoded(path))] == [b"plus", b"plus"]
+
+    for source, body in (("a+b", b"space"), ("a%20b", b"space"), ("a%2Bb", b"plus")):
+        assert copy(source).status == 200
+        assert read(s3, bucket, "copy")[1] == body
+
+        upload = s3.create_multipart_upload(Bucket=bucket, Key="copy")["UploadId"]
+        part = copy(source, [("partNumber", "1"), ("uploadId", upload)])
+        assert hashlib.md5(body).hexdigest().encode() in part.body
+
+    with_plus, with_space = (
+        raw.signer.presign("GET", raw.host, f"/{bucket}", [("prefix", prefix)]) for prefix in ("a+b", "a b")
+    )
+    assert b"<Key>a+b</Key>" in raw.plain("GET", with_plus).body
+    assert b"<Key>a b</Key>" in raw.plain("GET", with_space.replace("a%20b", "a+b")).body
+
+
 @pytest.mark.parametrize("key", ["sp ace+plus", "ü/日本", "per%20cent", "a//b", "q?x=1&y", "x/../up"])
 def test_odd_source_keys_are_found(s3, bucket, key):
     s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
