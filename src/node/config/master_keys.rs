@@ -2,12 +2,15 @@
 //!
 //! A key comes from a file, from the output of a command, or from a passphrase. It is kept only in memory.
 
+use std::io;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
+use rustix::process::{Pid, Signal, kill_process};
 use zeroize::Zeroizing;
 
 use super::stretch::{Cost, stretch};
@@ -21,6 +24,8 @@ const PASSPHRASE_COST: Cost = Cost {
 };
 /// The minimum length of a passphrase, in characters.
 const PASSPHRASE_CHARS_MIN: usize = 16;
+/// The time limit of a command. Vault's client gives up after 60 s, and its message says more than ours.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Where a master key comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +38,22 @@ pub enum KeySource {
     Passphrase(PathBuf),
 }
 
+/// Why a command has given no key.
+#[derive(Debug, thiserror::Error)]
+enum CommandError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Status(ExitStatus),
+    #[error("it did not finish within {} s", .0.as_secs())]
+    Timeout(Duration),
+}
+
 /// Loads the keys from their sources, in order. `cluster` is the cluster's id.
+///
+/// # Errors
+/// [`Error::Failed`] if a command fails. Its secret store may be down only for a while, and a service manager starts
+/// the node again after that error. Otherwise [`Error::Refused`].
 pub fn load(sources: &[KeySource], cluster: &[u8]) -> Result<KeyRing> {
     let keys = sources
         .iter()
@@ -54,8 +74,11 @@ impl KeySource {
                 let bytes = Zeroizing::new(files::read(path, Secrecy::Public)?);
                 parse(&bytes).ok_or_else(|| invalid_key(&path.display().to_string()))
             }
-            KeySource::Command(command) => parse(&run_command(command)?)
-                .ok_or_else(|| invalid_key("the output of the master key command")),
+            KeySource::Command(command) => {
+                let output = run_command(command, COMMAND_TIMEOUT)
+                    .map_err(|error| command_failed(&error))?;
+                parse(&output).ok_or_else(|| invalid_key("the output of the master key command"))
+            }
             KeySource::Passphrase(path) => {
                 derive(&files::read_secret_text(path, Secrecy::Public)?, cluster)
             }
@@ -90,23 +113,46 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     key.first_chunk().copied().map(Zeroizing::new)
 }
 
-fn run_command(command: &str) -> Result<Zeroizing<Vec<u8>>> {
+/// Returns what a command prints. Its error messages go to our standard error.
+fn run_command(
+    command: &str,
+    timeout: Duration,
+) -> std::result::Result<Zeroizing<Vec<u8>>, CommandError> {
     let shell = Command::new("sh")
         .args(["-c", command])
         .stdin(Stdio::null())
-        .stderr(Stdio::inherit())
-        .output();
-    let output = shell.map_err(|error| command_failed(&error))?;
-    let bytes = Zeroizing::new(output.stdout);
-    if output.status.success() {
-        Ok(bytes)
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let pid = Pid::from_child(&shell);
+
+    let (sender, receiver) = flume::bounded(1);
+    engine::io::spawn_thread("master-key", move || {
+        let result = shell.wait_with_output();
+        // Nobody receives the result after the time limit.
+        let _ = sender.send(result.map(|output| (output.status, Zeroizing::new(output.stdout))));
+    })?;
+
+    let Ok(result) = receiver.recv_timeout(timeout) else {
+        // The shell may have exited already, and have left its output open in another process.
+        if let Err(error) = kill_process(pid, Signal::KILL) {
+            tracing::debug!(%error, "cannot kill the master key command");
+        }
+        return Err(CommandError::Timeout(timeout));
+    };
+
+    let (status, output) = result?;
+    if status.success() {
+        Ok(output)
     } else {
-        Err(command_failed(&output.status))
+        Err(CommandError::Status(status))
     }
 }
 
-fn command_failed(cause: &dyn std::fmt::Display) -> Error {
-    Error::refused(format!("the master key command failed: {cause}"))
+/// The message leaves out the command, which may contain a secret.
+fn command_failed(cause: &CommandError) -> Error {
+    Error::failed(format!(
+        "the master key command failed ({cause}): check the command, and the secret store that it asks"
+    ))
 }
 
 /// Derives a key from a passphrase. The cluster's id is the salt: it is random, and all members know it.
@@ -176,6 +222,22 @@ mod tests {
         assert!(failed.to_string().contains("exit status: 3"), "{failed}");
         std::fs::write(&path, "too short").unwrap();
         assert!(fingerprint(KeySource::Passphrase(path)).is_err());
+    }
+
+    #[test]
+    fn only_a_command_that_fails_is_worth_a_restart() {
+        let exit_code = |command: &str| {
+            let source = KeySource::Command(command.to_owned());
+            fingerprint(source).unwrap_err().exit_code()
+        };
+        assert_eq!(exit_code("exit 2"), 1);
+        assert_eq!(exit_code("echo not a key"), 3);
+    }
+
+    #[test]
+    fn a_command_that_hangs_is_given_up() {
+        let result = run_command("exec sleep 600", Duration::from_millis(50));
+        assert!(matches!(result, Err(CommandError::Timeout(_))));
     }
 
     /// Stored objects become unreadable if the derivation changes.

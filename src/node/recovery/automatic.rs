@@ -80,7 +80,11 @@ pub(super) fn restore(
             master_keys,
             ..RecoveryOptions::default()
         };
-        Recovery::plan(data, &options).map_err(|error| Error::refused(format!("{reason}; {error}")))
+        Recovery::plan(data, &options).map_err(|error| match error {
+            // The next start may succeed, as when the master key's command could not reach its secret store.
+            Error::Failed(_) => error,
+            _ => Error::refused(format!("{reason}; {error}")),
+        })
     };
 
     // The metadata may name more drives than the flags do, but that is known only after a first plan.

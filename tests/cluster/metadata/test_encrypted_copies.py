@@ -81,6 +81,25 @@ def test_the_drives_hold_no_name_and_restore_the_node_only_with_its_master_key(l
 
 
 @pytest.mark.ci
+def test_a_key_command_that_fails_ends_the_node_with_the_code_for_a_restart(lab, keys):
+    """Regression: the exit code was 3, so systemd left the node down after its secret store had returned."""
+    node, objects = encrypted_server(lab, ["--master-key-command", f"cat {keys[0]}"])
+    node.kill()
+    keys[0].rename(keys[1])
+
+    for is_restoring in (False, True):
+        if is_restoring:
+            shutil.rmtree(node.data_dir)
+        node.spawn()
+        assert node.process.wait(60) == 1
+        assert "the master key command failed" in node.log_tail(1)
+
+    keys[1].rename(keys[0])
+    serve(node)
+    node.check(objects)
+
+
+@pytest.mark.ci
 def test_a_node_that_runs_without_its_master_key_leaves_the_copies_as_they_are(lab, keys):
     node, objects = encrypted_server(lab, key_flags(keys[0]))
     assert node.stop() == 0
