@@ -11,6 +11,9 @@ use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
 use crate::http::uri::{self, EncodeSet, Plus};
 
+/// The most bytes of a header's name that an error shows.
+const SHOWN_NAME_BYTES_MAX: usize = 128;
+
 /// Converts the list in `SignedHeaders` to lower case, which it usually has already.
 pub(crate) fn lower_case(text: &[u8]) -> Cow<'_, [u8]> {
     // Without an early exit, the compiler tests many bytes at a time.
@@ -98,6 +101,9 @@ pub(crate) enum ValueOrder {
 
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter
 /// is omitted. `signed_headers` must be in lower case.
+///
+/// # Errors
+/// AccessDenied if a signed header is missing, unless it has an [implied value](implied_value).
 pub(crate) fn request(
     head: &RequestHead,
     signed_headers: &[u8],
@@ -105,7 +111,7 @@ pub(crate) fn request(
     presigned: bool,
     order: ValueOrder,
     out: &mut Vec<u8>,
-) {
+) -> Result<(), S3Error> {
     out.extend_from_slice(head.method_text());
     out.push(b'\n');
     match head.path() {
@@ -118,10 +124,13 @@ pub(crate) fn request(
     for name in signed_headers.split(|b| *b == b';') {
         out.extend_from_slice(name);
         out.push(b':');
-        for (index, value) in head.sent_values(name).enumerate() {
-            if index > 0 {
-                out.push(b',');
-            }
+        let mut values = head.sent_values(name);
+        match values.next() {
+            Some(first) => collapse_spaces(first, out),
+            None => out.extend_from_slice(implied_value(head, name)?),
+        }
+        for value in values {
+            out.push(b',');
             collapse_spaces(value, out);
         }
         out.push(b'\n');
@@ -130,6 +139,33 @@ pub(crate) fn request(
     out.extend_from_slice(signed_headers);
     out.push(b'\n');
     out.extend_from_slice(payload);
+    Ok(())
+}
+
+/// Returns the value of a signed header that did not arrive, or the refusal that names the header.
+///
+/// Caddy and Traefik drop `Content-Length: 0`, and nginx answers `Expect` itself. Like MinIO, we put these two back, because the
+/// request means the same without them. A chunked body can have any length, so it never passes for an empty one. No other header
+/// counts as empty when it is missing: an empty `If-Match` still forbids a write.
+#[cold]
+fn implied_value(head: &RequestHead, name: &[u8]) -> Result<&'static [u8], S3Error> {
+    match name {
+        b"content-length" if !head.is_chunked() => Ok(b"0"),
+        b"expect" => Ok(b"100-continue"),
+        _ => Err(missing_header(name)),
+    }
+}
+
+fn missing_header(name: &[u8]) -> S3Error {
+    // The caller is not authenticated, and its text goes into the access log.
+    let shown = name.get(..SHOWN_NAME_BYTES_MAX).unwrap_or(name);
+    let shown = shown.escape_ascii().to_string();
+    Code::AccessDenied
+        .with(format!(
+            "The request is signed with the header '{shown}', which did not arrive. Send the header, and check that no proxy \
+             removes it."
+        ))
+        .field("MissingHeaderName", shown)
 }
 
 /// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and

@@ -377,6 +377,9 @@ impl Verifier {
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
         canonical::check_signed_headers(head, &claim.signed_headers, claim.presigned)?;
+        // A missing header is refused before the key is looked up, so the refusal says nothing about the key.
+        self.write_canonical_request(head, claim, ValueOrder::Sorted)?;
+
         let Signer { secret, principal } =
             self.identities.find(scope.access_key, claim.token, now_s)?;
         // Only the keys for S3 are cached.
@@ -387,9 +390,10 @@ impl Verifier {
             _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
 
-        let mut checked = self.check_signature(head, claim, &key, ValueOrder::Sorted);
+        let mut checked = self.check_signature(claim, &key);
         if checked.is_err() && head.query().has("events") {
-            checked = self.check_signature(head, claim, &key, ValueOrder::AsSent);
+            self.write_canonical_request(head, claim, ValueOrder::AsSent)?;
+            checked = self.check_signature(claim, &key);
         }
         checked?;
         let signature = Some(Signature {
@@ -404,14 +408,13 @@ impl Verifier {
         })
     }
 
-    fn check_signature(
+    /// Replaces the contents of the scratch space with the canonical request.
+    fn write_canonical_request(
         &mut self,
         head: &RequestHead,
         claim: &Claim<'_>,
-        key: &SigningKey,
         order: ValueOrder,
     ) -> Result<(), S3Error> {
-        let scope = &claim.scope;
         self.scratch.clear();
         canonical::request(
             head,
@@ -420,7 +423,12 @@ impl Verifier {
             claim.presigned,
             order,
             &mut self.scratch,
-        );
+        )
+    }
+
+    /// Checks the signature of the canonical request that is in the scratch space.
+    fn check_signature(&mut self, claim: &Claim<'_>, key: &SigningKey) -> Result<(), S3Error> {
+        let scope = &claim.scope;
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
         let canonical_bytes = self.scratch.len();
         // One update of the MAC is much cheaper than one for each piece.

@@ -305,7 +305,8 @@ fn header_values_are_trimmed_joined_and_collapsed() {
         false,
         canonical::ValueOrder::Sorted,
         &mut out,
-    );
+    )
+    .unwrap();
     let want =
         "GET\n/a/b//../c%2Bd\na=&a=%2F&a-b=1&b=2\nhost:h\nx:a b,c\n\nhost;x\nUNSIGNED-PAYLOAD";
     assert_eq!(String::from_utf8(out).unwrap(), want);
