@@ -5,7 +5,11 @@
 //! message, the fields that AWS adds to the body of some errors, and headers. No other code in the
 //! crate knows the status of a failure.
 //!
-//! Source of codes and statuses: AWS, "Error Responses", "List of Error Codes".
+//! Source of codes and statuses: AWS, "Error Responses", "List of Error Codes". The messages are not
+//! that manual's, but those that AWS sends, with their punctuation and misspellings, because clients
+//! match them. LocalStack has recorded most of them (`tests/aws/services/s3/*.snapshot.json`). A cause
+//! that only Hamster has gets a message of our own. `pipeline/error_fields.rs` adds the fields whose
+//! values the request tells.
 
 use engine::io::Instant;
 
@@ -79,62 +83,62 @@ macro_rules! codes {
 codes! {
     Caller {
         AccessControlListNotSupported 400 "The bucket does not allow ACLs",
-        AuthorizationHeaderMalformed 400 "The authorization header that you provided is not valid.",
+        AuthorizationHeaderMalformed 400 "The authorization header is malformed.",
         AuthorizationQueryParametersError 400 "The authorization query parameters that you provided are not valid.",
-        BadDigest 400 "The Content-MD5 or checksum value that you specified did not match what the server received.",
-        BadRequest 400 "The request is not well-formed HTTP.",
-        EntityTooLarge 400 "Your proposed upload exceeds the maximum allowed object size.",
-        EntityTooSmall 400 "Your proposed upload is smaller than the minimum allowed object size.",
+        BadDigest 400 "The Content-MD5 you specified did not match what we received.",
+        BadRequest 400 "An error occurred when parsing the HTTP request.",
+        EntityTooLarge 400 "Your proposed upload exceeds the maximum allowed size",
+        EntityTooSmall 400 "Your proposed upload is smaller than the minimum allowed size",
         ExpiredToken 400 "The provided token has expired.",
         ExpiredTokenException 400 "The web identity token has expired.",
-        IllegalLocationConstraintException 400 "The specified location constraint is incompatible with the region of this endpoint.",
-        IllegalVersioningConfigurationException 400 "The versioning configuration specified in the request is invalid.",
-        IncompleteBody 400 "You did not provide the number of bytes specified by the Content-Length HTTP header.",
+        IllegalLocationConstraintException 400 "The unspecified location constraint is incompatible for the region specific endpoint this request was sent to.",
+        IllegalVersioningConfigurationException 400 "The Versioning element must be specified",
+        IncompleteBody 400 "You did not provide the number of bytes specified by the Content-Length HTTP header",
         InvalidAction 400 "The security token service does not have this action.",
-        InvalidArgument 400 "Invalid argument.",
-        InvalidBucketOwnerAWSAccountID 400 "The value of the expected bucket owner parameter must be an AWS account ID: the twelve digits that ListBuckets shows as the owner's display name.",
+        InvalidArgument 400 "Invalid Argument",
+        InvalidBucketOwnerAWSAccountID 400 "The value of the expected bucket owner parameter must be an AWS Account ID...",
         InvalidTag 400 "The tag provided was not a valid tag.",
         InvalidBucketAclWithObjectOwnership 400 "Bucket cannot have ACLs set with ObjectOwnership's BucketOwnerEnforced setting",
         InvalidBucketName 400 "The specified bucket is not valid.",
-        InvalidDigest 400 "The Content-MD5 or checksum value that you specified is not valid.",
-        InvalidEncryptionAlgorithmError 400 "The encryption request you specified is not valid. The valid value is AES256.",
+        InvalidDigest 400 "The Content-MD5 you specified was invalid.",
+        InvalidEncryptionAlgorithmError 400 "The Encryption request you specified is not valid. Supported value: AES256.",
         InvalidIdentityToken 400 "The web identity token is not valid.",
-        InvalidObjectState 403 "Restore is not allowed for the object's current storage class.",
-        InvalidPart 400 "One or more of the specified parts could not be found. The part may not have been uploaded, or the specified entity tag may not match the part's entity tag.",
-        InvalidPartNumber 416 "The requested partnumber is not satisfiable.",
-        InvalidPartOrder 400 "The list of parts was not in ascending order. The parts list must be specified in order by part number.",
+        InvalidObjectState 403 "Restore is not allowed for the object's current storage class",
+        InvalidPart 400 "One or more of the specified parts could not be found.  The part may not have been uploaded, or the specified entity tag may not match the part's entity tag.",
+        InvalidPartNumber 416 "The requested partnumber is not satisfiable",
+        InvalidPartOrder 400 "The list of parts was not in ascending order. Parts must be ordered by part number.",
         InvalidPolicyDocument 400 "The content of the form does not meet the conditions specified in the policy document.",
-        InvalidRange 416 "The requested range is not satisfiable.",
+        InvalidRange 416 "The requested range is not satisfiable",
         InvalidRedirectLocation 400 "The website redirect location must have a prefix of 'http://' or 'https://' or '/'.",
-        InvalidRequest 400 "Invalid request.",
-        InvalidStorageClass 400 "The storage class that you specified is not valid.",
+        InvalidRequest 400 "Invalid Request",
+        InvalidStorageClass 400 "The storage class you specified is not valid",
         InvalidToken 400 "The provided token is malformed or otherwise invalid.",
-        InvalidURI 400 "The specified URI couldn't be parsed.",
-        KeyTooLongError 400 "Your key is too long.",
-        MalformedPolicy 400 "The policy is not valid.",
+        InvalidURI 400 "Couldn't parse the specified URI.",
+        KeyTooLongError 400 "Your key is too long",
+        MalformedPolicy 400 "Policies must be valid JSON and the first byte must be '{'",
         MalformedPolicyDocument 400 "The session policy is not valid.",
         MalformedPOSTRequest 400 "The body of your POST request is not well-formed multipart/form-data.",
         MalformedTrailerError 400 "The request contained trailing data that was not well-formed or did not conform to our published schema.",
-        MalformedXML 400 "The XML that you provided was not well-formed or did not validate against our published schema.",
-        MaxMessageLengthExceeded 400 "Your request was too large.",
-        MaxPostPreDataLengthExceededError 400 "Your POST request fields preceding the upload file were too large.",
-        MetadataTooLarge 400 "Your metadata headers exceed the maximum allowed metadata size.",
+        MalformedXML 400 "The XML you provided was not well-formed or did not validate against our published schema",
+        MaxMessageLengthExceeded 400 "Your request was too big.",
+        MaxPostPreDataLengthExceededError 400 "Your POST request fields preceeding the upload file was too large.",
+        MetadataTooLarge 400 "Your metadata headers exceed the maximum allowed metadata size",
         MethodNotAllowed 405 "The specified method is not allowed against this resource.",
         MissingContentLength 411 "You must provide the Content-Length HTTP header.",
-        RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed request header section size.",
-        RequestTimeout 400 "Your socket connection to the server was not read from or written to within the timeout period.",
-        TooManyBuckets 400 "You have attempted to create more buckets than allowed.",
-        UnexpectedContent 400 "This request does not support content.",
+        RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed size.",
+        RequestTimeout 400 "Your socket connection to the server was not read from or written to within the timeout period. Idle connections will be closed.",
+        TooManyBuckets 400 "You have attempted to create more buckets than allowed",
+        UnexpectedContent 400 "This request does not support content",
         ValidationError 400 "A parameter is missing or not valid.",
         XAmzContentSHA256Mismatch 400 "The provided 'x-amz-content-sha256' header does not match what was computed.",
     }
     Identity {
         AccessDenied 403 "Access Denied",
         AccessForbidden 403 "The request is forbidden.",
-        InvalidAccessKeyId 403 "The access key ID that you provided does not exist in our records.",
+        InvalidAccessKeyId 403 "The AWS Access Key Id you provided does not exist in our records.",
         MissingAuthenticationToken 403 "The request must be signed.",
-        RequestTimeTooSkewed 403 "The difference between the request time and the server's time is too large.",
-        SignatureDoesNotMatch 403 "The request signature that we calculated does not match the signature that you provided. Check your secret access key and signing method.",
+        RequestTimeTooSkewed 403 "The difference between the request time and the current time is too large.",
+        SignatureDoesNotMatch 403 "The request signature we calculated does not match the signature you provided. Check your key and signing method.",
     }
     NotFound {
         NoSuchBucketPolicy 404 "The bucket policy does not exist",
@@ -150,15 +154,15 @@ codes! {
         OwnershipControlsNotFoundError 404 "The bucket ownership controls were not found",
         ReplicationConfigurationNotFoundError 404 "The replication configuration was not found",
         ServerSideEncryptionConfigurationNotFoundError 404 "The server side encryption configuration was not found",
-        NoSuchBucket 404 "The specified bucket does not exist.",
+        NoSuchBucket 404 "The specified bucket does not exist",
         NoSuchKey 404 "The specified key does not exist.",
-        NoSuchUpload 404 "The specified multipart upload does not exist. The upload ID might not be valid, or the multipart upload might have been aborted or completed.",
-        NoSuchVersion 404 "The version ID specified in the request does not match an existing version.",
+        NoSuchUpload 404 "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted or completed.",
+        NoSuchVersion 404 "The specified version does not exist.",
     }
     State {
-        BucketAlreadyExists 409 "The requested bucket name is not available. Specify a different name and try again.",
-        BucketAlreadyOwnedByYou 409 "The bucket that you tried to create already exists, and you own it.",
-        BucketNotEmpty 409 "The bucket that you tried to delete is not empty.",
+        BucketAlreadyExists 409 "The requested bucket name is not available. The bucket namespace is shared by all users of the system. Please select a different name and try again.",
+        BucketAlreadyOwnedByYou 409 "Your previous request to create the named bucket succeeded and you already own it.",
+        BucketNotEmpty 409 "The bucket you tried to delete is not empty",
         ConditionalRequestConflict 409 "The conditional request cannot succeed due to a conflicting operation against this resource.",
         DeleteConflict 409 "The user still has access keys or policies.",
         EntityAlreadyExists 409 "The name of the user is taken.",
@@ -166,20 +170,20 @@ codes! {
         UnmodifiableEntity 400 "The IAM API cannot change this key.",
         InvalidBucketState 409 "The request is not valid for the current state of the bucket.",
         NotModified 304 "Not Modified",
-        PreconditionFailed 412 "At least one of the preconditions that you specified did not hold.",
+        PreconditionFailed 412 "At least one of the pre-conditions you specified did not hold",
         QuotaExceeded 403 "The bucket, its tenant or the folder has reached its quota. Delete objects or their versions, abort uploads, or ask an operator to raise it.",
     }
     Unsupported {
         HttpVersionNotSupported 505 "The HTTP version that you used is not supported: use HTTP/1.1.",
-        NotImplemented 501 "A header or query that you provided implies functionality that is not implemented.",
+        NotImplemented 501 "A header you provided implies functionality that is not implemented",
     }
     Later {
         InsufficientStorage 507 "The store has no room for new data. Delete objects or add capacity, then retry.",
-        ServiceUnavailable 503 "Service is unable to handle the request.",
+        ServiceUnavailable 503 "Service is unable to handle request.",
         SlowDown 503 "Please reduce your request rate.",
     }
     Server {
-        InternalError 500 "An internal error occurred. Try again.",
+        InternalError 500 "We encountered an internal error. Please try again.",
     }
 }
 

@@ -113,7 +113,7 @@ pub fn verify_header(
         .and_then(|claim| claim.rsplit_once(':'))
         .ok_or_else(|| {
             Code::InvalidArgument
-                .with("AWS authorization header is invalid. Expected AwsAccessKeyId:signature")
+                .with("AWS authorization header is invalid.  Expected AwsAccessKeyId:signature")
                 .field("ArgumentName", "Authorization")
         })?;
     // `x-amz-date` is signed among the other headers, and leaves the line of the time empty.

@@ -22,16 +22,20 @@ const FILENAME: &str = "${filename}";
 /// The fields of a form, by their names in lower case.
 pub type Fields = BTreeMap<String, String>;
 
-/// Returns a field that the form must have.
+/// Returns a field that the form must have. `name` is spelt as in the error of AWS.
 pub fn required<'a>(fields: &'a Fields, name: &'static str) -> S3Result<&'a str> {
-    fields.get(name).map(String::as_str).ok_or_else(|| {
-        Code::InvalidArgument
-            .with(format!(
-                "Bucket POST must contain a field named '{name}'. If it is specified, please \
+    fields
+        .get(&name.to_ascii_lowercase())
+        .map(String::as_str)
+        .ok_or_else(|| {
+            Code::InvalidArgument
+                .with(format!(
+                    "Bucket POST must contain a field named '{name}'.  If it is specified, please \
                  check the order of the fields."
-            ))
-            .field("ArgumentName", name)
-    })
+                ))
+                .field("ArgumentName", name)
+                .field("ArgumentValue", "")
+        })
 }
 
 /// The error for a body that is not a form.

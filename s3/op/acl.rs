@@ -35,9 +35,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
     let acl = match Acl::from_head(ex.head)? {
         Some(_) if !document.is_empty() => {
-            return Err(Code::UnexpectedContent.with(
-                "The request has an ACL in both its headers and its body. Send only one ACL.",
-            ));
+            return Err(Code::UnexpectedContent.into());
         }
         Some(acl) => acl,
         None => xml::parse(&document).await?,

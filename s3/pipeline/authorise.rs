@@ -424,7 +424,7 @@ impl Exchange<'_, '_> {
             };
             decision = self.with_own_check(object, |check| self.decide(&check));
             if !decision.is_allowed && may_list && matches!(object, Object::Missing) {
-                return Err(not_found_code.field("Key", self.key()?));
+                return Err(not_found_code.into());
             }
         }
         if decision.is_allowed {

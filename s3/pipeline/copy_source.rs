@@ -196,8 +196,12 @@ pub(crate) async fn find_source(
                  version id.",
             ));
         }
-        _ if name.version_id.is_some() => return Err(Code::NoSuchVersion.field("Key", key)),
-        _ => return Err(Code::NoSuchKey.field("Key", key)),
+        _ => {
+            return Err(match name.version_id.as_deref() {
+                Some(id) => Code::NoSuchVersion.field("Key", key).field("VersionId", id),
+                None => Code::NoSuchKey.field("Key", key),
+            });
+        }
     };
     encryption::check_customer_key(&version, customer_key)?;
     let conditions = Conditions::from_copy_source(ex.head).without_future_date(ex.now_ms);

@@ -14,7 +14,7 @@ use raft::state::command::{
 };
 use raft::state::record::{BucketRecord, ObjectLock, PlainSetting, VersionRecord};
 
-use super::{Access, HeadValues, headers, import, lookup};
+use super::{Access, HeadValues, headers, import, lookup, outcome};
 use crate::auth::sigv4::{PayloadMode, Verified};
 use crate::conn::{Body, EarlyReply, Reply};
 use crate::error::{Code, S3Error, S3Result};
@@ -219,16 +219,15 @@ impl<'r, 'w> Exchange<'r, 'w> {
 
     /// Changes a setting of the request's bucket, and replies with `status`.
     pub(crate) async fn change_bucket(&mut self, setting: Setting, status: u16) -> S3Result<Reply> {
-        let name = self.bucket()?.to_owned();
         let change = ChangeBucket {
-            name: name.clone(),
+            name: self.bucket()?.to_owned(),
             setting: Some(setting),
         };
-        match self.commit(CommandKind::ChangeBucket(change)).await {
-            Ok(_) => Ok(Reply::empty(status)),
-            Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
-            Err(error) => Err(error),
-        }
+        let outcome = self
+            .try_commit(CommandKind::ChangeBucket(change), None)
+            .await?;
+        outcome::of_setting(outcome, self.route.operation)?;
+        Ok(Reply::empty(status))
     }
 
     /// Changes the version that the request names, and replies with `status`.
@@ -257,7 +256,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
             Ok(_) => return Err(Code::InternalError.into()),
             // The version was deleted after it had been looked up.
             Err(error) if names_version && error.code() == Code::NoSuchKey => {
-                return Err(Code::NoSuchVersion.field("Key", self.key()?));
+                return Err(Code::NoSuchVersion.into());
             }
             Err(error) => return Err(error),
         };

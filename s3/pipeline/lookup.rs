@@ -114,7 +114,7 @@ pub(crate) async fn accept(
                 located,
             })
         }
-        None if version.is_some() => Err(Code::NoSuchVersion.field("Key", key)),
+        None if version.is_some() => Err(Code::NoSuchVersion.into()),
         None => Err(Code::NoSuchKey.field("Key", key)),
     }
 }
@@ -122,7 +122,8 @@ pub(crate) async fn accept(
 /// The error for a read that finds a delete marker (AWS, "Working with delete markers").
 fn delete_marker_error(key: &str, marker: &VersionRecord, addresses_marker: bool) -> S3Error {
     let error = if addresses_marker {
-        S3Error::from(Code::MethodNotAllowed)
+        Code::MethodNotAllowed
+            .field("ResourceType", "DeleteMarker")
             .header("Allow", "DELETE")
             .header("Last-Modified", http_date_string(marker.modified_ms / 1000))
     } else {

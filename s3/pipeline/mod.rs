@@ -7,6 +7,7 @@ pub(crate) mod commit;
 pub(crate) mod confirm;
 pub(crate) mod context;
 pub(crate) mod copy_source;
+mod error_fields;
 mod exchange;
 pub(crate) mod expiry;
 pub(crate) mod headers;

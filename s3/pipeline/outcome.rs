@@ -5,6 +5,7 @@ use raft::limits::{CONSUMERS_MAX, CONSUMERS_PER_BUCKET_MAX};
 use raft::state::command::{HistoryRefusal, Outcome, ReplicaRefusal, TargetRefusal};
 
 use crate::error::{Code, S3Error, S3Result, retry};
+use crate::operation::Operation;
 use crate::request::object_lock;
 
 /// Returns the outcome of a successful command, or the S3 error for a rejected command.
@@ -79,6 +80,32 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         | Outcome::TopologyRefused(_) => Code::InternalError.into(),
     };
     Err(refusal)
+}
+
+/// Like [`to_result`], for an operation that changes a setting of a bucket. AWS words a conflict between two
+/// settings by the one that is being changed.
+pub(crate) fn of_setting(outcome: Outcome, operation: Operation) -> S3Result<Outcome> {
+    let changes_versioning = operation == Operation::PutBucketVersioning;
+    let refusal = match outcome {
+        Outcome::LockNeedsVersioning if changes_versioning => Code::InvalidBucketState.with(
+            "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed.",
+        ),
+        Outcome::LockNeedsVersioning => Code::InvalidBucketState
+            .with("Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration"),
+        Outcome::ReplicationNeedsVersioning if changes_versioning => Code::InvalidBucketState.with(
+            "A replication configuration is present on this bucket, so you cannot change the versioning state. To \
+             change the versioning state, first delete the replication configuration.",
+        ),
+        Outcome::ReplicationNeedsVersioning => replication_needs_versioning(),
+        other => return to_result(other),
+    };
+    Err(refusal)
+}
+
+/// The error for a replication configuration on a bucket whose versioning is not enabled.
+pub(crate) fn replication_needs_versioning() -> S3Error {
+    Code::InvalidRequest
+        .with("Versioning must be 'Enabled' on the bucket to apply a replication configuration")
 }
 
 fn history_refused(refusal: HistoryRefusal) -> S3Error {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use engine::io::timeout;
 use raft::Metadata;
-use raft::state::command::Outcome;
 use raft::state::record::{BucketRecord, NotificationRule, Replication, TargetRecord, Versioning};
 
 use super::authorise::Check;
@@ -120,7 +119,7 @@ async fn check_new_rules(
     replication: &Replication,
 ) -> S3Result<()> {
     if bucket.versioning() != Versioning::Enabled {
-        outcome::to_result(Outcome::ReplicationNeedsVersioning)?;
+        return Err(outcome::replication_needs_versioning());
     }
     let targets = metadata.targets().await?;
     for rule in replication.rules.iter().filter(|rule| rule.is_enabled) {

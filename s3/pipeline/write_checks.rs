@@ -262,6 +262,10 @@ pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -
 /// Fails unless the request's bucket accepts this policy.
 pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<Policy> {
     let bucket = ex.bucket_record().await?;
+    if !text.trim_start().starts_with('{') {
+        return Err(Code::MalformedPolicy.into());
+    }
+
     let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(malformed_policy)?;
     for name in policy.key_names() {
         if ex.service.metadata.keys().named(name).is_none() {

@@ -64,6 +64,15 @@ pub struct Conditions {
     if_unmodified_since: Option<u64>,
 }
 
+/// One of the four conditions of a read.
+#[derive(Clone, Copy)]
+enum Condition {
+    Match,
+    UnmodifiedSince,
+    NoneMatch,
+    ModifiedSince,
+}
+
 /// The entity tags (ETags) listed in a condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum EntityTags {
@@ -196,34 +205,38 @@ impl Conditions {
     /// Checks a GET or HEAD of an object with this tag (without quotes) and time of last
     /// modification: NotModified or PreconditionFailed if a condition does not hold.
     pub fn check_read(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
-        self.check(etag, modified_ms / 1000, |_| Code::NotModified.into())
+        match self.first_failure(etag, modified_ms / 1000) {
+            None => Ok(()),
+            Some(Condition::Match) => Err(precondition_failed("If-Match")),
+            Some(Condition::UnmodifiedSince) => Err(precondition_failed("If-Unmodified-Since")),
+            Some(Condition::NoneMatch | Condition::ModifiedSince) => Err(Code::NotModified.into()),
+        }
     }
 
     /// Checks the source of a copy. Any failed condition gives PreconditionFailed, never
     /// NotModified.
     pub fn check_copy_source(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
-        self.check(etag, modified_ms / 1000, precondition_failed)
+        let header = match self.first_failure(etag, modified_ms / 1000) {
+            None => return Ok(()),
+            Some(Condition::Match) => "x-amz-copy-source-If-Match",
+            Some(Condition::UnmodifiedSince) => "x-amz-copy-source-If-Unmodified-Since",
+            Some(Condition::NoneMatch) => "x-amz-copy-source-If-None-Match",
+            Some(Condition::ModifiedSince) => "x-amz-copy-source-If-Modified-Since",
+        };
+        Err(precondition_failed(header))
     }
 
-    /// Checks all four conditions. `unchanged` makes the error for a failed If-None-Match or
-    /// If-Modified-Since from its name.
-    fn check(
-        &self,
-        etag: &str,
-        modified_s: u64,
-        unchanged: fn(&'static str) -> S3Error,
-    ) -> Result<(), S3Error> {
+    /// Returns the first of the four conditions that does not hold.
+    fn first_failure(&self, etag: &str, modified_s: u64) -> Option<Condition> {
         match (&self.if_match, self.if_unmodified_since) {
-            (Some(tags), _) if !tags.matches(etag) => return Err(precondition_failed("If-Match")),
-            (None, Some(since)) if modified_s > since => {
-                return Err(precondition_failed("If-Unmodified-Since"));
-            }
+            (Some(tags), _) if !tags.matches(etag) => return Some(Condition::Match),
+            (None, Some(since)) if modified_s > since => return Some(Condition::UnmodifiedSince),
             _ => {}
         }
         match (&self.if_none_match, self.if_modified_since) {
-            (Some(tags), _) if tags.matches(etag) => Err(unchanged("If-None-Match")),
-            (None, Some(since)) if modified_s <= since => Err(unchanged("If-Modified-Since")),
-            _ => Ok(()),
+            (Some(tags), _) if tags.matches(etag) => Some(Condition::NoneMatch),
+            (None, Some(since)) if modified_s <= since => Some(Condition::ModifiedSince),
+            _ => None,
         }
     }
 
@@ -240,6 +253,23 @@ impl Conditions {
                 Err(precondition_failed("If-Match"))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Names the condition for which apply has refused a write; `None` if the request has none.
+    ///
+    /// Apply does not say which one has failed. Of two, it is If-Match if every object that meets If-Match also meets
+    /// If-None-Match. Otherwise If-None-Match comes first, as in [`Conditions::check_write`].
+    pub fn refused_at_commit(&self) -> Option<&'static str> {
+        match (&self.if_match, &self.if_none_match) {
+            (None, None) => None,
+            (Some(_), None) => Some("If-Match"),
+            (Some(EntityTags::List(required)), Some(forbidden))
+                if !required.iter().any(|tag| forbidden.matches(tag)) =>
+            {
+                Some("If-Match")
+            }
+            (_, Some(_)) => Some("If-None-Match"),
         }
     }
 
@@ -391,7 +421,10 @@ mod tests {
             .unwrap_err();
         assert_eq!(
             (error.code(), error.field_value("Condition")),
-            (Code::PreconditionFailed, Some("If-None-Match"))
+            (
+                Code::PreconditionFailed,
+                Some("x-amz-copy-source-If-None-Match")
+            )
         );
         assert_eq!(Conditions::from_head(&head), Conditions::default());
     }

@@ -306,9 +306,14 @@ fn expected_owner(input: &Input<'_>) -> S3Result<()> {
     }
     let is_account_id = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
     if is_account_id {
-        Err(Code::AccessDenied.with("The expected bucket owner does not match the bucket's owner."))
+        Err(Code::AccessDenied.into())
     } else {
-        Err(Code::InvalidBucketOwnerAWSAccountID.into())
+        let code = Code::InvalidBucketOwnerAWSAccountID;
+        Err(code.with(format!(
+            "{} [{}]",
+            code.message(),
+            String::from_utf8_lossy(expected)
+        )))
     }
 }
 

@@ -46,12 +46,15 @@ pub fn not_enabled() -> S3Error {
     Code::InvalidRequest.with("Bucket is missing Object Lock Configuration")
 }
 
-/// Rejects a retain-until date that is not in the future.
-pub fn check_until(until_ms: u64, now_ms: u64) -> Result<(), S3Error> {
+/// Rejects a retain-until date that is not in the future. `argument` is the header or element that has the date.
+pub fn check_until(argument: &str, until_ms: u64, now_ms: u64) -> Result<(), S3Error> {
     if until_ms > now_ms {
         return Ok(());
     }
-    Err(Code::InvalidArgument.with("The retain until date must be in the future!"))
+    Err(invalid(
+        "The retain until date must be in the future!",
+        argument,
+    ))
 }
 
 /// Parses the retention and legal hold that a request sets on a new object.
@@ -67,16 +70,17 @@ pub fn from_head(head: &RequestHead, now_ms: u64) -> Result<Option<ObjectLock>, 
                     UNTIL,
                 )
             })?;
-            check_until(until_ms, now_ms)?;
+            check_until(UNTIL, until_ms, now_ms)?;
             Some(Retention {
                 mode: mode.into(),
                 until_ms,
             })
         }
-        _ => {
+        (mode, _) => {
+            let missing = if mode.is_some() { UNTIL } else { MODE };
             return Err(invalid(
                 &format!("{UNTIL} and {MODE} must both be supplied"),
-                MODE,
+                missing,
             ));
         }
     };

@@ -15,12 +15,12 @@ const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
 fn too_many(max: usize) -> S3Error {
-    let resource_kind = if max == OBJECT_TAGS_MAX {
-        "Object"
+    let subject = if max == OBJECT_TAGS_MAX {
+        "Object tags"
     } else {
-        "Bucket"
+        "Bucket tag count"
     };
-    Code::BadRequest.with(format!("{resource_kind} tags cannot be greater than {max}"))
+    Code::BadRequest.with(format!("{subject} cannot be greater than {max}"))
 }
 
 /// Sorts tags by key and validates them against AWS's rules, allowing at most `max` tags.
@@ -36,7 +36,12 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
         {
             "The TagKey you have provided is invalid"
         } else if value.chars().count() > VALUE_CHARS_MAX || !has_valid_characters(value) {
-            "The TagValue you have provided is invalid"
+            return Err(Code::InvalidTag
+                .with("The TagValue you have provided is invalid")
+                .field("TagKey", key)
+                .field("TagValue", value));
+        } else if key.starts_with("aws:") && max == OBJECT_TAGS_MAX {
+            "Your TagKey cannot be prefixed with aws:"
         } else if key.starts_with("aws:") {
             "System tags cannot be added/updated by requester"
         } else if index > 0 && tags.all[index - 1].key == *key {

@@ -202,7 +202,16 @@ fn with_allow(error: S3Error, target: Target, head: &RequestHead) -> S3Error {
             _ => allowed.push(name),
         }
     }
-    error.header("Allow", allowed.join(", "))
+
+    let resource_type = match target {
+        Target::Service | Target::Any => "SERVICE",
+        Target::Bucket => "BUCKET",
+        Target::Object => "OBJECT",
+    };
+    error
+        .field("Method", String::from_utf8_lossy(head.method_text()))
+        .field("ResourceType", resource_type)
+        .header("Allow", allowed.join(", "))
 }
 
 /// The names of the parameters that change which operation a request selects.

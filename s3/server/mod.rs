@@ -480,6 +480,7 @@ async fn handle(
     if exchange.must_confirm_before(&result) {
         result = Box::pin(exchange.confirm()).await.and(result);
     }
+    result = result.map_err(|error| exchange.add_error_fields(error));
     let view = exchange.access.view.take().map(|view| view.name);
     record.bucket = view.or(exchange.route.bucket).map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);

@@ -162,7 +162,9 @@ fn parse_date(action: &Element) -> S3Result<Option<u64>> {
     };
     match parse_iso8601_ms(text.trim().as_bytes()) {
         Some(ms) if ms.is_multiple_of(DAY_MS) => Ok(Some(ms)),
-        _ => Err(invalid("'Date' must be at midnight GMT, in ISO 8601")),
+        _ => Err(invalid("'Date' must be at midnight GMT")
+            .field("ArgumentName", "Date")
+            .field("ArgumentValue", text.trim())),
     }
 }
 

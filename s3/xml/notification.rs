@@ -159,9 +159,10 @@ fn parse_filter(rule: &Element) -> S3Result<(String, String)> {
                 "prefix" => &mut prefix,
                 "suffix" => &mut suffix,
                 _ => {
-                    return Err(invalid(
-                        "The Name of a filter rule must be prefix or suffix.".to_owned(),
-                    ));
+                    return Err(Code::InvalidArgument
+                        .with("filter rule name must be either prefix or suffix")
+                        .field("ArgumentName", "FilterRule.Name")
+                        .field("ArgumentValue", name));
                 }
             };
             let value = part.text_of("Value")?.unwrap_or_default();

@@ -31,7 +31,8 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
             return Err(invalid_argument(
                 "RedirectAllRequestsTo",
                 "RedirectAllRequestsTo cannot be provided in conjunction with other Routing Rules.",
-            ));
+            )
+            .field("ArgumentValue", "not null"));
         }
         target
             .only(&["HostName", "Protocol"])?
@@ -44,15 +45,17 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
     let Some(index) = root.child("IndexDocument")? else {
         return Err(invalid_argument(
             "IndexDocument",
-            "A value for IndexDocument Suffix must be provided if RedirectAllRequestsTo is empty.",
-        ));
+            "A value for IndexDocument Suffix must be provided if RedirectAllRequestsTo is empty",
+        )
+        .field("ArgumentValue", "null"));
     };
     let suffix = index.only(&["Suffix"])?.required("Suffix")?.text()?;
     if suffix.contains('/') || ObjectKey::parse(suffix.as_str()).is_err() {
         return Err(invalid_argument(
             "IndexDocument",
-            "The IndexDocument Suffix must be a name without a slash.",
-        ));
+            "The IndexDocument Suffix is not well formed",
+        )
+        .field("ArgumentValue", suffix));
     }
     Ok(Website {
         index_suffix: Some(suffix),

@@ -144,9 +144,9 @@ pub(crate) fn request(
 
 /// Returns the value of a signed header that did not arrive, or the refusal that names the header.
 ///
-/// Caddy and Traefik drop `Content-Length: 0`, and nginx answers `Expect` itself. Like MinIO, we put these two back, because the
-/// request means the same without them. A chunked body can have any length, so it never passes for an empty one. No other header
-/// counts as empty when it is missing: an empty `If-Match` still forbids a write.
+/// Caddy and Traefik drop `Content-Length: 0`, and nginx answers `Expect` itself. Like MinIO, we put these two back,
+/// because the request means the same without them. A chunked body can have any length, so it never passes for an
+/// empty one. A missing header does not count as empty: an empty `If-Match` still forbids a write.
 #[cold]
 fn implied_value(head: &RequestHead, name: &[u8]) -> Result<&'static [u8], S3Error> {
     match name {
@@ -162,8 +162,8 @@ fn missing_header(name: &[u8]) -> S3Error {
     let shown = shown.escape_ascii().to_string();
     Code::AccessDenied
         .with(format!(
-            "The request is signed with the header '{shown}', which did not arrive. Send the header, and check that no proxy \
-             removes it."
+            "The request is signed with the header '{shown}', which did not arrive. Send the header, and check \
+             that no proxy removes it."
         ))
         .field("MissingHeaderName", shown)
 }

@@ -26,17 +26,17 @@ impl Verifier {
     }
 
     fn verify_form_v4(&mut self, fields: &Fields, now_s: u64) -> S3Result<Verified> {
-        if required(fields, "x-amz-algorithm")? != ALGORITHM {
+        if required(fields, "X-Amz-Algorithm")? != ALGORITHM {
             return Err(Code::InvalidArgument
                 .with(format!("X-Amz-Algorithm only supports \"{ALGORITHM}\"")));
         }
         let policy = required(fields, "policy")?;
-        let signature = required(fields, "x-amz-signature")?;
-        let credential = required(fields, "x-amz-credential")?;
+        let signature = required(fields, "X-Amz-Signature")?;
+        let credential = required(fields, "X-Amz-Credential")?;
         // AWS's SDK for .NET ends it with a slash.
         let credential = credential.strip_suffix('/').unwrap_or(credential);
         let scope = scope(credential, Code::InvalidArgument)?;
-        let date = required(fields, "x-amz-date")?.as_bytes();
+        let date = required(fields, "X-Amz-Date")?.as_bytes();
         let signed_s = parse_amz_date(date)
             .ok_or_else(|| Code::InvalidArgument.with("X-Amz-Date is not valid."))?;
         self.check_scope(&scope, date, "s3", Code::InvalidArgument)?;
@@ -55,8 +55,8 @@ impl Verifier {
 
     fn verify_form_v2(&mut self, fields: &Fields, now_s: u64) -> S3Result<Verified> {
         let policy = required(fields, "policy")?;
-        let signature = required(fields, "signature")?;
-        let access_key = required(fields, "awsaccesskeyid")?;
+        let signature = required(fields, "Signature")?;
+        let access_key = required(fields, "AWSAccessKeyId")?;
         let signer = self
             .identities
             .find(access_key, session_token(fields), now_s)?;

@@ -93,7 +93,7 @@ fn malformed(message: &str) -> S3Error {
 
 fn missing(field: &str) -> S3Error {
     malformed(&format!(
-        "The authorization header is malformed; the {field} field is missing."
+        "The authorization header is malformed; missing {field}."
     ))
 }
 

@@ -262,11 +262,12 @@ impl Verifier {
             !is_v4_presigned && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
         let mut authorizations = head.header_all("authorization");
         match (authorizations.next(), is_v4_presigned || is_v2_presigned) {
-            (Some(_), true) => Err(Code::InvalidArgument.with(
-                "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, \
-                 Signature query string parameter or the Authorization header should be \
-                 specified.",
-            )),
+            (Some(_), true) => Err(Code::InvalidArgument
+                .with(
+                    "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, \
+                 Signature query string parameter or the Authorization header should be specified",
+                )
+                .field("ArgumentName", "Authorization")),
             (Some(_), false) if authorizations.next().is_some() => {
                 Err(Code::AuthorizationHeaderMalformed
                     .with("There is more than one Authorization header."))
@@ -335,6 +336,10 @@ impl Verifier {
         error_code: Code,
     ) -> Result<(), S3Error> {
         if scope.day.as_bytes() != &timestamp[..8] {
+            if error_code == Code::AuthorizationHeaderMalformed {
+                let fault = "Invalid credential date. Date is not the same as X-Amz-Date.";
+                return Err(malformed_credential(error_code, fault));
+            }
             return Err(error_code.with(format!(
                 "Invalid credential date \"{}\". This date is not the same as X-Amz-Date.",
                 scope.day
@@ -342,17 +347,20 @@ impl Verifier {
         }
         // Clients sign for the other services with their default region, or with none.
         if service == "s3" && !self.accepts_region(scope.region) {
-            let text = format!(
-                "The region '{}' is wrong; expecting '{}'",
+            let fault = format!(
+                "the region '{}' is wrong; expecting '{}'",
                 scope.region, self.region
             );
-            return Err(error_code.with(text).field("Region", self.region.clone()));
+            return Err(
+                malformed_credential(error_code, &fault).field("Region", self.region.clone())
+            );
         }
         if scope.service != service {
-            return Err(error_code.with(format!(
-                "Incorrect service \"{}\". This endpoint belongs to \"{service}\".",
+            let fault = format!(
+                "incorrect service \"{}\". This endpoint belongs to \"{service}\".",
                 scope.service
-            )));
+            );
+            return Err(malformed_credential(error_code, &fault));
         }
         Ok(())
     }
@@ -512,11 +520,19 @@ fn payload_without_version_4(head: &RequestHead) -> Result<PayloadMode, S3Error>
 /// Splits `access-key/day/region/service/aws4_request`; the access key itself may contain slashes.
 fn scope(credential: &str, error_code: Code) -> Result<Scope<'_>, S3Error> {
     split_scope(credential).ok_or_else(|| {
-        error_code.with(
-            "The Credential is malformed; expecting \
-         \"<YOUR-AKID>/YYYYMMDD/REGION/SERVICE/aws4_request\".",
+        malformed_credential(error_code,
+            "the Credential is mal-formed; expecting \"<YOUR-AKID>/YYYYMMDD/REGION/SERVICE/aws4_request\".",
         )
     })
+}
+
+/// The error for a fault in a credential. `error_code` tells whether the credential is in a header.
+fn malformed_credential(error_code: Code, fault: &str) -> S3Error {
+    let place = match error_code {
+        Code::AuthorizationHeaderMalformed => "The authorization header is malformed",
+        _ => "Error parsing the X-Amz-Credential parameter",
+    };
+    error_code.with(format!("{place}; {fault}"))
 }
 
 fn split_scope(credential: &str) -> Option<Scope<'_>> {

@@ -76,7 +76,8 @@ fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error>
         Ok(seconds) if is_numeric && seconds <= EXPIRES_SECONDS_MAX => seconds,
         _ if is_numeric => {
             return Err(malformed(
-                "X-Amz-Expires must be less than a week (in seconds)",
+                "X-Amz-Expires must be less than a week (in seconds); that is, the given X-Amz-Expires must be less \
+                 than 604800 seconds",
             ));
         }
         _ => return Err(malformed("X-Amz-Expires should be a number")),
@@ -87,6 +88,7 @@ fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error>
     if now_s > signed_s + expires {
         return Err(Code::AccessDenied
             .with("Request has expired")
+            .field("X-Amz-Expires", expires.to_string())
             .field("Expires", time::iso8601_string((signed_s + expires) * 1000))
             .field("ServerTime", time::iso8601_string(now_s * 1000)));
     }

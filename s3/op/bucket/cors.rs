@@ -51,7 +51,7 @@ impl RulesInForce {
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.cors() {
         Some(cors) => Ok(Reply::xml(|out| xml::write(cors, out))),
-        None => Err(Code::NoSuchCORSConfiguration.field("BucketName", ex.bucket()?)),
+        None => Err(Code::NoSuchCORSConfiguration.into()),
     }
 }
 
@@ -86,8 +86,9 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(headers) = headers(cors, head) else {
         return Err(forbidden(
             ex,
-            "CORSResponse: This CORS request is not allowed. No rule has its origin, its method \
-             and its headers.",
+            "CORSResponse: This CORS request is not allowed. This is usually because the evalution of Origin, \
+             request method / Access-Control-Request-Method or Access-Control-Request-Headers are not whitelisted \
+             by the resource's CORS spec.",
         ));
     };
     Ok(Reply {

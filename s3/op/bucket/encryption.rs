@@ -93,10 +93,12 @@ fn check_algorithm(by_default: &Element) -> S3Result<()> {
     by_default.only(&["SSEAlgorithm", "KMSMasterKeyID"])?;
     let has_key_id = by_default.text_of("KMSMasterKeyID")?.is_some();
     match by_default.required("SSEAlgorithm")?.text()?.trim() {
-        "AES256" if has_key_id => Err(Code::InvalidArgument.with(
-            "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or \
+        "AES256" if has_key_id => Err(Code::InvalidArgument
+            .with(
+                "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or \
              aws:kms:dsse",
-        )),
+            )
+            .field("ArgumentName", "ApplyServerSideEncryptionByDefault")),
         "AES256" => Ok(()),
         "aws:kms" | "aws:kms:dsse" => Err(Code::NotImplemented
             .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256.")),

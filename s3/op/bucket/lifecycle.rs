@@ -36,7 +36,7 @@ fn with_minimum_size(mut reply: Reply, value: Option<&str>) -> Reply {
 /// Handles GetBucketLifecycleConfiguration.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(lifecycle) = &ex.bucket_record().await?.lifecycle else {
-        return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
+        return Err(Code::NoSuchLifecycleConfiguration.into());
     };
     let reply = Reply::xml(|out| xml::write(&lifecycle.rules, out));
     Ok(with_minimum_size(reply, minimum_size(lifecycle)))

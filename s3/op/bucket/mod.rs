@@ -17,7 +17,7 @@ pub(super) mod versioning;
 pub(super) mod website;
 
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
-use raft::state::record::Ownership;
+use raft::state::record::{Ownership, Versioning};
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
@@ -28,7 +28,7 @@ use crate::limits::LIST_KEYS_MAX;
 use crate::pipeline::commit::ATTEMPTS_MAX;
 use crate::pipeline::listing::Listing;
 use crate::pipeline::write_checks::authorise_settings;
-use crate::pipeline::{Exchange, import, no_such_bucket, outcome, xml_body};
+use crate::pipeline::{Exchange, import, outcome, xml_body};
 use crate::xml;
 
 /// Handles CreateBucket (AWS, "CreateBucket").
@@ -100,7 +100,9 @@ fn requested_ownership(ex: &Exchange<'_, '_>) -> S3Result<Option<Ownership>> {
         return Ok(None);
     };
     let Some(ownership) = xml::acl::ownership_named(name) else {
-        return Err(Code::InvalidArgument.field("ArgumentName", HEADER));
+        return Err(Code::InvalidArgument
+            .with(format!("Invalid {HEADER} header: {name}"))
+            .field("ArgumentName", HEADER));
     };
     Ok(Some(ownership))
 }
@@ -150,7 +152,13 @@ pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             .await?
         {
             Outcome::Stale(_) => ex.authorise_after_change().await?,
-            Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
+            Outcome::BucketNotEmpty
+                if ex.bucket_record().await?.versioning() != Versioning::Unversioned =>
+            {
+                return Err(Code::BucketNotEmpty.with(
+                    "The bucket you tried to delete is not empty. You must delete all versions in the bucket.",
+                ));
+            }
             other => return outcome::to_result(other).map(|_| Reply::empty(204)),
         }
     }

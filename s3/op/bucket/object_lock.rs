@@ -11,7 +11,7 @@ use crate::xml::object_lock as xml;
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.object_lock {
         Some(lock) => Ok(Reply::xml(|out| xml::write_configuration(&lock, out))),
-        None => Err(Code::ObjectLockConfigurationNotFoundError.field("BucketName", ex.bucket()?)),
+        None => Err(Code::ObjectLockConfigurationNotFoundError.into()),
     }
 }
 

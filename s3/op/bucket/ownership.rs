@@ -13,9 +13,7 @@ use crate::xml::acl as xml;
 /// Handles GetBucketOwnershipControls.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.ownership() {
-        Ownership::Deleted => {
-            Err(Code::OwnershipControlsNotFoundError.field("BucketName", ex.bucket()?))
-        }
+        Ownership::Deleted => Err(Code::OwnershipControlsNotFoundError.into()),
         ownership => Ok(Reply::xml(|out| xml::write_ownership(ownership, out))),
     }
 }

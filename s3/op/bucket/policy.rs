@@ -24,7 +24,7 @@ async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
     bucket
         .policy
         .clone()
-        .ok_or_else(|| Code::NoSuchBucketPolicy.field("BucketName", &bucket.name))
+        .ok_or_else(|| Code::NoSuchBucketPolicy.into())
 }
 
 /// Handles GetBucketPolicy.
@@ -67,7 +67,7 @@ pub(crate) async fn status(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.existing_bucket().await?;
     let bucket = ex.service.load_bucket(name).await?;
     let policy = bucket.as_ref().and_then(|bucket| bucket.borrowed().policy);
-    let policy = policy.ok_or_else(|| Code::NoSuchBucketPolicy.field("BucketName", name))?;
+    let policy = policy.ok_or(Code::NoSuchBucketPolicy)?;
     Ok(Reply::xml(|out| {
         xml::write_policy_status(policy.is_public(), out)
     }))
@@ -77,7 +77,7 @@ pub(crate) async fn status(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn get_block(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.public_access_block {
         Some(block) => Ok(Reply::xml(|out| xml::write_block(block, out))),
-        None => Err(Code::NoSuchPublicAccessBlockConfiguration.field("BucketName", ex.bucket()?)),
+        None => Err(Code::NoSuchPublicAccessBlockConfiguration.into()),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::xml::replication as xml;
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match &ex.bucket_record().await?.replication {
         Some(replication) => Ok(Reply::xml(|out| xml::write(replication, out))),
-        None => Err(Code::ReplicationConfigurationNotFoundError.field("BucketName", ex.bucket()?)),
+        None => Err(Code::ReplicationConfigurationNotFoundError.into()),
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(tags) if !tags.all.is_empty() => {
             Ok(Reply::xml(|out| xml::tags::write(&tags.all, out)))
         }
-        _ => Err(Code::NoSuchTagSet.field("BucketName", ex.bucket()?)),
+        _ => Err(Code::NoSuchTagSet.into()),
     }
 }
 

@@ -47,10 +47,7 @@ async fn parse(document: &[u8]) -> S3Result<Versioning> {
         Some(_) => return Err(malformed()),
     }
     // The missing element is `Status`, although the message calls it "Versioning".
-    state.ok_or_else(|| {
-        Code::IllegalVersioningConfigurationException
-            .with("The Versioning element must be specified")
-    })
+    state.ok_or_else(|| Code::IllegalVersioningConfigurationException.into())
 }
 
 /// Appends `VersioningConfiguration`, which is empty if versioning was never on.

@@ -12,7 +12,7 @@ use crate::xml::website as xml;
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.website() {
         Some(website) => Ok(Reply::xml(|out| xml::write(website, out))),
-        None => Err(Code::NoSuchWebsiteConfiguration.field("BucketName", ex.bucket()?)),
+        None => Err(Code::NoSuchWebsiteConfiguration.into()),
     }
 }
 

@@ -117,7 +117,9 @@ pub(crate) fn url_encoding(query: &Query<'_>) -> S3Result<bool> {
     match query.get("encoding-type")?.as_deref() {
         None | Some("") => Ok(false),
         Some("url") => Ok(true),
-        Some(_) => Err(Code::InvalidArgument.with("Invalid Encoding Method specified in Request")),
+        Some(_) => Err(Code::InvalidArgument
+            .with("Invalid Encoding Method specified in Request")
+            .field("ArgumentName", "encoding-type")),
     }
 }
 

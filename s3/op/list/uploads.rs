@@ -61,6 +61,7 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(text) => text.parse::<u32>().map_err(|_| {
             Code::InvalidArgument
                 .with("Argument part-number-marker must be an integer between 0 and 2147483647")
+                .field("ArgumentName", "part-number-marker")
         })?,
     };
     let bucket = ex.bucket()?;

@@ -25,7 +25,8 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let version_marker = query.get("version-id-marker")?.filter(|id| !id.is_empty());
     if version_marker.is_some() && key_marker.is_empty() {
         return Err(Code::InvalidArgument
-            .with("A version-id marker cannot be specified without a key marker."));
+            .with("A version-id marker cannot be specified without a key marker.")
+            .field("ArgumentName", "version-id-marker"));
     }
     let after_version = version_marker
         .as_deref()

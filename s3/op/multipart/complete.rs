@@ -5,20 +5,23 @@
 //! open. The state machine checks the rest.
 
 use engine::hash::{self, ChecksumAlgorithm};
-use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
+use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome, Precondition};
 use raft::state::read::UploadState;
 use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType, VersionRecord};
 
-use super::{commit, missing_upload, no_such_upload, upload_id};
+use super::{missing_upload, upload_id};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::uri;
 use crate::pipeline::xml_body::{self, Document};
-use crate::pipeline::{Exchange, expiry, headers, import};
+use crate::pipeline::{Exchange, expiry, headers, import, outcome};
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::encryption::{self, CustomerKey};
 use crate::xml;
 use crate::xml::request::{self, CompletePart};
+
+/// The most characters of a listed ETag that an error repeats.
+const SHOWN_ETAG_CHARS_MAX: usize = 64;
 
 /// Handles CompleteMultipartUpload.
 pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -67,11 +70,15 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let has_no_algorithm = spec.is_none();
     let spec = spec.unwrap_or(ChecksumSpec::DEFAULT);
-    if let Some(kind) = kind.filter(|kind| *kind != spec.kind()) {
-        return Err(Code::InvalidRequest.with(format!(
-            "The checksum type {} does not match the upload's checksum type, {}.",
-            checksum::type_name(kind),
+    if kind.is_some_and(|kind| kind != spec.kind()) {
+        let mode = if has_no_algorithm {
+            "null"
+        } else {
             checksum::type_name(spec.kind())
+        };
+        return Err(Code::InvalidRequest.with(format!(
+            "The upload was created using the {mode} checksum mode. The complete request must use the same \
+             checksum mode."
         )));
     }
     // The parts of an upload without an algorithm have only the default checksum, from which no
@@ -107,8 +114,63 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             let checksum = headers::checksum_of(&version).filter(|_| reports_checksum);
             reply(ex, &version, checksum, customer_key.as_ref())
         }
-        Outcome::NoSuchUpload => Err(no_such_upload(ex)),
-        _ => Err(Code::InternalError.into()),
+        refused => Err(refusal(ex, refused, &parts, spec)),
+    }
+}
+
+/// Returns the error for a refused completion, with the details that only its request has.
+fn refusal(
+    ex: &Exchange<'_, '_>,
+    refused: Outcome,
+    parts: &[CompletePart],
+    spec: ChecksumSpec,
+) -> S3Error {
+    let detail = match &refused {
+        Outcome::BadChecksum => {
+            let algorithm = spec.algorithm().map_or("checksum", checksum::name);
+            return Code::BadDigest.with(format!(
+                "The {} you specified did not match the calculated checksum.",
+                algorithm.to_lowercase()
+            ));
+        }
+        Outcome::SizeMismatch => {
+            let size = ex
+                .head
+                .header_str("x-amz-mp-object-size")
+                .unwrap_or_default();
+            return Code::InvalidRequest.with(format!(
+                "The provided 'x-amz-mp-object-size' header value {size} does not match what was computed"
+            ));
+        }
+        Outcome::InvalidPart { number } | Outcome::EntityTooSmall { number, .. } => {
+            let part = parts.iter().find(|part| u32::from(part.number) == *number);
+            part.map(|part| ("ETag", part.etag.as_str()))
+        }
+        Outcome::Conflict if headers::parse_precondition(ex).is_none() => {
+            Some(("Condition", condition_of_creation(ex)))
+        }
+        _ => None,
+    };
+
+    let error = outcome::to_result(refused).err();
+    let error = error.unwrap_or_else(|| Code::InternalError.into());
+    match detail {
+        Some((name, value)) => error.field(name, value),
+        None => error,
+    }
+}
+
+/// Names the condition of the CreateMultipartUpload. The upload records only which object, if any, has met it.
+fn condition_of_creation(ex: &Exchange<'_, '_>) -> &'static str {
+    let base_version = ex
+        .access
+        .upload
+        .as_ref()
+        .and_then(|upload| upload.base_version);
+    if base_version == Some(Precondition::base_version_of(None)) {
+        "If-None-Match"
+    } else {
+        "If-Match"
     }
 }
 
@@ -116,16 +178,16 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// searches only the key's newest few versions.
 async fn commit_or_find(ex: &mut Exchange<'_, '_>, command: CompleteUpload) -> S3Result<Outcome> {
     let proposed = CommandKind::CompleteUpload(Box::new(command.clone()));
-    let missing = match commit(ex, proposed).await {
-        Err(error) if error.code() == Code::NoSuchUpload => error,
-        result => return result,
-    };
+    let outcome = ex.try_commit(proposed, None).await?;
+    if outcome != Outcome::NoSuchUpload {
+        return Ok(outcome);
+    }
 
     let metadata = &ex.service.metadata;
     let state = metadata.upload_state(&command.bucket, &command.key, command.upload_id);
     match ex.scan(state).await? {
         Some(UploadState::Completed(version)) => Ok(command.repeated(version)),
-        Some(UploadState::Open(_)) | None => Err(missing),
+        Some(UploadState::Open(_)) | None => Ok(outcome),
     }
 }
 
@@ -214,7 +276,11 @@ fn to_completed_part(part: &CompletePart, spec: ChecksumSpec) -> S3Result<Comple
 }
 
 fn invalid_part(part: &CompletePart) -> S3Error {
-    Code::InvalidPart.field("PartNumber", u32::from(part.number).to_string())
+    // Only the size of the document limits an ETag that is not one of ours.
+    let etag: String = part.etag.chars().take(SHOWN_ETAG_CHARS_MAX).collect();
+    Code::InvalidPart
+        .field("PartNumber", u32::from(part.number).to_string())
+        .field("ETag", etag)
 }
 
 /// Returns the object's URL in the request's addressing style (path or virtual host).

@@ -7,7 +7,7 @@ use crate::pipeline::receive::Destination;
 use std::sync::Arc;
 
 use engine::placement;
-use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
+use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Precondition};
 use raft::state::record::{Bytes16, ChecksumSpec, StorageClass, UploadRecord};
 
 use crate::conn::Reply;
@@ -82,23 +82,9 @@ pub(crate) async fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
 /// The error for a missing upload. A missing bucket takes precedence.
 pub(crate) async fn missing_upload(ex: &Exchange<'_, '_>) -> S3Error {
     match ex.existing_bucket().await {
-        Ok(_) => no_such_upload(ex),
+        Ok(_) => Code::NoSuchUpload.into(),
         Err(error) => error,
     }
-}
-
-/// NoSuchUpload, with the id of the upload.
-pub(crate) fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
-    let id = ex.head.query().get("uploadId").ok().flatten();
-    Code::NoSuchUpload.field("UploadId", id.unwrap_or_default())
-}
-
-/// Commits a command on the upload of the request. A refusal names the missing bucket or upload.
-pub(crate) async fn commit(ex: &mut Exchange<'_, '_>, kind: CommandKind) -> S3Result<Outcome> {
-    ex.commit(kind).await.map_err(|error| match error.code() {
-        Code::NoSuchUpload => no_such_upload(ex),
-        _ => error,
-    })
 }
 
 /// The `partNumber` of a request.
@@ -169,6 +155,6 @@ pub(crate) async fn abort(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         key: ex.key()?.to_owned(),
         upload_id,
     };
-    commit(ex, CommandKind::AbortUpload(abort)).await?;
+    ex.commit(CommandKind::AbortUpload(abort)).await?;
     Ok(Reply::empty(204))
 }

@@ -409,8 +409,9 @@ fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Re
             resolved.start..resolved.start + resolved.length
         }
     };
-    if range.end - range.start > limits::OBJECT_PUT_BYTES_MAX {
-        return Err(Code::EntityTooLarge.into());
+    let size = range.end - range.start;
+    if size > limits::OBJECT_PUT_BYTES_MAX {
+        return Err(receive::too_large(size, limits::OBJECT_PUT_BYTES_MAX));
     }
     Ok(range)
 }

@@ -18,7 +18,7 @@ use crate::pipeline::commit::ATTEMPTS_MAX;
 use crate::pipeline::context::Details;
 use crate::pipeline::lookup::{parse_version_id, version_selector};
 use crate::pipeline::write_checks::authorise_bypass;
-use crate::pipeline::{Exchange, headers, import, minio_keys, no_such_bucket, outcome, xml_body};
+use crate::pipeline::{Exchange, headers, import, minio_keys, outcome, xml_body};
 use crate::request::checksum::DeclaredDigests;
 use crate::request::object_lock::{BYPASS, asks_to_bypass};
 use crate::service::audit::ListedDelete;
@@ -306,7 +306,6 @@ async fn delete_remaining(
         let committed = ex.wait_for_commit(pin!(task)).await;
         *result = match committed.ok_or(Code::InternalError)? {
             Ok(Outcome::Stale(_)) => None,
-            Ok(Outcome::NoSuchBucket) => Some(Err(no_such_bucket(ex.bucket()?))),
             Ok(Outcome::Deleted {
                 version_id: Some(id),
                 delete_marker: true,

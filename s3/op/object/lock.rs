@@ -34,7 +34,7 @@ pub(crate) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     let document = xml_body::read(ex).await?;
     let retention = xml::parse_retention(&document).await?;
     if let Some(retention) = &retention {
-        check_until(retention.until_ms, ex.now_ms)?;
+        check_until("RetainUntilDate", retention.until_ms, ex.now_ms)?;
     }
     let change = ChangeRetention {
         retention,

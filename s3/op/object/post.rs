@@ -163,12 +163,14 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let holder = ex.holder;
     let mut put = ex.derive(&head, ex.route.clone());
     let sizes = policy.map_or(0..=u64::MAX, |policy| policy.sizes);
-    let (version, put_reply) = admitted
+    let stored = admitted
         .run(
             holder,
             Box::pin(store(&mut put, &form, buffer, sizes)).as_mut(),
         )
-        .await?;
+        .await;
+    // Only the derived head has the form's conditions.
+    let (version, put_reply) = stored.map_err(|error| put.add_error_fields(error))?;
     respond(ex, &form.fields, &version, &put_reply)
 }
 
@@ -260,8 +262,9 @@ async fn store(
     let max_size = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
     loop {
         let (length, is_last) = form.file_content(buffer.buffered());
-        if writer.received() + length as u64 > max_size {
-            return Err(Code::EntityTooLarge.field("MaxSizeAllowed", max_size.to_string()));
+        let size = writer.received() + length as u64;
+        if size > max_size {
+            return Err(receive::too_large(size, max_size));
         }
         if ex.needs_reservation(writer.received()) {
             Box::pin(ex.reserve_quota(writer.received())).await?;

@@ -77,8 +77,10 @@ pub(crate) async fn receive(
         return Err(Code::MissingContentLength.into());
     }
     let size = ex.body.declared_length();
-    if size.is_some_and(|size| size > limits::OBJECT_PUT_BYTES_MAX) {
-        return Err(too_large());
+    if let Some(size) = size
+        && size > limits::OBJECT_PUT_BYTES_MAX
+    {
+        return Err(too_large(size, limits::OBJECT_PUT_BYTES_MAX));
     }
     if let Some(size) = size
         && ex.needs_reservation(size)
@@ -169,7 +171,7 @@ async fn read_body_into(
                 }
                 writer.advance(count).await?;
                 if writer.received() > limits::OBJECT_PUT_BYTES_MAX {
-                    return Err(too_large());
+                    return Err(too_large(writer.received(), limits::OBJECT_PUT_BYTES_MAX));
                 }
                 if ex.needs_reservation(writer.received()) {
                     Box::pin(ex.reserve_quota(writer.received())).await?;
@@ -185,8 +187,30 @@ async fn read_body_into(
     }
 }
 
-fn too_large() -> S3Error {
-    Code::EntityTooLarge.field("MaxSizeAllowed", limits::OBJECT_PUT_BYTES_MAX.to_string())
+/// EntityTooLarge. If the size of a body was not declared, `size_bytes` is what has arrived so far.
+#[cold]
+pub(crate) fn too_large(size_bytes: u64, max_bytes: u64) -> S3Error {
+    Code::EntityTooLarge
+        .field("ProposedSize", size_bytes.to_string())
+        .field("MaxSizeAllowed", max_bytes.to_string())
+}
+
+#[cold]
+fn sha256_mismatch(signed: &[u8; 32], digests: &Digests) -> S3Error {
+    let computed = digests.sha256.map(hex::encode).unwrap_or_default();
+    Code::XAmzContentSHA256Mismatch
+        .field("ClientComputedContentSHA256", hex::encode(signed))
+        .field("S3ComputedContentSHA256", computed)
+}
+
+/// AWS gives the declared digest in hexadecimal, and the calculated one in base64.
+#[cold]
+fn md5_mismatch(declared: &DeclaredDigests, digests: &Digests) -> S3Error {
+    let expected = declared.content_md5.map(hex::encode);
+    let calculated = digests.md5.map(|md5| checksum::base64_encode(&md5));
+    Code::BadDigest
+        .field("ExpectedDigest", expected.unwrap_or_default())
+        .field("CalculatedDigest", calculated.unwrap_or_default())
 }
 
 /// Verifies the body against its declared signatures and checksums. `digests` includes the chunks
@@ -203,10 +227,10 @@ pub(crate) fn verify_body(
     if let PayloadMode::Signed(expected) = &ex.payload
         && digests.sha256.as_ref() != Some(expected)
     {
-        return Err(Code::XAmzContentSHA256Mismatch.into());
+        return Err(sha256_mismatch(expected, digests));
     }
     if declared.content_md5.is_some() && declared.content_md5 != digests.md5 {
-        return Err(Code::BadDigest.into());
+        return Err(md5_mismatch(declared, digests));
     }
     let expected = match (declared.value, declared.trailer) {
         (Some(value), _) => Some(value),

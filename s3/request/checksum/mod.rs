@@ -178,11 +178,10 @@ impl DeclaredDigests {
                 Err(Code::InvalidRequest
                     .with("Value for x-amz-sdk-checksum-algorithm header is invalid."))
             }
-            None if self.content_md5.is_none() => Err(Code::InvalidRequest.with(format!(
-                "x-amz-sdk-checksum-algorithm specified, but no corresponding {} or \
+            None if self.content_md5.is_none() => Err(Code::InvalidRequest.with(
+                "x-amz-sdk-checksum-algorithm specified, but no corresponding x-amz-checksum-* or \
                  x-amz-trailer headers were found.",
-                header(sdk_algorithm)
-            ))),
+            )),
             Some(_) | None => Ok(()),
         }
     }
@@ -208,7 +207,7 @@ pub fn is_placeholder(head: &RequestHead, checksum: &Checksum) -> bool {
 /// Returns the error for a request with more than one checksum.
 pub fn multiple_checksums_error() -> S3Error {
     Code::InvalidRequest
-        .with("Expecting a single x-amz-checksum- header. Multiple checksum types are not allowed.")
+        .with("Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.")
 }
 
 fn checksum_suffix(name: &[u8]) -> Option<&str> {
@@ -262,7 +261,7 @@ pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S
         return Err(Code::InvalidRequest.with(format!(
             "The {} checksum type cannot be used with the {} checksum algorithm.",
             type_name(kind),
-            name(algorithm)
+            name(algorithm).to_lowercase()
         )));
     }
     Ok(Some(spec))
@@ -284,7 +283,7 @@ pub fn checksum_type_from_head(head: &RequestHead) -> Result<Option<ChecksumType
 pub fn parse_content_md5(text: &[u8]) -> Result<[u8; 16], S3Error> {
     base64_decode(text)
         .and_then(|bytes| <[u8; 16]>::try_from(bytes.as_slice()).ok())
-        .ok_or_else(|| Code::InvalidDigest.with("The Content-MD5 you specified is not valid."))
+        .ok_or_else(|| Code::InvalidDigest.into())
 }
 
 /// Encodes base64 with padding.

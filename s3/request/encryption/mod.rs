@@ -73,7 +73,9 @@ impl CustomerKey {
         let key_md5 = key_md5
             .ok_or_else(|| missing_key_header("the client calculated MD5 of the secret key"))?;
         if algorithm != AES256.as_bytes() {
-            return Err(Code::InvalidEncryptionAlgorithmError.into());
+            return Err(Code::InvalidEncryptionAlgorithmError
+                .field("ArgumentName", METHOD)
+                .field("ArgumentValue", String::from_utf8_lossy(algorithm)));
         }
         if !key_allowed {
             return Err(Code::InvalidRequest.with(
@@ -82,11 +84,11 @@ impl CustomerKey {
             ));
         }
         let key = decode(key).ok_or_else(|| {
-            Code::InvalidArgument.with("The secret key was invalid for the specified algorithm.")
+            invalid_argument("The secret key was invalid for the specified algorithm.")
         })?;
         let md5: [u8; 16] = Md5::digest(key.as_slice()).into();
         if checksum::parse_content_md5(key_md5) != Ok(md5) {
-            return Err(Code::InvalidArgument.with(
+            return Err(invalid_argument(
                 "The calculated MD5 hash of the key did not match the hash that was provided.",
             ));
         }
@@ -112,16 +114,21 @@ impl CustomerKey {
 
 /// The error for a request that has only some of the SSE-C headers.
 fn missing_key_header(what: &str) -> S3Error {
-    Code::InvalidArgument.with(format!(
+    invalid_argument(&format!(
         "Requests specifying Server Side Encryption with Customer provided keys must \
          provide {what}."
     ))
 }
 
 fn invalid_method(message: &str) -> S3Result<()> {
-    Err(Code::InvalidArgument
+    Err(invalid_argument(message))
+}
+
+/// AWS names the same argument whichever encryption header is wrong.
+fn invalid_argument(message: &str) -> S3Error {
+    Code::InvalidArgument
         .with(message)
-        .field("ArgumentName", METHOD))
+        .field("ArgumentName", METHOD)
 }
 
 /// Decodes a base64 key without leaving copies of it in memory.
@@ -197,7 +204,10 @@ pub fn check_customer_key(
         (Some(required_key), Some(request_key)) if required_key.by == request_key.fingerprint() => {
             Ok(())
         }
-        (Some(_), Some(_)) => Err(Code::AccessDenied.into()),
+        (Some(_), Some(_)) => Err(Code::AccessDenied.with(
+            "Requests specifying Server Side Encryption with Customer provided keys must provide the correct \
+             secret key.",
+        )),
         (Some(_), None) => Err(Code::InvalidRequest.with(
             "The object was stored using a form of Server Side Encryption. The correct \
              parameters must be provided to retrieve the object.",

@@ -207,8 +207,12 @@ async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3
         virtual_host: true,
     };
     let mut get = ex.derive(&head, route);
-    check_head(&mut get, operation).await?;
-    Box::pin(get::page(&get)).await
+    let page = match check_head(&mut get, operation).await {
+        Ok(()) => Box::pin(get::page(&get)).await,
+        Err(error) => Err(error),
+    };
+    // Only the derived route has the key.
+    page.map_err(|error| get.add_error_fields(error))
 }
 
 /// Builds a head without a query, and with only the headers that a read for this purpose may see.
