@@ -24,8 +24,13 @@ def require(*tools, root=False):
 
 
 def prometheus_program(name):
-    """Returns the path of a program of Prometheus. Unless it is on the PATH, unpacks it from Debian's package under target/,
-    because installing that package would start a server."""
+    # Debian 12 has promtool in the package of the server, and later releases have a package of its own.
+    return debian_program(name, (name, "prometheus"))
+
+
+def debian_program(name, packages):
+    """Returns the path of a program. Unless it is on the PATH, unpacks it under target/ from the first of the packages
+    that Debian has, because installing that package would start a server."""
     if found := shutil.which(name):
         return found
     program = target_dir() / "tools/bin" / name
@@ -34,8 +39,7 @@ def prometheus_program(name):
 
     program.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=program.parent) as folder:
-        # Debian 12 has promtool in the package of the server, and later releases have a package of its own.
-        for package in (name, "prometheus") if shutil.which("apt-get") else ():
+        for package in packages if shutil.which("apt-get") else ():
             if subprocess.run(["apt-get", "download", package], cwd=folder, capture_output=True).returncode == 0:
                 subprocess.run(["dpkg-deb", "--extract", *pathlib.Path(folder).glob("*.deb"), folder], check=True)
                 pathlib.Path(folder, "usr/bin", name).rename(program)

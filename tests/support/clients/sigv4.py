@@ -67,12 +67,15 @@ class Signer:
         text = "\n".join(["AWS4-HMAC-SHA256", stamp, self.scope(day), canonical])
         return hmac.new(self.key(day), text.encode(), hashlib.sha256).hexdigest()
 
-    def headers(self, method, host, path, query=(), headers=None, payload_hash=UNSIGNED):
-        """The headers to send (lower-case names), with authorization. `path` is already percent-encoded."""
+    def headers(self, method, host, path, query=(), headers=None, payload_hash=UNSIGNED, signs_all=False):
+        """The headers to send (lower-case names), with authorization. `path` is already percent-encoded.
+
+        Like most SDKs, it leaves the headers that proxies change unsigned, unless `signs_all` is set."""
         stamp = self.now().strftime("%Y%m%dT%H%M%SZ")
         out = {"host": host, "x-amz-date": stamp, "x-amz-content-sha256": payload_hash}
         out.update({k.lower(): v for k, v in (headers or {}).items()})
-        signed = sorted(k for k in out if k not in ("expect", "connection", "transfer-encoding", "user-agent"))
+        unsigned = () if signs_all else ("expect", "connection", "transfer-encoding", "user-agent")
+        signed = sorted(k for k in out if k not in unsigned)
         signature = self._signature(stamp, method, path, query, out, signed, payload_hash)
         credential = f"{self.access_key}/{self.scope(stamp[:8])}"
         out["authorization"] = (
