@@ -146,7 +146,7 @@ pub fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, S3Error> {
         let (byte, encoded_bytes) = match raw[offset] {
             b'%' => match escape_at(raw, offset) {
                 Some(byte) => (byte, 3),
-                None => return Err(Code::InvalidURI.with("The URI has a broken % escape.")),
+                None => return Err(Code::InvalidURI.into()),
             },
             b'+' if plus == Plus::Space => (b' ', 1),
             byte => (byte, 1),
@@ -163,7 +163,7 @@ pub fn decode_str(raw: &[u8], plus: Plus) -> Result<Cow<'_, str>, S3Error> {
         Cow::Borrowed(bytes) => std::str::from_utf8(bytes).ok().map(Cow::Borrowed),
         Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
     };
-    text.ok_or_else(|| Code::InvalidURI.with("The URI is not UTF-8 after decoding."))
+    text.ok_or_else(|| Code::InvalidURI.into())
 }
 
 /// A query string, parsed in place. Names and values are decoded on access. If a name is repeated,

@@ -243,11 +243,10 @@ impl Backend {
                 )))
             }
             // The reply must not reveal which access key ids exist. An error about the clock, which
-            // has a `ServerTime`, is passed on, and so is one that names a missing header.
+            // has a `ServerTime`, is passed on.
             Err(error)
                 if error.code().fault() == Fault::Identity
-                    && error.field_value("ServerTime").is_none()
-                    && error.field_value("MissingHeaderName").is_none() =>
+                    && error.field_value("ServerTime").is_none() =>
             {
                 Err(ApiError::unauthenticated(
                     "the access key id or the secret is wrong, or the key has expired",

@@ -103,7 +103,7 @@ pub(crate) enum ValueOrder {
 /// is omitted. `signed_headers` must be in lower case.
 ///
 /// # Errors
-/// AccessDenied if a signed header is missing, unless it has an [implied value](implied_value).
+/// SignatureDoesNotMatch if a signed condition, such as `If-Match`, is missing.
 pub(crate) fn request(
     head: &RequestHead,
     signed_headers: &[u8],
@@ -127,7 +127,7 @@ pub(crate) fn request(
         let mut values = head.sent_values(name);
         match values.next() {
             Some(first) => collapse_spaces(first, out),
-            None => out.extend_from_slice(implied_value(head, name)?),
+            None => out.extend_from_slice(value_of_missing(head, name)?),
         }
         for value in values {
             out.push(b',');
@@ -142,30 +142,51 @@ pub(crate) fn request(
     Ok(())
 }
 
-/// Returns the value of a signed header that did not arrive, or the refusal that names the header.
-///
-/// Caddy and Traefik drop `Content-Length: 0`, and nginx answers `Expect` itself. Like MinIO, we put these two back,
-/// because the request means the same without them. A chunked body can have any length, so it never passes for an
-/// empty one. A missing header does not count as empty: an empty `If-Match` still forbids a write.
-#[cold]
-fn implied_value(head: &RequestHead, name: &[u8]) -> Result<&'static [u8], S3Error> {
-    match name {
-        b"content-length" if !head.is_chunked() => Ok(b"0"),
-        b"expect" => Ok(b"100-continue"),
-        _ => Err(missing_header(name)),
-    }
+/// Returns the first signed header that did not arrive, and that has no [implied value](implied_value).
+pub(crate) fn first_missing<'a>(head: &RequestHead, signed_headers: &'a [u8]) -> Option<&'a [u8]> {
+    signed_headers
+        .split(|byte| *byte == b';')
+        .find(|name| head.sent_values(name).next().is_none() && implied_value(head, name).is_none())
 }
 
-fn missing_header(name: &[u8]) -> S3Error {
+/// The error for a signature that cannot be verified, because the header `name` did not arrive.
+///
+/// The code is that of a wrong secret, and the throttle counts it as one. Otherwise whoever signs a missing header as
+/// empty could guess secrets without a limit.
+pub(crate) fn missing_header(name: &[u8]) -> S3Error {
     // The caller is not authenticated, and its text goes into the access log.
     let shown = name.get(..SHOWN_NAME_BYTES_MAX).unwrap_or(name);
     let shown = shown.escape_ascii().to_string();
-    Code::AccessDenied
+    Code::SignatureDoesNotMatch
         .with(format!(
             "The request is signed with the header '{shown}', which did not arrive. Send the header, and check \
              that no proxy removes it."
         ))
         .field("MissingHeaderName", shown)
+}
+
+/// Returns what stands in the canonical request for a signed header that did not arrive.
+///
+/// curl and nginx drop empty headers, so a missing header counts as empty, as at AWS. A condition does not, because an
+/// empty `If-Match` still forbids a write.
+#[cold]
+fn value_of_missing(head: &RequestHead, name: &[u8]) -> Result<&'static [u8], S3Error> {
+    let unprefixed = name.strip_prefix(b"x-amz-copy-source-").unwrap_or(name);
+    if unprefixed.starts_with(b"if-") {
+        return Err(missing_header(name));
+    }
+    Ok(implied_value(head, name).unwrap_or_default())
+}
+
+/// Caddy and Traefik drop `Content-Length: 0`, and nginx answers `Expect` itself. Like MinIO, we put these two back,
+/// because the request means the same without them. A chunked body can have any length, so it never passes for an
+/// empty one.
+fn implied_value(head: &RequestHead, name: &[u8]) -> Option<&'static [u8]> {
+    match name {
+        b"content-length" if !head.is_chunked() => Some(b"0"),
+        b"expect" => Some(b"100-continue"),
+        _ => None,
+    }
 }
 
 /// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and

@@ -3,8 +3,9 @@
 //! The caller is not authenticated, and chooses which headers are signed. It must not read back what others have added to its
 //! request, such as a browser's cookie or a proxy's credential. So only the values of known headers are shown, and no secret.
 
-use super::{ALGORITHM, Claim};
+use super::{ALGORITHM, Claim, canonical};
 use crate::error::{Code, S3Error};
+use crate::http::head::RequestHead;
 
 /// The most bytes of a canonical request that are shown.
 const SHOWN_BYTES_MAX: usize = 4096;
@@ -26,10 +27,16 @@ const SHOWN_HEADERS: [&str; 13] = [
     "user-agent",
 ];
 
-/// Returns SignatureDoesNotMatch for a claim whose canonical request has this SHA-256.
+/// Returns SignatureDoesNotMatch for a claim whose canonical request has this SHA-256. If a signed header is missing,
+/// the message names it.
 ///
 /// AWS also returns the signature. That may be valid for the request as it was before a proxy changed it, so it is left out.
-pub(super) fn error(claim: &Claim<'_>, canonical_request: &[u8], hash: &[u8; 32]) -> S3Error {
+pub(super) fn error(
+    head: &RequestHead,
+    claim: &Claim<'_>,
+    canonical_request: &[u8],
+    hash: &[u8; 32],
+) -> S3Error {
     let scope = &claim.scope;
     let string_to_sign = format!(
         "{ALGORITHM}\n{}\n{}/{}/{}/aws4_request\n{}",
@@ -39,7 +46,12 @@ pub(super) fn error(claim: &Claim<'_>, canonical_request: &[u8], hash: &[u8; 32]
         claim.service,
         hex::encode(hash)
     );
-    Code::SignatureDoesNotMatch
+
+    let error = match canonical::first_missing(head, &claim.signed_headers) {
+        Some(name) => canonical::missing_header(name),
+        None => Code::SignatureDoesNotMatch.into(),
+    };
+    error
         .field("AWSAccessKeyId", scope.access_key)
         .field("StringToSign", string_to_sign)
         .field(

@@ -385,7 +385,6 @@ impl Verifier {
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
         canonical::check_signed_headers(head, &claim.signed_headers, claim.presigned)?;
-        // A missing header is refused before the key is looked up, so the refusal says nothing about the key.
         self.write_canonical_request(head, claim, ValueOrder::Sorted)?;
 
         let Signer { secret, principal } =
@@ -398,10 +397,10 @@ impl Verifier {
             _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
 
-        let mut checked = self.check_signature(claim, &key);
+        let mut checked = self.check_signature(head, claim, &key);
         if checked.is_err() && head.query().has("events") {
             self.write_canonical_request(head, claim, ValueOrder::AsSent)?;
-            checked = self.check_signature(claim, &key);
+            checked = self.check_signature(head, claim, &key);
         }
         checked?;
         let signature = Some(Signature {
@@ -435,7 +434,12 @@ impl Verifier {
     }
 
     /// Checks the signature of the canonical request that is in the scratch space.
-    fn check_signature(&mut self, claim: &Claim<'_>, key: &SigningKey) -> Result<(), S3Error> {
+    fn check_signature(
+        &mut self,
+        head: &RequestHead,
+        claim: &Claim<'_>,
+        key: &SigningKey,
+    ) -> Result<(), S3Error> {
         let scope = &claim.scope;
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
         let canonical_bytes = self.scratch.len();
@@ -454,7 +458,7 @@ impl Verifier {
         let mut mac = key.mac();
         keys::update(&mut mac, &[string_to_sign]);
         if !keys::matches(mac, &claim.signature) {
-            return Err(mismatch::error(claim, canonical_request, &hash));
+            return Err(mismatch::error(head, claim, canonical_request, &hash));
         }
         Ok(())
     }

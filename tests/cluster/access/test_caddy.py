@@ -60,4 +60,4 @@ def test_a_signed_empty_length_passes_and_a_removed_header_is_named(through_cadd
     assert [reply.status for reply in replies] == [200, 200, 200, 204], replies
 
     refused = through_caddy.request("GET", path, headers={"x-trace": "1"})
-    assert refused.code == "AccessDenied" and "'x-trace'" in refused.message, refused
+    assert refused.code == "SignatureDoesNotMatch" and "'x-trace'" in refused.message, refused

@@ -1,8 +1,7 @@
-"""A signed header that does not arrive: two have an implied value, and any other is refused by name."""
+"""A signed header that does not arrive: two have an implied value, and a refusal names any other."""
 
 import pytest
 
-from support.clients.sigv4 import Signer
 from support.clients.wire import head_bytes
 
 CHUNKED = {"transfer-encoding": "chunked"}
@@ -13,11 +12,11 @@ CHUNKS = b"4\r\nevil\r\n0\r\n\r\n"
 def send(request, raw):
     """A function that signs a request with the headers `signed`, and sends it with `sent` in their place."""
 
-    def send(method, path, signed, sent=None, body=b"", signer=raw.signer):
+    def send(method, path, signed, sent=None, body=b""):
         if request.param == "presigned":
-            path, headers = signer.presign(method, raw.host, path, headers=signed), {"host": raw.host}
+            path, headers = raw.signer.presign(method, raw.host, path, headers=signed), {"host": raw.host}
         else:
-            headers = signer.headers(method, raw.host, path, headers=signed, signs_all=True)
+            headers = raw.signer.headers(method, raw.host, path, headers=signed, signs_all=True)
         headers = {name: value for name, value in headers.items() if name not in signed} | (sent or {})
         return raw.exchange(head_bytes(method, path, headers) + body, method)
 
@@ -25,7 +24,7 @@ def send(request, raw):
 
 
 def assert_missing(reply, name):
-    assert (reply.status, reply.code) == (403, "AccessDenied"), reply
+    assert (reply.status, reply.code) == (403, "SignatureDoesNotMatch"), reply
     assert f"'{name}'" in reply.message and "secret" not in reply.message, reply
     assert f"<MissingHeaderName>{name}</MissingHeaderName>".encode() in reply.body
 
@@ -56,18 +55,20 @@ def test_a_signed_length_lets_nobody_attach_replace_or_remove_a_body(s3, send, b
         ("x-trace", "1"),
         ("if-none-match", "*"),
         ("if-match", ""),
-        ("x-amz-meta-a", ""),
+        ("x-amz-copy-source-if-match", ""),
         ("transfer-encoding", "chunked"),
     ],
 )
 def test_any_other_missing_header_is_refused_by_name(s3, send, bucket, name, value):
-    """Regression: a missing header counted as empty, so anyone could remove an empty If-Match."""
+    """Regression: a missing condition counted as empty, so anyone could remove an empty If-Match."""
     assert_missing(send("PUT", f"/{bucket}/k", {name: value}, {"content-length": "4"}, b"data"), name)
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
 
 
-def test_the_refusal_does_not_tell_whether_the_key_exists(send, bucket):
-    assert_missing(send("GET", f"/{bucket}", {"x-trace": "1"}, signer=Signer("nobody", "wrong")), "x-trace")
+@pytest.mark.parametrize("name", ["content-type", "x-amz-meta-a"])
+def test_an_empty_header_may_be_dropped(send, bucket, name):
+    """curl and nginx drop empty headers."""
+    assert send("PUT", f"/{bucket}/k", {name: ""}, {"content-length": "4"}, b"data").status == 200
 
 
 def test_a_long_name_is_shortened(send, bucket):
