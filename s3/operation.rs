@@ -4,9 +4,9 @@
 //! `op`, metrics, authorisation and the refusal of headers all use this table, so a new operation
 //! is a row here and a handler in `op/`. A row names its handler by the path from `op`.
 //!
-//! All of AWS's operations are listed, and MinIO's two for listening. `not_implemented::not_implemented` handles the operations
-//! that Hamster lacks, so a request for a subresource is never mistaken for a request for the
-//! bucket or object itself.
+//! All of AWS's operations are listed, with the three of S3 Control for tags, and MinIO's two for
+//! listening. `not_implemented::not_implemented` handles the operations that Hamster lacks, so a
+//! request for a subresource is never mistaken for a request for the bucket or object itself.
 //!
 //! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for
 //! Amazon S3".
@@ -24,6 +24,8 @@ pub enum Target {
     Bucket,
     /// A key in a bucket.
     Object,
+    /// A bucket, by its ARN in the path of S3 Control's tags.
+    Control,
     /// Any of these.
     Any,
 }
@@ -233,6 +235,10 @@ macro_rules! operations {
             CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags, WebsiteRedirect] object::copy::object;
             PutObject Object Put [] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags, WebsiteRedirect] object::put::put;
             DeleteObject Object Delete [] "s3:DeleteObject" Delete [] object::delete::one;
+
+            ListTagsForResource Control Get [] "s3:ListTagsForResource" Other [] bucket::control::list_tags;
+            TagResource Control Post [] "s3:TagResource" Other [] bucket::control::tag;
+            UntagResource Control Delete [] "s3:UntagResource" Other [] bucket::control::untag;
         }
     };
 }

@@ -151,6 +151,7 @@ fn admission_of_setting(setting: &Setting) -> Admission {
         Setting::Plain(StoredSetting {
             setting: Some(plain),
         }) => plain.is_empty(),
+        Setting::TagEdit(edit) => edit.added.is_empty(),
         Setting::DeleteFence(_) | Setting::Grants(0) => true,
         _ => false,
     };

@@ -63,6 +63,8 @@ pub const QUOTA_GENERATION: u32 = 10;
 pub const STRETCHED_ROOT_GENERATION: u32 = 10;
 /// The generation from which a cluster that encrypts at rest also encrypts the mirrors of the metadata on its drives.
 pub const ENCRYPTED_MIRRORS_GENERATION: u32 = 10;
+/// The generation from which a command can add and remove single tags of a bucket.
+pub const TAG_EDIT_GENERATION: u32 = 10;
 /// The generation from which checkpoints, backups and the snapshots for other members are compressed.
 pub const COMPRESSED_SNAPSHOT_GENERATION: u32 = 10;
 /// The generation from which the metadata has an audit log.

@@ -71,6 +71,8 @@ pub enum Outcome {
     Conflict,
     /// Refused: the record has changed since the proposer read it.
     RecordChanged,
+    /// Refused: the bucket would have more than [`BUCKET_TAGS_MAX`](super::record::BUCKET_TAGS_MAX) tags.
+    TooManyTags,
     /// Refused: a write has cleared the bucket's delete fence since the bucket was found empty.
     FenceCleared,
     /// Refused: the new version cannot have the id that its client already knows.
@@ -172,6 +174,7 @@ impl fmt::Display for Outcome {
             Outcome::PreconditionFailed => "a precondition does not hold",
             Outcome::Conflict => "another request has changed the object",
             Outcome::RecordChanged => "the record was changed concurrently",
+            Outcome::TooManyTags => "the bucket would have too many tags",
             Outcome::FenceCleared => "the bucket received a write while it was being deleted",
             Outcome::VersionIdUnusable => "the version cannot have the announced id",
             Outcome::VersionReplaced => "the version was replaced concurrently",

@@ -323,6 +323,26 @@ impl ActionSet {
         ActionSet(members.fold(0, |all, action| all | (1 << action.0)))
     }
 
+    /// Adds the actions of S3 Control that do what an action of this set does. A policy that withholds the bucket's tags
+    /// from someone may be older than those actions, and must hold for them too.
+    pub(super) fn with_control_equivalents(self) -> ActionSet {
+        const GET_TAGS: Action = Action::of("s3:GetBucketTagging");
+        const PUT_TAGS: Action = Action::of("s3:PutBucketTagging");
+        const PAIRS: [(Action, Action); 3] = [
+            (GET_TAGS, Action::of("s3:ListTagsForResource")),
+            (PUT_TAGS, Action::TAG_RESOURCE),
+            (PUT_TAGS, Action::of("s3:UntagResource")),
+        ];
+
+        let mut all = self;
+        for (action, equivalent) in PAIRS {
+            if self.contains(action) {
+                all.0 |= 1 << equivalent.0;
+            }
+        }
+        all
+    }
+
     pub(super) fn is_empty(self) -> bool {
         self.0 == 0
     }

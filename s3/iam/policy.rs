@@ -537,6 +537,12 @@ fn parse_actions(
             named_replication = named_replication | matching;
         }
     }
+
+    // The `Action` of a Deny and the `NotAction` of an Allow both name what is withheld.
+    if allows == is_negated {
+        named_actions = named_actions.with_control_equivalents();
+    }
+
     let mut actions = if is_negated {
         !named_actions
     } else {

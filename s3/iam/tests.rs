@@ -578,7 +578,7 @@ fn every_operation_is_authorised_on_the_kind_of_resource_that_its_action_needs()
         let expected = match (row.operation, row.target) {
             (Operation::RenameObject, _) => ResourceKind::Bucket,
             (Operation::DeleteObjects, _) | (_, Target::Object) => ResourceKind::Object,
-            (_, Target::Bucket) => ResourceKind::Bucket,
+            (_, Target::Bucket | Target::Control) => ResourceKind::Bucket,
             (_, Target::Service | Target::Any) => ResourceKind::Service,
         };
         assert_eq!(ResourceKind::of(action), expected, "{}", row.name);

@@ -6,7 +6,7 @@ use raft::state::command::{HistoryRefusal, Outcome, ReplicaRefusal, TargetRefusa
 
 use crate::error::{Code, S3Error, S3Result, retry};
 use crate::operation::Operation;
-use crate::request::object_lock;
+use crate::request::{object_lock, tags};
 
 /// Returns the outcome of a successful command, or the S3 error for a rejected command.
 pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
@@ -20,6 +20,7 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::BucketAlreadyExists { same_owner: true } => Code::BucketAlreadyOwnedByYou.into(),
         Outcome::BucketAlreadyExists { same_owner: false } => Code::BucketAlreadyExists.into(),
         Outcome::BucketLimitReached { .. } => Code::TooManyBuckets.into(),
+        Outcome::TooManyTags => tags::too_many(tags::BUCKET_TAGS_MAX),
         Outcome::BucketNotEmpty => Code::BucketNotEmpty.into(),
         Outcome::LockNeedsVersioning => Code::InvalidBucketState.with(
             "Object Lock needs versioning to be enabled. Versioning cannot be suspended on a \

@@ -141,6 +141,7 @@ impl Exchange<'_, '_> {
             | Setting::Plain(_)
             | Setting::PublicAccessBlock(_)
             | Setting::LegacyTags(_)
+            | Setting::TagEdit(_)
             | Setting::Versioning(_) => Ok(()),
         }
     }

@@ -7,14 +7,16 @@ use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::uri::{self, Plus};
 
+pub use raft::state::record::BUCKET_TAGS_MAX;
+
 /// The maximum number of tags on an object.
 pub const OBJECT_TAGS_MAX: usize = 10;
-/// The maximum number of tags on a bucket.
-pub const BUCKET_TAGS_MAX: usize = 50;
 const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
+const INVALID_KEY: &str = "The TagKey you have provided is invalid";
 
-fn too_many(max: usize) -> S3Error {
+/// The error for more than `max` tags.
+pub(crate) fn too_many(max: usize) -> S3Error {
     let subject = if max == OBJECT_TAGS_MAX {
         "Object tags"
     } else {
@@ -30,11 +32,8 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     }
     tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     for (index, Tag { key, value }) in tags.all.iter().enumerate() {
-        let why = if key.is_empty()
-            || key.chars().count() > KEY_CHARS_MAX
-            || !has_valid_characters(key)
-        {
-            "The TagKey you have provided is invalid"
+        let why = if !is_valid_key(key) {
+            INVALID_KEY
         } else if value.chars().count() > VALUE_CHARS_MAX || !has_valid_characters(value) {
             return Err(Code::InvalidTag
                 .with("The TagValue you have provided is invalid")
@@ -52,6 +51,18 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
         return Err(Code::InvalidTag.with(why).field("TagKey", key));
     }
     Ok(tags)
+}
+
+/// Validates the keys of the tags that a request removes from a bucket.
+pub fn check_bucket_keys(keys: &[String]) -> Result<(), S3Error> {
+    if keys.len() > BUCKET_TAGS_MAX {
+        return Err(too_many(BUCKET_TAGS_MAX));
+    }
+
+    match keys.iter().find(|key| !is_valid_key(key)) {
+        Some(key) => Err(Code::InvalidTag.with(INVALID_KEY).field("TagKey", key)),
+        None => Ok(()),
+    }
 }
 
 /// Parses the tags of a new object from `x-amz-tagging`, which is encoded like a query string.
@@ -96,6 +107,10 @@ pub fn for_copy(head: &RequestHead) -> Result<Option<Option<Tags>>, S3Error> {
             .field("ArgumentName", "x-amz-tagging-directive")
             .field("ArgumentValue", String::from_utf8_lossy(value))),
     }
+}
+
+fn is_valid_key(key: &str) -> bool {
+    !key.is_empty() && key.chars().count() <= KEY_CHARS_MAX && has_valid_characters(key)
 }
 
 fn has_valid_characters(text: &str) -> bool {

@@ -3,12 +3,21 @@
 //! A request for a subresource, such as `?acl`, is never mistaken for a request for the bucket or
 //! object itself. If the subresource does not support the HTTP method, the request is refused.
 //! Parameters that select nothing are ignored, as at AWS.
+//!
+//! S3 Control shares the port. Its paths begin like those of a bucket `v20180820`, so only
+//! [`ACCOUNT_HEADER`] tells its requests apart, and such a bucket stays usable.
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};
 use crate::http::uri::{self, Plus, Query};
+use crate::iam::policy::S3_ARN;
 use crate::name::{BucketName, ObjectKey};
 use crate::operation::{self, Operation, ROWS, Row, Target, rows_for};
+
+/// The header that every request of S3 Control has, and no request of S3.
+pub const ACCOUNT_HEADER: &str = "x-amz-account-id";
+/// The start of every path of S3 Control.
+const CONTROL_PATH: &[u8] = b"/v20180820/";
 
 /// The operation and the resource of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +36,10 @@ impl Route {
     /// Routes a request. `domains` are the domains under which a host `bucket.domain` names a
     /// bucket.
     pub fn of(head: &RequestHead, domains: &[String]) -> Result<Route, S3Error> {
+        if is_control(head) {
+            return Route::of_control(head);
+        }
+
         let host_bucket = bucket_of_host(head.host(), domains);
         let path = match head.path() {
             b"*" => b"/",
@@ -62,6 +75,34 @@ impl Route {
             virtual_host: host_bucket.is_some(),
         })
     }
+
+    /// Routes a request of S3 Control. Its host begins with the account id, and never names a bucket.
+    #[cold]
+    fn of_control(head: &RequestHead) -> Result<Route, S3Error> {
+        let path = uri::decode_str(&head.path()[CONTROL_PATH.len()..], Plus::Literal)?;
+        let resource = path.strip_prefix("tags/");
+        let Some(bucket) = resource.and_then(|arn| arn.strip_prefix(S3_ARN)) else {
+            return Err(Code::NotImplemented.with(format!(
+                "Of S3 Control, Hamster implements only ListTagsForResource, TagResource and \
+                 UntagResource, for the ARN of a bucket: {S3_ARN}NAME."
+            )));
+        };
+
+        let operation = select(Target::Control, head.method(), head)
+            .map_err(|error| with_allow(error, Target::Control, head))?;
+        Ok(Route {
+            bucket: Some(BucketName::parse(bucket)?),
+            key: None,
+            operation,
+            virtual_host: false,
+        })
+    }
+}
+
+/// Whether a request is meant for S3 Control.
+#[inline]
+pub fn is_control(head: &RequestHead) -> bool {
+    head.path().starts_with(CONTROL_PATH) && head.header(ACCOUNT_HEADER).is_some()
 }
 
 /// The bucket that a host names: the part before `.domain`, ignoring the port. If several domains
@@ -205,7 +246,7 @@ fn with_allow(error: S3Error, target: Target, head: &RequestHead) -> S3Error {
 
     let resource_type = match target {
         Target::Service | Target::Any => "SERVICE",
-        Target::Bucket => "BUCKET",
+        Target::Bucket | Target::Control => "BUCKET",
         Target::Object => "OBJECT",
     };
     error

@@ -190,3 +190,41 @@ fn hosts_name_buckets_below_the_domains() {
     assert_eq!(at("xs3.example", "/"), (None, None, Operation::ListBuckets));
     assert_eq!(at("[::1]:9000", "/"), (None, None, Operation::ListBuckets));
 }
+
+#[test]
+fn only_the_account_header_makes_a_request_one_of_s3_control() {
+    const TAGS: &str = "/v20180820/tags/arn%3Aaws%3As3%3A%3A%3Aphotos";
+    let control =
+        |method, target, host| route_with(method, target, host, "x-amz-account-id: 1\r\n");
+
+    for host in ["localhost", "426783700000.s3.example"] {
+        for (method, operation) in [
+            ("GET", Operation::ListTagsForResource),
+            ("POST", Operation::TagResource),
+            ("DELETE", Operation::UntagResource),
+        ] {
+            let route = control(method, TAGS, host).unwrap();
+            assert_eq!(route.operation, operation);
+            assert_eq!(route.bucket.unwrap().as_str(), "photos");
+            assert_eq!(route.key, None);
+        }
+    }
+    assert_eq!(
+        operation(&format!("DELETE {TAGS}")),
+        Operation::DeleteObject
+    );
+
+    for (target, code) in [
+        (TAGS, Code::MethodNotAllowed),
+        (
+            "/v20180820/configuration/publicAccessBlock",
+            Code::NotImplemented,
+        ),
+        (
+            "/v20180820/tags/arn:aws:s3:us-east-1:1:accesspoint/a",
+            Code::NotImplemented,
+        ),
+    ] {
+        assert_eq!(control("PUT", target, "h").unwrap_err().code(), code);
+    }
+}

@@ -617,7 +617,13 @@ impl ReplySender<'_> {
             };
         }
         let resource = String::from_utf8_lossy(self.head.path());
-        Reply::error(&error, &resource, self.request_id)
+        let mut reply = Reply::error(&error, &resource, self.request_id);
+        if crate::route::is_control(self.head) {
+            let mut body = Vec::new();
+            xml::control::write_error(&error, request_id, &mut body);
+            reply.body = ReplyBody::Bytes(body);
+        }
+        reply
     }
 
     /// Sends the reply of a handler, or the error if the handler, or reading the first byte of its

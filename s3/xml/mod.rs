@@ -16,6 +16,7 @@ use crate::iam::Owner;
 use crate::request::checksum;
 
 pub mod acl;
+pub mod control;
 pub mod cors;
 pub mod error;
 pub mod lifecycle;

@@ -164,6 +164,7 @@ impl Details for ChangeBucket {
                 let buckets = buckets.map(|rule| format!("{}/{}", rule.target, rule.bucket));
                 rules_with_destinations(&rules.collect::<Vec<_>>(), buckets.collect())
             }
+            Setting::TagEdit(edit) => json!(edit),
             Setting::LegacyTags(tags) => list("tags", &tags.all),
             Setting::LegacyCors(cors) => list("rules", &cors.rules),
             Setting::LegacyEncryption(is_configured) => json!({ "is_configured": is_configured }),

@@ -35,7 +35,7 @@ pub use super::catalog::minio::{MinioAccount, MinioPolicies};
 pub use super::catalog::multipart::record::{PartRecord, PolicyHeaders, UploadRecord};
 pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
-pub use super::catalog::object::tag::{Tag, Tags};
+pub use super::catalog::object::tag::{BUCKET_TAGS_MAX, Tag, TagEdit, Tags};
 pub use super::catalog::storage_class::StorageClass;
 pub use super::catalog::usage::prefix::{PrefixRecord, QuotaPrefix};
 pub use super::catalog::usage::{FREE_METADATA_BYTES, Quota, Usage, UsageRecord};

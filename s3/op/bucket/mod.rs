@@ -1,6 +1,7 @@
 //! The operations on a bucket: CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation here,
 //! and one module for each sub-resource.
 
+pub(super) mod control;
 pub(crate) mod cors;
 pub(super) mod encryption;
 pub(super) mod lifecycle;

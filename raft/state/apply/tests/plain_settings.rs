@@ -4,7 +4,7 @@ use prost::Message;
 
 use super::*;
 use crate::state::read;
-use crate::state::record::{Cors, CorsRule, PlainSetting, StoredSetting, Tag, Tags};
+use crate::state::record::{Cors, CorsRule, PlainSetting, StoredSetting, Tag, TagEdit, Tags};
 
 fn tags(value: &str) -> Tags {
     let tag = Tag {
@@ -122,4 +122,36 @@ fn the_stored_form_is_frozen() {
 fn a_setting_of_a_later_version_is_not_known() {
     let bytes = hex::decode("0a01627203f80701").unwrap();
     assert!(!ChangeBucket::decode(&bytes[..]).unwrap().is_known());
+}
+
+#[test]
+fn an_edit_keeps_the_other_tags_unless_there_would_be_too_many() {
+    let mut world = upgraded_cluster();
+    let mut edit = |added: std::ops::Range<usize>, removed: &[&str]| {
+        let tag = |number: usize| Tag {
+            key: format!("{number:02}"),
+            value: "new".into(),
+        };
+        let edit = TagEdit {
+            added: added.map(tag).collect(),
+            removed: removed.iter().map(|key| (*key).to_owned()).collect(),
+        };
+        let outcome = world.run(CommandKind::ChangeBucket(ChangeBucket {
+            name: "b".into(),
+            setting: Some(Setting::TagEdit(edit)),
+        }));
+
+        let bucket = read::bucket(&world.kv.snapshot(), "b").unwrap().unwrap();
+        let tags = bucket.tags().unwrap().all.iter();
+        (
+            outcome,
+            tags.map(|tag| tag.key.as_str()).collect::<String>(),
+        )
+    };
+
+    assert_eq!(edit(1..2, &[]), (Outcome::Done, "01k".into()));
+    assert_eq!(edit(0..2, &[]), (Outcome::Done, "0001k".into()));
+    assert_eq!(edit(0..50, &[]), (Outcome::TooManyTags, "0001k".into()));
+    assert_eq!(edit(0..0, &["01", "x"]), (Outcome::Done, "00k".into()));
+    assert_eq!(edit(0..49, &[]).0, Outcome::Done);
 }

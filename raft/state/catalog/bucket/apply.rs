@@ -16,8 +16,8 @@ use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketLock, BucketRecord, HistoryRecord, PartRecord, PlainSetting, Record, StoredSetting,
-    Usage, Versioning,
+    BUCKET_TAGS_MAX, BucketLock, BucketRecord, HistoryRecord, PartRecord, PlainSetting, Record,
+    StoredSetting, Usage, Versioning,
 };
 use crate::{Error, Result};
 
@@ -134,6 +134,13 @@ impl<R: Reader> Transaction<'_, R> {
             Setting::Plain(stored) => {
                 bucket.set_plain(stored.setting.ok_or_else(Error::later_version)?)
             }
+            Setting::TagEdit(edit) => {
+                let tags = edit.applied_to(old.tags());
+                if tags.all.len() > BUCKET_TAGS_MAX {
+                    return Ok(Outcome::TooManyTags);
+                }
+                bucket.set_plain(PlainSetting::Tags(tags))
+            }
             // A node may propose a legacy command just before the upgrade is complete.
             Setting::LegacyTags(tags) if has_plain_settings => {
                 bucket.set_plain(PlainSetting::Tags(tags))
@@ -195,6 +202,9 @@ impl<R: Reader> Transaction<'_, R> {
             Setting::Plain(StoredSetting {
                 setting: Some(plain),
             }) => new.set_plain(plain),
+            Setting::TagEdit(edit) => {
+                new.set_plain(PlainSetting::Tags(edit.applied_to(old.tags())))
+            }
             Setting::Lifecycle(lifecycle) if !lifecycle.rules.is_empty() => {
                 new.lifecycle = Some(lifecycle)
             }

@@ -1,10 +1,12 @@
 //! The commands that create, configure and delete buckets.
 
 use crate::state::command::AbortUpload;
-use crate::state::generation::{DEFAULT_HISTORY_GENERATION, OLDEST_GENERATION};
+use crate::state::generation::{
+    DEFAULT_HISTORY_GENERATION, OLDEST_GENERATION, TAG_EDIT_GENERATION,
+};
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
-    PublicAccessBlock, Replication, SettingKind, StoredSetting, Tags, Versioning,
+    PublicAccessBlock, Replication, SettingKind, StoredSetting, TagEdit, Tags, Versioning,
 };
 
 /// Creates a bucket.
@@ -75,7 +77,7 @@ pub struct ChangeBucket {
     /// The new value of the setting.
     #[prost(
         oneof = "Setting",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
     )]
     pub setting: Option<Setting>,
 }
@@ -151,6 +153,10 @@ pub enum Setting {
     /// The bucket's replication rules; none to delete the configuration. Rules require versioning.
     #[prost(message, tag = "16")]
     Replication(Replication),
+    /// Some of the bucket's tags. Apply merges them with the others, so that concurrent edits all take effect. Since
+    /// generation 10.
+    #[prost(message, tag = "17")]
+    TagEdit(TagEdit),
 }
 
 impl Setting {
@@ -160,7 +166,7 @@ impl Setting {
             Setting::DeleteFence(_) => return None,
             Setting::Versioning(_) => SettingKind::Versioning,
             Setting::ObjectLock(_) => SettingKind::ObjectLock,
-            Setting::LegacyTags(_) => SettingKind::Tags,
+            Setting::LegacyTags(_) | Setting::TagEdit(_) => SettingKind::Tags,
             Setting::LegacyEncryption(_) => SettingKind::Encryption,
             Setting::Policy(_) => SettingKind::Policy,
             Setting::LegacyCors(_) => SettingKind::Cors,
@@ -193,6 +199,7 @@ impl Setting {
             | Setting::NoPublicAccessBlock(_)
             | Setting::Ownership(_)
             | Setting::Grants(_) => OLDEST_GENERATION,
+            Setting::TagEdit(_) => TAG_EDIT_GENERATION,
             Setting::Lifecycle(lifecycle) => lifecycle.generation(),
             Setting::Notifications(notifications) => notifications.generation(),
             Setting::Plain(stored) => stored
