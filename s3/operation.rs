@@ -120,15 +120,15 @@ macro_rules! operations {
             PreflightRequest Any Options [] "in the handler" Other [] bucket::cors::preflight;
 
             GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] bucket::unconfigured::accelerate;
-            PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] not_implemented::not_implemented;
+            PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] bucket::unconfigured::put_accelerate;
             GetBucketAcl Bucket Get ["acl"] "s3:GetBucketAcl" Other [] acl::get;
             PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [Acl] acl::put;
             GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::by_id;
             ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] bucket::unconfigured::list_analytics;
             PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
-            DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] not_implemented::not_implemented;
-            PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] not_implemented::not_implemented;
+            DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] bucket::unconfigured::by_id;
+            GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] bucket::unconfigured::abac;
+            PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] bucket::unconfigured::put_abac;
             GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] bucket::cors::get;
             PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] bucket::cors::put;
             DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] bucket::cors::delete;
@@ -140,16 +140,16 @@ macro_rules! operations {
             GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::by_id;
             ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] bucket::unconfigured::list_tiering;
             PutBucketIntelligentTieringConfiguration Bucket Put ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
-            DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] bucket::unconfigured::by_id;
             GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::by_id;
             ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] bucket::unconfigured::list_inventory;
             PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
-            DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] bucket::unconfigured::by_id;
             GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] bucket::lifecycle::get;
             PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] bucket::lifecycle::put;
             DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] bucket::lifecycle::delete;
             GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] bucket::unconfigured::logging;
-            PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] not_implemented::not_implemented;
+            PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] bucket::unconfigured::put_logging;
             GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketMetadataConfiguration Bucket Delete ["metadataConfiguration"] "s3:DeleteBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
@@ -162,7 +162,7 @@ macro_rules! operations {
             GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::by_id;
             ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::list_metrics;
             PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
-            DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] bucket::unconfigured::by_id;
             GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] bucket::notification::get;
             PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] bucket::notification::put;
             GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] bucket::object_lock::get;
@@ -181,7 +181,7 @@ macro_rules! operations {
             PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] bucket::replication::put;
             DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] bucket::replication::delete;
             GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] bucket::unconfigured::request_payment;
-            PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] not_implemented::not_implemented;
+            PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] bucket::unconfigured::put_request_payment;
             CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
             GetBucketTagging Bucket Get ["tagging"] "s3:GetBucketTagging" Other [] bucket::tagging::get;
             PutBucketTagging Bucket Put ["tagging"] "s3:PutBucketTagging" Other [] bucket::tagging::put;

@@ -12,6 +12,7 @@ use engine::placement::{self, Partition};
 use raft::state::command::{
     ChangeBucket, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
 };
+use raft::state::generation::READ_BACK_GENERATION;
 use raft::state::record::{BucketRecord, ObjectLock, PlainSetting, VersionRecord};
 
 use super::{Access, HeadValues, headers, import, lookup, outcome};
@@ -205,6 +206,12 @@ impl<'r, 'w> Exchange<'r, 'w> {
             return Err(object_lock::not_enabled());
         }
         Ok(lock)
+    }
+
+    /// Whether all members can store the parts of a setting that have no effect. Until then such parts are dropped, so that
+    /// an upgrade in progress refuses nothing that was accepted before.
+    pub(crate) fn can_read_back(&self) -> bool {
+        self.service.metadata.generation() >= READ_BACK_GENERATION
     }
 
     /// Sets or deletes a plain setting of the request's bucket, and replies with `status`.

@@ -142,6 +142,7 @@ impl Exchange<'_, '_> {
             | Setting::PublicAccessBlock(_)
             | Setting::LegacyTags(_)
             | Setting::TagEdit(_)
+            | Setting::VersioningWithoutMfa(_)
             | Setting::Versioning(_) => Ok(()),
         }
     }

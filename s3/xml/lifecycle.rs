@@ -274,11 +274,15 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
         ));
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
-    let all = predicates
+
+    // The tags keep their order, because Terraform waits until it reads back exactly what it has sent.
+    rule.tags = predicates
         .all("Tag")
         .map(parse_tag)
         .collect::<S3Result<_>>()?;
-    rule.tags = tags::check(Tags { all }, OBJECT_TAGS_MAX)?.all;
+    let all = rule.tags.clone();
+    tags::check(Tags { all }, OBJECT_TAGS_MAX)?;
+
     rule.prefix = predicates.text_of("Prefix")?;
     rule.larger_than = predicates.value_of("ObjectSizeGreaterThan")?;
     rule.smaller_than = predicates.value_of("ObjectSizeLessThan")?;

@@ -4,7 +4,7 @@
 //! extension. The AWS SDKs cannot send it, so a rule's id may also end with [`DELETES_SUFFIX`].
 
 use raft::limits::CONSUMERS_PER_BUCKET_MAX;
-use raft::state::record::{Replication, ReplicationRule, is_valid_target_name};
+use raft::state::record::{Replication, ReplicationRule, RuleWording, is_valid_target_name};
 
 use super::parse::malformed;
 use super::tree::Element;
@@ -153,7 +153,35 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
         priority: rule.value_of("Priority")?,
         is_first_schema,
         consumer: 0,
+        wording: Some(parse_wording(rule)?),
     })
+}
+
+/// Notes the optional elements of a valid rule.
+fn parse_wording(rule: &Element) -> S3Result<RuleWording> {
+    let filter = rule.child("Filter")?.unwrap_or(rule);
+    let and = filter.child("And")?;
+    let destination = rule.required("Destination")?;
+
+    let mut wording = RuleWording {
+        has_prefix: and.unwrap_or(filter).child("Prefix")?.is_some(),
+        has_and: and.is_some(),
+        has_markers: rule.child("DeleteMarkerReplication")?.is_some(),
+        has_existing_objects: rule.child("ExistingObjectReplication")?.is_some(),
+        has_account: destination.child("Account")?.is_some(),
+        has_storage_class: destination.child("StorageClass")?.is_some(),
+        enables_metrics: None,
+        threshold_minutes: None,
+    };
+
+    if let Some(metrics) = destination.child("Metrics")? {
+        metrics.only(&["Status", "EventThreshold"])?;
+        wording.enables_metrics = Some(is_enabled(metrics)?);
+        if let Some(threshold) = metrics.child("EventThreshold")? {
+            wording.threshold_minutes = threshold.only(&["Minutes"])?.value_of("Minutes")?;
+        }
+    }
+    Ok(wording)
 }
 
 /// Returns a filter's prefix.
@@ -208,39 +236,93 @@ fn parse_destination(destination: &Element, default_target: &str) -> S3Result<(S
 
 /// Appends `ReplicationConfiguration`.
 pub fn write(replication: &Replication, out: &mut Vec<u8>) {
-    let status = |is_enabled| if is_enabled { "Enabled" } else { "Disabled" };
     let mut xml = Xml::document(out);
     xml.root("ReplicationConfiguration");
     xml.text("Role", &replication.role);
+
     for rule in &replication.rules {
-        xml.open("Rule");
-        xml.text("ID", &rule.id);
-        xml.optional_number("Priority", rule.priority);
-        if rule.is_first_schema {
-            xml.text("Prefix", &rule.prefix);
-        } else {
-            xml.open("Filter");
-            xml.text("Prefix", &rule.prefix);
-            xml.close("Filter");
-        }
-        xml.text("Status", status(rule.is_enabled));
-        xml.open("Destination");
-        xml.text("Bucket", &format!("{S3_ARN}{}", rule.bucket));
-        if rule.target != target_of(&replication.role) {
-            xml.text("Account", &rule.target);
-        }
-        xml.close("Destination");
-        if !(rule.is_first_schema && rule.copies_markers) {
-            xml.open("DeleteMarkerReplication");
-            xml.text("Status", status(rule.copies_markers));
-            xml.close("DeleteMarkerReplication");
-        }
-        if rule.deletes_versions {
-            xml.open("DeleteReplication");
-            xml.text("Status", status(true));
-            xml.close("DeleteReplication");
-        }
-        xml.close("Rule");
+        let wording = rule.wording.unwrap_or_else(|| RuleWording {
+            has_prefix: true,
+            has_markers: !(rule.is_first_schema && rule.copies_markers),
+            has_account: rule.target != target_of(&replication.role),
+            ..RuleWording::default()
+        });
+        write_rule(rule, wording, &mut xml);
     }
     xml.close("ReplicationConfiguration");
+}
+
+fn write_rule(rule: &ReplicationRule, wording: RuleWording, xml: &mut Xml<'_>) {
+    xml.open("Rule");
+    xml.text("ID", &rule.id);
+    xml.optional_number("Priority", rule.priority);
+    write_filter(rule, wording, xml);
+    xml.text("Status", status(rule.is_enabled));
+    write_destination(rule, wording, xml);
+
+    for (name, is_written, is_on) in [
+        (
+            "DeleteMarkerReplication",
+            wording.has_markers,
+            rule.copies_markers,
+        ),
+        ("DeleteReplication", rule.deletes_versions, true),
+        (
+            "ExistingObjectReplication",
+            wording.has_existing_objects,
+            true,
+        ),
+    ] {
+        if is_written {
+            xml.open(name);
+            xml.text("Status", status(is_on));
+            xml.close(name);
+        }
+    }
+    xml.close("Rule");
+}
+
+fn write_filter(rule: &ReplicationRule, wording: RuleWording, xml: &mut Xml<'_>) {
+    let parents: &[&str] = match (rule.is_first_schema, wording.has_and) {
+        (true, _) => &[],
+        (false, false) => &["Filter"],
+        (false, true) => &["Filter", "And"],
+    };
+
+    for parent in parents {
+        xml.open(parent);
+    }
+    if wording.has_prefix {
+        xml.text("Prefix", &rule.prefix);
+    }
+    for parent in parents.iter().rev() {
+        xml.close(parent);
+    }
+}
+
+fn write_destination(rule: &ReplicationRule, wording: RuleWording, xml: &mut Xml<'_>) {
+    xml.open("Destination");
+    xml.text("Bucket", &format!("{S3_ARN}{}", rule.bucket));
+    if wording.has_account {
+        xml.text("Account", &rule.target);
+    }
+    if wording.has_storage_class {
+        xml.text("StorageClass", "STANDARD");
+    }
+
+    if let Some(is_on) = wording.enables_metrics {
+        xml.open("Metrics");
+        xml.text("Status", status(is_on));
+        if let Some(minutes) = wording.threshold_minutes {
+            xml.open("EventThreshold");
+            xml.number("Minutes", minutes.into());
+            xml.close("EventThreshold");
+        }
+        xml.close("Metrics");
+    }
+    xml.close("Destination");
+}
+
+fn status(is_on: bool) -> &'static str {
+    if is_on { "Enabled" } else { "Disabled" }
 }

@@ -125,7 +125,9 @@ impl Details for ChangeBucket {
             return Value::Null;
         };
         match setting {
-            Setting::Versioning(state) => json!({ "versioning": variant::<Versioning>(*state) }),
+            Setting::Versioning(state) | Setting::VersioningWithoutMfa(state) => {
+                json!({ "versioning": variant::<Versioning>(*state) })
+            }
             Setting::ObjectLock(lock) => object_lock(*lock),
             Setting::Policy(text) if text.is_empty() => removed(),
             Setting::Lifecycle(lifecycle) => lifecycle_rules(lifecycle),
@@ -236,6 +238,10 @@ fn plain_setting(setting: &PlainSetting) -> Value {
         PlainSetting::Tags(tags) => list("tags", &tags.all),
         PlainSetting::Cors(cors) => list("rules", &cors.rules),
         PlainSetting::EncryptionConfigured(is_on) => json!({ "is_configured": is_on }),
+        PlainSetting::EncryptionRule(rule) => json!({ "is_configured": true, "rule": rule }),
+        PlainSetting::AccelerationSuspended(is_suspended) => {
+            json!({ "is_suspended": is_suspended })
+        }
         PlainSetting::Website(website) if **website == Default::default() => removed(),
         PlainSetting::Website(website) => json!(website),
         PlainSetting::DefaultStorageClass(name) if name.is_empty() => removed(),

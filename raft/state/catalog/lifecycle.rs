@@ -53,7 +53,7 @@ pub struct LifecycleRule {
     /// The client gave the prefix outside of a `Filter`, and expects it there.
     #[prost(bool, tag = "4")]
     pub is_legacy: bool,
-    /// The required tags.
+    /// The required tags, in any order.
     #[prost(message, repeated, tag = "5")]
     pub tags: Vec<Tag>,
     /// The exclusive lower bound of the size, bytes.

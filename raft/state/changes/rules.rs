@@ -1,6 +1,8 @@
 //! A bucket's rules for notifications and for replication, which its record holds. Field numbers are frozen.
 
-use crate::state::generation::{FILTER_READINGS_GENERATION, OLDEST_GENERATION};
+use crate::state::generation::{
+    FILTER_READINGS_GENERATION, OLDEST_GENERATION, READ_BACK_GENERATION,
+};
 use crate::state::record::{BucketRecord, EventKind, Recipient, VersionRecord};
 
 /// The notification configuration (AWS, "PutBucketNotificationConfiguration").
@@ -110,6 +112,25 @@ pub struct Replication {
     pub rules: Vec<ReplicationRule>,
 }
 
+impl Replication {
+    /// Returns the same rules without their [`RuleWording`].
+    #[must_use]
+    pub fn without_wording(mut self) -> Replication {
+        for rule in &mut self.rules {
+            rule.wording = None;
+        }
+        self
+    }
+
+    pub(crate) fn generation(&self) -> u32 {
+        if self.rules.iter().any(|rule| rule.wording.is_some()) {
+            READ_BACK_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
+    }
+}
+
 /// Copies the versions under a prefix to a bucket of a target.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReplicationRule {
@@ -143,6 +164,38 @@ pub struct ReplicationRule {
     /// The rule's consumer; 0 if the rule is disabled. Set by apply.
     #[prost(uint64, tag = "10")]
     pub consumer: u64,
+    /// How the client has written the rule. Since generation 10.
+    #[prost(message, optional, tag = "11")]
+    pub wording: Option<RuleWording>,
+}
+
+/// The optional elements that a client has written in a replication rule. They are kept only to be read back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct RuleWording {
+    /// Whether the rule or its filter has a `Prefix`.
+    #[prost(bool, tag = "1")]
+    pub has_prefix: bool,
+    /// Whether the filter has an `And`.
+    #[prost(bool, tag = "2")]
+    pub has_and: bool,
+    /// Whether the rule has a `DeleteMarkerReplication`.
+    #[prost(bool, tag = "3")]
+    pub has_markers: bool,
+    /// Whether the rule has an `ExistingObjectReplication`, which is always enabled.
+    #[prost(bool, tag = "4")]
+    pub has_existing_objects: bool,
+    /// Whether the destination has an `Account`.
+    #[prost(bool, tag = "5")]
+    pub has_account: bool,
+    /// Whether the destination has a `StorageClass`, which is always STANDARD.
+    #[prost(bool, tag = "6")]
+    pub has_storage_class: bool,
+    /// Whether the `Status` of the destination's `Metrics` is `Enabled`. Every rule has metrics, whatever this says.
+    #[prost(bool, optional, tag = "7")]
+    pub enables_metrics: Option<bool>,
+    /// The `EventThreshold` of those metrics, minutes.
+    #[prost(uint32, optional, tag = "8")]
+    pub threshold_minutes: Option<u32>,
 }
 
 impl ReplicationRule {

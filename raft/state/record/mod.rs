@@ -52,7 +52,7 @@ pub use super::changes::event::{
 };
 pub use super::changes::log::{ChangeCounters, ChangeLog, Watch};
 pub use super::changes::rules::{
-    NotificationRule, Notifications, Replication, ReplicationRule, RuleElement,
+    NotificationRule, Notifications, Replication, ReplicationRule, RuleElement, RuleWording,
 };
 pub use super::changes::target::{
     KafkaServer, S3Server, SaslMechanism, TargetRecord, TargetServer, WebhookServer,

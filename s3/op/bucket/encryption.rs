@@ -3,9 +3,10 @@
 //!
 //! As at AWS, once cluster encryption is enabled every new object is encrypted, and a bucket cannot
 //! opt out. These operations therefore report the cluster's setting and reject any other. A bucket
-//! only records that encryption was configured, because an object may then be copied onto itself.
+//! records that encryption was configured, because an object may then be copied onto itself, and
+//! keeps the rule, because clients such as Terraform compare it with the one that they have sent.
 
-use raft::state::record::PlainSetting;
+use raft::state::record::{EncryptionRule, PlainSetting};
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
@@ -17,14 +18,16 @@ use crate::xml::write::Xml;
 
 const ROOT: &str = "ServerSideEncryptionConfiguration";
 const BY_DEFAULT: &str = "ApplyServerSideEncryptionByDefault";
+const BLOCKED_TYPES: &str = "BlockedEncryptionTypes";
 
 /// Handles GetBucketEncryption.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let bucket = ex.existing_bucket().await?;
+    let bucket = ex.bucket_record().await?;
     match ex.service.master_key() {
-        Some(_) => Ok(Reply::xml(write_default)),
+        Some(_) => Ok(Reply::xml(|out| write(bucket.encryption_rule(), out))),
         None => {
-            Err(Code::ServerSideEncryptionConfigurationNotFoundError.field("BucketName", bucket))
+            Err(Code::ServerSideEncryptionConfigurationNotFoundError
+                .field("BucketName", &bucket.name))
         }
     }
 }
@@ -32,17 +35,20 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutBucketEncryption.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
-    check_default(&document).await?;
+    let rule = parse(&document).await?;
     ex.existing_bucket().await?;
-    match ex.service.master_key() {
-        Some(_) => {
-            ex.change_plain_setting(PlainSetting::EncryptionConfigured(true), 200)
-                .await
-        }
-        None => Err(Code::NotImplemented.with(
+    if ex.service.master_key().is_none() {
+        return Err(Code::NotImplemented.with(
             "Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.",
-        )),
+        ));
     }
+
+    let setting = if rule != EncryptionRule::default() && ex.can_read_back() {
+        PlainSetting::EncryptionRule(rule)
+    } else {
+        PlainSetting::EncryptionConfigured(true)
+    };
+    ex.change_plain_setting(setting, 200).await
 }
 
 /// Handles DeleteBucketEncryption. New objects are encrypted exactly as before.
@@ -51,41 +57,55 @@ pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .await
 }
 
-/// Appends the default configuration: new objects are encrypted with SSE-S3.
-fn write_default(out: &mut Vec<u8>) {
+/// Appends `ServerSideEncryptionConfiguration`.
+fn write(rule: EncryptionRule, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root(ROOT);
     xml.open("Rule");
-    xml.open(BY_DEFAULT);
-    xml.text("SSEAlgorithm", "AES256");
-    xml.close(BY_DEFAULT);
-    xml.text("BucketKeyEnabled", "false");
+
+    if !rule.omits_algorithm {
+        xml.open(BY_DEFAULT);
+        xml.text("SSEAlgorithm", "AES256");
+        xml.close(BY_DEFAULT);
+    }
+    xml.boolean("BucketKeyEnabled", rule.has_bucket_key);
+    if rule.blocks_none {
+        xml.open(BLOCKED_TYPES);
+        xml.text("EncryptionType", "NONE");
+        xml.close(BLOCKED_TYPES);
+    }
+
     xml.close("Rule");
     xml.close(ROOT);
 }
 
-/// Rejects any configuration other than the default.
-async fn check_default(document: &[u8]) -> S3Result<()> {
+/// Parses `ServerSideEncryptionConfiguration`, and refuses a rule that asks for anything but SSE-S3.
+async fn parse(document: &[u8]) -> S3Result<EncryptionRule> {
     let root = Element::parse(document, ROOT, SETTING_XML_BYTES_MAX).await?;
-    let rule = root.only(&["Rule"])?.required("Rule")?;
-    rule.only(&[BY_DEFAULT, "BucketKeyEnabled", "BlockedEncryptionTypes"])?;
-    // Only SSE-KMS has bucket keys, so the value is checked and then ignored.
-    if let Some(text) = rule.text_of("BucketKeyEnabled")? {
-        boolean(&text)?;
+    let element = root.only(&["Rule"])?.required("Rule")?;
+    element.only(&[BY_DEFAULT, "BucketKeyEnabled", BLOCKED_TYPES])?;
+
+    let mut rule = EncryptionRule::default();
+    if let Some(text) = element.text_of("BucketKeyEnabled")? {
+        rule.has_bucket_key = boolean(&text)?;
     }
-    if let Some(blocked) = rule.child("BlockedEncryptionTypes")? {
+
+    if let Some(blocked) = element.child(BLOCKED_TYPES)? {
         for kind in blocked.only(&["EncryptionType"])?.all("EncryptionType") {
             if kind.text()?.trim() != "NONE" {
                 return Err(
                     Code::NotImplemented.with("Blocking SSE-C per bucket is not implemented.")
                 );
             }
+            rule.blocks_none = true;
         }
     }
-    match rule.child(BY_DEFAULT)? {
-        Some(by_default) => check_algorithm(by_default),
-        None => Ok(()),
+
+    match element.child(BY_DEFAULT)? {
+        Some(by_default) => check_algorithm(by_default)?,
+        None => rule.omits_algorithm = true,
     }
+    Ok(rule)
 }
 
 /// Checks that `ApplyServerSideEncryptionByDefault` asks for SSE-S3.
@@ -113,15 +133,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_only_configuration_is_accepted_as_it_is_written() {
-        let mut written = Vec::new();
-        write_default(&mut written);
-        assert_eq!(block_on(check_default(&written)), Ok(()));
+    fn every_rule_is_read_back() {
+        for bits in 0..8 {
+            let rule = EncryptionRule {
+                has_bucket_key: bits & 1 != 0,
+                blocks_none: bits & 2 != 0,
+                omits_algorithm: bits & 4 != 0,
+            };
+            let mut written = Vec::new();
+            write(rule, &mut written);
+            assert_eq!(block_on(parse(&written)), Ok(rule));
+        }
+    }
+
+    #[test]
+    fn only_a_rule_for_sse_s3_is_accepted() {
         let code = |rule: &str| {
             let document = format!(
                 "<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>"
             );
-            block_on(check_default(document.as_bytes())).map_err(|error| error.code())
+            block_on(parse(document.as_bytes()))
+                .map(|_| ())
+                .map_err(|error| error.code())
         };
         let rule = |algorithm: &str| {
             format!(

@@ -19,7 +19,11 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutBucketReplication.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     targets::authorise_replication(ex)?;
-    let replication = xml::parse(&xml_body::read(ex).await?).await?;
+    let mut replication = xml::parse(&xml_body::read(ex).await?).await?;
+    if !ex.can_read_back() {
+        replication = replication.without_wording();
+    }
+
     let bucket = ex.bucket_record().await?;
     let service = &ex.service;
     targets::check_replicas(

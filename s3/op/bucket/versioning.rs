@@ -13,23 +13,45 @@ use crate::xml::write::Xml;
 
 /// Handles GetBucketVersioning.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let state = match ex.access.view {
-        Some(_) => Versioning::Unversioned,
-        None => ex.bucket_record().await?.versioning(),
+    let configuration = if ex.access.view.is_some() {
+        Configuration {
+            state: Versioning::Unversioned,
+            disables_mfa_delete: false,
+        }
+    } else {
+        let bucket = ex.bucket_record().await?;
+        Configuration {
+            state: bucket.versioning(),
+            disables_mfa_delete: bucket.is_mfa_delete_disabled,
+        }
     };
-    Ok(Reply::xml(|out| write(state, out)))
+    Ok(Reply::xml(|out| write(configuration, out)))
 }
 
 /// Handles PutBucketVersioning.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
-    let state = parse(&document).await?;
-    ex.change_bucket(Setting::Versioning(state.into()), 200)
-        .await
+    let configuration = parse(&document).await?;
+
+    let state = configuration.state.into();
+    let setting = if configuration.disables_mfa_delete && ex.can_read_back() {
+        Setting::VersioningWithoutMfa(state)
+    } else {
+        Setting::Versioning(state)
+    };
+    ex.change_bucket(setting, 200).await
+}
+
+/// The contents of `VersioningConfiguration`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Configuration {
+    state: Versioning,
+    /// As at AWS, a reply has `MfaDelete` only once a client has sent it.
+    disables_mfa_delete: bool,
 }
 
 /// Parses `VersioningConfiguration`.
-async fn parse(document: &[u8]) -> S3Result<Versioning> {
+async fn parse(document: &[u8]) -> S3Result<Configuration> {
     let root = Element::parse(document, "VersioningConfiguration", SETTING_XML_BYTES_MAX).await?;
     root.only(&["Status", "MfaDelete"])?;
     let state = match root.value_of::<String>("Status")?.as_deref() {
@@ -38,26 +60,35 @@ async fn parse(document: &[u8]) -> S3Result<Versioning> {
         Some("Suspended") => Some(Versioning::Suspended),
         Some(_) => return Err(malformed()),
     };
-    match root.value_of::<String>("MfaDelete")?.as_deref() {
-        None | Some("Disabled") => {}
+    let disables_mfa_delete = match root.value_of::<String>("MfaDelete")?.as_deref() {
+        None => false,
+        Some("Disabled") => true,
         Some("Enabled") => {
             return Err(Code::NotImplemented
                 .with("Deletes with multi-factor authentication are not implemented."));
         }
         Some(_) => return Err(malformed()),
-    }
+    };
+
     // The missing element is `Status`, although the message calls it "Versioning".
-    state.ok_or_else(|| Code::IllegalVersioningConfigurationException.into())
+    let state = state.ok_or(Code::IllegalVersioningConfigurationException)?;
+    Ok(Configuration {
+        state,
+        disables_mfa_delete,
+    })
 }
 
 /// Appends `VersioningConfiguration`, which is empty if versioning was never on.
-fn write(state: Versioning, out: &mut Vec<u8>) {
+fn write(configuration: Configuration, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("VersioningConfiguration");
-    match state {
+    match configuration.state {
         Versioning::Unversioned => {}
         Versioning::Enabled => xml.text("Status", "Enabled"),
         Versioning::Suspended => xml.text("Status", "Suspended"),
+    }
+    if configuration.disables_mfa_delete {
+        xml.text("MfaDelete", "Disabled");
     }
     xml.close("VersioningConfiguration");
 }
@@ -70,10 +101,16 @@ mod tests {
 
     #[test]
     fn a_state_is_read_back() {
-        for state in [Versioning::Enabled, Versioning::Suspended] {
+        for (state, disables_mfa_delete) in
+            [(Versioning::Enabled, false), (Versioning::Suspended, true)]
+        {
+            let configuration = Configuration {
+                state,
+                disables_mfa_delete,
+            };
             let mut document = Vec::new();
-            write(state, &mut document);
-            assert_eq!(block_on(parse(&document)), Ok(state));
+            write(configuration, &mut document);
+            assert_eq!(block_on(parse(&document)), Ok(configuration));
         }
     }
 

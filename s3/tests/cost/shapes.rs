@@ -459,6 +459,16 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
             "<Rule/>",
         ),
         ("/scratch?tagging", "Tagging", "<TagSet/>"),
+        (
+            "/scratch?accelerate",
+            "AccelerateConfiguration",
+            "<Status/>",
+        ),
+        (
+            "/scratch?logging",
+            "BucketLoggingStatus",
+            "<LoggingEnabled/>",
+        ),
         ("/scratch?acl", "AccessControlPolicy", "<Owner/>"),
         (
             "/scratch?versioning",

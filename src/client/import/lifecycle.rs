@@ -158,13 +158,16 @@ pub(super) fn expires_more(current: &str, original: Option<&str>) -> bool {
     })
 }
 
-/// Whether two rules differ at most in their ids. Hamster gives a random one to a rule that has none.
+/// Whether two rules differ at most in their ids and the order of their tags. Hamster gives a random id to a rule that has
+/// none.
 fn has_same_effect(first: &LifecycleRule, second: &LifecycleRule) -> bool {
-    let renamed = LifecycleRule {
-        id: second.id.clone(),
-        ..first.clone()
+    let normalised = |rule: &LifecycleRule| {
+        let mut rule = rule.clone();
+        rule.id.clear();
+        rule.tags.sort_by(|a, b| a.key.cmp(&b.key));
+        rule
     };
-    renamed == *second
+    normalised(first) == normalised(second)
 }
 
 /// Returns the XML of a rule, and adds the names of the actions that it leaves out to `left_out`.

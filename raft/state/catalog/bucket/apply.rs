@@ -113,17 +113,20 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::QuotaExceeded);
         }
 
+        bucket.is_mfa_delete_disabled |= matches!(setting, Setting::VersioningWithoutMfa(_));
         match setting {
-            Setting::Versioning(state) => match Versioning::try_from(state) {
-                Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
-                    return Ok(Outcome::LockNeedsVersioning);
+            Setting::Versioning(state) | Setting::VersioningWithoutMfa(state) => {
+                match Versioning::try_from(state) {
+                    Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
+                        return Ok(Outcome::LockNeedsVersioning);
+                    }
+                    Ok(Versioning::Suspended) if bucket.replication.is_some() => {
+                        return Ok(Outcome::ReplicationNeedsVersioning);
+                    }
+                    Ok(Versioning::Enabled | Versioning::Suspended) => bucket.versioning = state,
+                    Ok(Versioning::Unversioned) | Err(_) => return Ok(Outcome::InvalidRecord),
                 }
-                Ok(Versioning::Suspended) if bucket.replication.is_some() => {
-                    return Ok(Outcome::ReplicationNeedsVersioning);
-                }
-                Ok(Versioning::Enabled | Versioning::Suspended) => bucket.versioning = state,
-                Ok(Versioning::Unversioned) | Err(_) => return Ok(Outcome::InvalidRecord),
-            },
+            }
             Setting::ObjectLock(_) if bucket.versioning() != Versioning::Enabled => {
                 return Ok(Outcome::LockNeedsVersioning);
             }

@@ -2,7 +2,7 @@
 
 use crate::state::command::AbortUpload;
 use crate::state::generation::{
-    DEFAULT_HISTORY_GENERATION, OLDEST_GENERATION, TAG_EDIT_GENERATION,
+    DEFAULT_HISTORY_GENERATION, OLDEST_GENERATION, READ_BACK_GENERATION, TAG_EDIT_GENERATION,
 };
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
@@ -77,7 +77,7 @@ pub struct ChangeBucket {
     /// The new value of the setting.
     #[prost(
         oneof = "Setting",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
     )]
     pub setting: Option<Setting>,
 }
@@ -157,6 +157,9 @@ pub enum Setting {
     /// generation 10.
     #[prost(message, tag = "17")]
     TagEdit(TagEdit),
+    /// Like [`Setting::Versioning`], from a client that also disables MFA delete. Since generation 10.
+    #[prost(enumeration = "Versioning", tag = "18")]
+    VersioningWithoutMfa(i32),
 }
 
 impl Setting {
@@ -164,7 +167,7 @@ impl Setting {
     pub(super) fn kind(&self) -> Option<SettingKind> {
         Some(match self {
             Setting::DeleteFence(_) => return None,
-            Setting::Versioning(_) => SettingKind::Versioning,
+            Setting::Versioning(_) | Setting::VersioningWithoutMfa(_) => SettingKind::Versioning,
             Setting::ObjectLock(_) => SettingKind::ObjectLock,
             Setting::LegacyTags(_) | Setting::TagEdit(_) => SettingKind::Tags,
             Setting::LegacyEncryption(_) => SettingKind::Encryption,
@@ -192,7 +195,6 @@ impl Setting {
             | Setting::LegacyTags(_)
             | Setting::LegacyEncryption(_)
             | Setting::DeleteFence(_)
-            | Setting::Replication(_)
             | Setting::Policy(_)
             | Setting::LegacyCors(_)
             | Setting::PublicAccessBlock(_)
@@ -200,6 +202,8 @@ impl Setting {
             | Setting::Ownership(_)
             | Setting::Grants(_) => OLDEST_GENERATION,
             Setting::TagEdit(_) => TAG_EDIT_GENERATION,
+            Setting::VersioningWithoutMfa(_) => READ_BACK_GENERATION,
+            Setting::Replication(replication) => replication.generation(),
             Setting::Lifecycle(lifecycle) => lifecycle.generation(),
             Setting::Notifications(notifications) => notifications.generation(),
             Setting::Plain(stored) => stored

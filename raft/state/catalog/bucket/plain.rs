@@ -8,9 +8,9 @@
 //! command and field. Old log entries and records still have that legacy form. A record is
 //! converted when it next changes, so readers accept both forms.
 
-use crate::state::generation::{DRIVE_CLASS_GENERATION, OLDEST_GENERATION};
+use crate::state::generation::{DRIVE_CLASS_GENERATION, OLDEST_GENERATION, READ_BACK_GENERATION};
 use crate::state::record::{BucketRecord, Cors, SettingKind, StorageClass, Tags, Website};
-use std::mem::{discriminant, take};
+use std::mem::take;
 
 /// A plain setting with its value. An empty value deletes the setting. Tag numbers are frozen.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
@@ -30,13 +30,33 @@ pub enum PlainSetting {
     /// The name of the storage class of new objects whose requests name none; empty for STANDARD.
     #[prost(string, tag = "5")]
     DefaultStorageClass(String),
+    /// Like `EncryptionConfigured(true)`, with the rule that the client has sent. Either setting replaces the other.
+    #[prost(message, tag = "6")]
+    EncryptionRule(EncryptionRule),
+    /// Whether a client has suspended transfer acceleration, which is never on.
+    #[prost(bool, tag = "7")]
+    AccelerationSuspended(bool),
+}
+
+/// How a client's rule for default encryption differs from the usual one. No difference has an effect.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
+pub struct EncryptionRule {
+    /// The value of `BucketKeyEnabled`, which concerns only SSE-KMS.
+    #[prost(bool, tag = "1")]
+    pub has_bucket_key: bool,
+    /// Whether `BlockedEncryptionTypes` says `NONE`.
+    #[prost(bool, tag = "2")]
+    pub blocks_none: bool,
+    /// Whether the rule has no `ApplyServerSideEncryptionByDefault`.
+    #[prost(bool, tag = "3")]
+    pub omits_algorithm: bool,
 }
 
 /// The form of a [`PlainSetting`] in a command and in the bucket record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct StoredSetting {
     /// The setting; `None` if only a later version knows it.
-    #[prost(oneof = "PlainSetting", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "PlainSetting", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub setting: Option<PlainSetting>,
 }
 
@@ -62,6 +82,9 @@ impl PlainSetting {
             | PlainSetting::EncryptionConfigured(_)
             | PlainSetting::Website(_) => OLDEST_GENERATION,
             PlainSetting::DefaultStorageClass(_) => DRIVE_CLASS_GENERATION,
+            PlainSetting::EncryptionRule(_) | PlainSetting::AccelerationSuspended(_) => {
+                READ_BACK_GENERATION
+            }
         }
     }
 
@@ -70,9 +93,12 @@ impl PlainSetting {
         match self {
             PlainSetting::Tags(_) => SettingKind::Tags,
             PlainSetting::Cors(_) => SettingKind::Cors,
-            PlainSetting::EncryptionConfigured(_) => SettingKind::Encryption,
+            PlainSetting::EncryptionConfigured(_) | PlainSetting::EncryptionRule(_) => {
+                SettingKind::Encryption
+            }
             PlainSetting::Website(_) => SettingKind::Website,
             PlainSetting::DefaultStorageClass(_) => SettingKind::StorageClass,
+            PlainSetting::AccelerationSuspended(_) => SettingKind::Acceleration,
         }
     }
 
@@ -83,6 +109,8 @@ impl PlainSetting {
             PlainSetting::EncryptionConfigured(is_configured) => !is_configured,
             PlainSetting::Website(website) => **website == Website::default(),
             PlainSetting::DefaultStorageClass(name) => name.is_empty(),
+            PlainSetting::EncryptionRule(_) => false,
+            PlainSetting::AccelerationSuspended(is_suspended) => !is_suspended,
         }
     }
 }
@@ -111,11 +139,29 @@ impl BucketRecord {
     /// Whether a client has configured the bucket's default encryption.
     pub fn is_encryption_configured(&self) -> bool {
         for setting in self.plain_settings() {
-            if let PlainSetting::EncryptionConfigured(is_configured) = setting {
-                return *is_configured;
+            match setting {
+                PlainSetting::EncryptionConfigured(is_configured) => return *is_configured,
+                PlainSetting::EncryptionRule(_) => return true,
+                _ => {}
             }
         }
         self.legacy_encryption
+    }
+
+    /// Returns the rule of the bucket's default encryption.
+    pub fn encryption_rule(&self) -> EncryptionRule {
+        for setting in self.plain_settings() {
+            if let PlainSetting::EncryptionRule(rule) = setting {
+                return *rule;
+            }
+        }
+        EncryptionRule::default()
+    }
+
+    /// Whether a client has suspended transfer acceleration.
+    pub fn is_acceleration_suspended(&self) -> bool {
+        self.plain_settings()
+            .any(|setting| *setting == PlainSetting::AccelerationSuspended(true))
     }
 
     /// Returns the bucket's website configuration.
@@ -152,9 +198,9 @@ impl BucketRecord {
 
     /// Deletes the stored setting of the same kind, and stores `setting` unless it is empty.
     fn replace_plain(&mut self, setting: PlainSetting) {
-        let kind = Some(discriminant(&setting));
+        let kind = Some(setting.kind());
         self.plain
-            .retain(|stored| stored.setting.as_ref().map(discriminant) != kind);
+            .retain(|stored| stored.setting.as_ref().map(PlainSetting::kind) != kind);
         if !setting.is_empty() {
             self.plain.push(setting.into());
         }

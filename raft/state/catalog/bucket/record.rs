@@ -88,6 +88,9 @@ pub struct BucketRecord {
     /// The spans of the history that an operator has dropped, in ascending order. Since generation 10.
     #[prost(message, repeated, tag = "22")]
     pub dropped_spans: Vec<DroppedSpan>,
+    /// Whether a client has disabled MFA delete, which is never on. Since generation 10.
+    #[prost(bool, tag = "23")]
+    pub is_mfa_delete_disabled: bool,
 }
 
 impl BucketRecord {

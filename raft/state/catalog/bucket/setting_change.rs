@@ -22,6 +22,7 @@ pub enum SettingKind {
     Replication = 12,
     Website = 13,
     StorageClass = 14,
+    Acceleration = 15,
 }
 
 impl SettingKind {
@@ -43,6 +44,7 @@ impl SettingKind {
             SettingKind::Replication => "replication rules",
             SettingKind::Website => "website configuration",
             SettingKind::StorageClass => "default storage class",
+            SettingKind::Acceleration => "transfer acceleration",
         }
     }
 }

@@ -139,10 +139,10 @@ impl BucketSetting {
             Self::Lifecycle => {
                 let mut rules = xml::lifecycle::parse(bytes).await?;
                 fill_ids(rules.iter_mut().map(|rule| &mut rule.id).collect());
-                Setting::Lifecycle(Lifecycle {
+                Setting::Lifecycle(with_sorted_tags(Lifecycle {
                     rules,
                     ..Lifecycle::default()
-                })
+                }))
             }
             Self::Website => plain(PlainSetting::Website(Box::new(
                 xml::website::parse(bytes).await?,
@@ -152,7 +152,9 @@ impl BucketSetting {
                 fill_ids(rules.iter_mut().map(|rule| &mut rule.id).collect());
                 Setting::Notifications(Notifications { rules })
             }
-            Self::Replication => Setting::Replication(xml::replication::parse(bytes).await?),
+            Self::Replication => {
+                Setting::Replication(xml::replication::parse(bytes).await?.without_wording())
+            }
             Self::PublicAccessBlock => {
                 Setting::PublicAccessBlock(xml::acl::parse_block(bytes).await?)
             }
@@ -197,10 +199,12 @@ impl BucketSetting {
             )),
             Self::Tags => plain(PlainSetting::Tags(bucket.tags()?.clone())),
             Self::Cors => plain(PlainSetting::Cors(bucket.cors()?.clone())),
-            Self::Lifecycle => Setting::Lifecycle(bucket.lifecycle.clone()?),
+            Self::Lifecycle => Setting::Lifecycle(with_sorted_tags(bucket.lifecycle.clone()?)),
             Self::Website => plain(PlainSetting::Website(Box::new(bucket.website()?.clone()))),
             Self::Notification => Setting::Notifications(bucket.notifications.clone()?),
-            Self::Replication => Setting::Replication(bucket.replication.clone()?),
+            Self::Replication => {
+                Setting::Replication(bucket.replication.clone()?.without_wording())
+            }
             Self::PublicAccessBlock => Setting::PublicAccessBlock(bucket.public_access_block?),
             Self::Policy => Setting::Policy(bucket.policy.clone()?),
         })
@@ -252,6 +256,14 @@ impl BucketSetting {
 
 fn plain(setting: PlainSetting) -> Setting {
     Setting::Plain(setting.into())
+}
+
+/// Sorts the tags of each filter, so that their order is not taken for a difference.
+fn with_sorted_tags(mut lifecycle: Lifecycle) -> Lifecycle {
+    for rule in &mut lifecycle.rules {
+        rule.tags.sort_by(|a, b| a.key.cmp(&b.key));
+    }
+    lifecycle
 }
 
 /// Replaces each empty id by `rule-N`, with the lowest N that no rule has.

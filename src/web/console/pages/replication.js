@@ -17,7 +17,7 @@ function settingsOf(rule) {
   return {
     id: rule.get("ID"),
     isEnabled: rule.get("Status") === "Enabled",
-    prefix: rule.get("Filter", "Prefix") ?? rule.get("Prefix") ?? "",
+    prefix: (rule.find("Filter", "And") ?? rule.find("Filter") ?? rule).get("Prefix") ?? "",
     target: rule.get("Destination", "Account"),
     replica: rule.get("Destination", "Bucket").slice(BUCKET_ARN.length),
     // Only a rule of the older form, which has no filter, copies them by default.
@@ -26,9 +26,11 @@ function settingsOf(rule) {
   };
 }
 
+const targetOf = (role) => role.split(":role/").at(-1);
+
 /** Returns the rules, each with its own target, which may otherwise be the `Role` of all. */
 function rulesIn(configuration) {
-  const target = configuration.get("Role").split(":role/").at(-1);
+  const target = targetOf(configuration.get("Role"));
   return configuration.all("Rule").map((rule) => {
     const destination = rule.find("Destination");
     if (destination.find("Account")) return rule;
@@ -37,12 +39,20 @@ function rulesIn(configuration) {
   });
 }
 
+/** Leaves out an `Account` that only repeats the `Role`, because S3 would keep it. */
+function withoutDefaultTarget(rule, role) {
+  const destination = rule.find("Destination");
+  if (destination.get("Account") !== targetOf(role)) return rule;
+  const implicit = xml("Destination", others(destination, "Account"));
+  return xml("Rule", others(rule, "Destination"), implicit);
+}
+
 function save(request, rules, configuration) {
   if (rules.length === 0) return s3("DELETE", request);
-  const rest = configuration
-    ? others(configuration, "Rule")
-    : xml("Role", settingsOf(rules[0]).target);
-  return s3("PUT", request, xml("ReplicationConfiguration", rest, rules));
+  const role = configuration ? configuration.get("Role") : settingsOf(rules[0]).target;
+  const rest = configuration ? others(configuration, "Rule") : xml("Role", role);
+  const plain = rules.map((rule) => withoutDefaultTarget(rule, role));
+  return s3("PUT", request, xml("ReplicationConfiguration", rest, plain));
 }
 
 const reportOf = (rule, reports) =>
@@ -103,7 +113,7 @@ async function form(rule, bucket) {
       "Rule",
       xml("ID", values.id, hasSuffix ? DELETES_SUFFIX : ""),
       status(values.enabled),
-      xml("Filter", xml("Prefix", values.prefix), others(rule?.find("Filter"), "Prefix")),
+      xml("Filter", xml("Prefix", values.prefix), others(rule?.find("Filter"), "Prefix", "And")),
       xml(
         "Destination",
         xml("Bucket", BUCKET_ARN, values.replica.trim()),
