@@ -102,6 +102,7 @@ pub const SHAPES: &[(&str, Shape)] = &[
     ("ETag list", etag_list),
     ("CORS", cors),
     ("XML setting", xml_setting),
+    ("S3 Control", control),
     ("DeleteObjects", delete_objects),
     ("CompleteMultipartUpload", completion),
     ("policy document", policy_document),
@@ -500,6 +501,21 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
         Request::new("PUT", target),
         format!("<{root}>{content}</{root}>"),
     )
+}
+
+fn control(draft: &mut Draft<'_>) -> Request {
+    const PATH: &str = "/v20180820/tags/arn%3Aaws%3As3%3A%3A%3Ascratch";
+
+    let request = if draft.random.one_in(2) {
+        let key = fill("%41", draft.head_bytes / 64);
+        let query = format!("tagKeys={key}&").repeat(50);
+        Request::new("DELETE", &format!("{PATH}?{query}tagKeys=a"))
+    } else {
+        let tags = fill("<Tag><Key/><Value/></Tag>", 60_000);
+        let document = format!("<TagResourceRequest><Tags>{tags}</Tags></TagResourceRequest>");
+        draft.with_body(Request::new("POST", PATH), document)
+    };
+    request.header("x-amz-account-id", s3::iam::ACCOUNT_ID)
 }
 
 fn delete_objects(draft: &mut Draft<'_>) -> Request {

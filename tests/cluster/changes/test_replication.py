@@ -39,6 +39,26 @@ from support.terminal import Terminal, field
 
 
 @pytest.mark.ci
+def test_a_rule_is_read_back_as_it_was_written(lab, remote):
+    """Regression: elements without an effect were dropped and defaults were added, so Terraform always saw a change."""
+    node = lab.add()
+    connect(node, remote.add())
+    s3 = root(node)
+
+    replica = {"Bucket": f"arn:aws:s3:::{BOX}"}
+    metrics = {"Status": "Enabled", "EventThreshold": {"Minutes": 15}}
+    for elements in (
+        {"Filter": {}},
+        {"Filter": {"And": {"Prefix": "a/"}}, "ExistingObjectReplication": {"Status": "Enabled"}},
+        {"Prefix": "", "DeleteMarkerReplication": {"Status": "Enabled"}},
+        {"Prefix": "a/", "Destination": {**replica, "Account": "b", "StorageClass": "STANDARD", "Metrics": metrics}},
+    ):
+        configuration = {"Role": "b", "Rules": [{"ID": "r", "Status": "Enabled", "Destination": replica, **elements}]}
+        s3.put_bucket_replication(Bucket=BOX, ReplicationConfiguration=configuration)
+        assert s3.get_bucket_replication(Bucket=BOX)["ReplicationConfiguration"] == configuration
+
+
+@pytest.mark.ci
 def test_a_hamster_gets_the_existing_versions_and_then_each_change_exactly(lab, remote):
     lab.cluster(3)
     node, site = lab.follower(), remote.add()

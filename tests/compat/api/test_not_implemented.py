@@ -10,7 +10,10 @@ SELECT = {
 }
 
 BUCKET_CALLS = {
-    "PutBucketLogging": {"BucketLoggingStatus": {}},
+    "PutBucketAbac": {"AbacStatus": {"Status": "Enabled"}},
+    "PutBucketAccelerateConfiguration": {"AccelerateConfiguration": {"Status": "Enabled"}},
+    "PutBucketLogging": {"BucketLoggingStatus": {"LoggingEnabled": {"TargetBucket": "logs", "TargetPrefix": ""}}},
+    "PutBucketRequestPayment": {"RequestPaymentConfiguration": {"Payer": "Requester"}},
 }
 OBJECT_CALLS = {
     "SelectObjectContent": SELECT,

@@ -97,3 +97,10 @@ def test_a_new_bucket_brings_its_tags(s3, refused):
     s3.create_bucket(Bucket="tagged-bucket")
     with refused(409, "BucketAlreadyOwnedByYou"):
         s3.create_bucket(Bucket="tagged-bucket", CreateBucketConfiguration=tagged)
+
+
+def test_the_tags_of_a_lifecycle_filter_keep_their_order(s3, bucket):
+    """Regression: they were sorted, and Terraform waited in vain to read back what it had sent."""
+    rule = {"ID": "r", "Status": "Enabled", "Filter": {"And": {"Tags": TAGS[::-1]}}, "Expiration": {"Days": 1}}
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+    assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == [rule]

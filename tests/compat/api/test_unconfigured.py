@@ -6,6 +6,7 @@ import pytest
 
 EMPTY = {
     "GetBucketVersioning": {},
+    "GetBucketAbac": {"AbacStatus": {"Status": "Disabled"}},
     "GetBucketLogging": {},
     "GetBucketAccelerateConfiguration": {},
     "GetBucketNotificationConfiguration": {},
@@ -26,6 +27,17 @@ MISSING = {
     "GetBucketPolicyStatus": "NoSuchBucketPolicy",
     "GetObjectLockConfiguration": "ObjectLockConfigurationNotFoundError",
     "GetPublicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
+}
+# For each feature that is never on: the arguments that turn it off, and what is then read back.
+TURNED_OFF = {
+    "BucketAbac": ({"AbacStatus": {"Status": "Disabled"}}, {"AbacStatus": {"Status": "Disabled"}}),
+    "BucketAccelerateConfiguration": ({"AccelerateConfiguration": {"Status": "Suspended"}}, {"Status": "Suspended"}),
+    "BucketLogging": ({"BucketLoggingStatus": {}}, {}),
+    "BucketRequestPayment": ({"RequestPaymentConfiguration": {"Payer": "BucketOwner"}}, {"Payer": "BucketOwner"}),
+    "BucketVersioning": (
+        {"VersioningConfiguration": {"Status": "Enabled", "MFADelete": "Disabled"}},
+        {"Status": "Enabled", "MFADelete": "Disabled"},
+    ),
 }
 
 
@@ -52,6 +64,22 @@ def test_a_setting_that_a_bucket_lacks_is_an_error_of_its_own(s3, bucket, refuse
 def test_a_missing_bucket_has_no_settings(s3, refused, name):
     with refused(404, "NoSuchBucket"):
         call(s3, name, Bucket="there-is-no-such-bucket")
+
+
+@pytest.mark.parametrize("name", TURNED_OFF)
+def test_a_feature_that_is_never_on_can_be_turned_off(s3, bucket, refused, name):
+    arguments, read_back = TURNED_OFF[name]
+    call(s3, f"Put{name}", Bucket=bucket, **arguments)
+    assert call(s3, f"Get{name}", Bucket=bucket) == read_back
+
+    with refused(404, "NoSuchBucket"):
+        call(s3, f"Put{name}", Bucket="there-is-no-such-bucket", **arguments)
+
+
+@pytest.mark.parametrize("kind", ["Analytics", "IntelligentTiering", "Inventory", "Metrics"])
+def test_a_configuration_that_cannot_exist_is_missing_when_it_is_deleted(s3, bucket, refused, kind):
+    with refused(404, "NoSuchConfiguration"):
+        call(s3, f"DeleteBucket{kind}Configuration", Bucket=bucket, Id="report")
 
 
 def test_access_control_lists_name_the_owner(s3, bucket):

@@ -144,6 +144,25 @@ def test_the_default_encryption_of_a_bucket_is_that_of_the_cluster(s3, bucket, r
         s3.get_bucket_encryption(Bucket="no-such-bucket")
 
 
+def test_the_rule_of_the_default_encryption_is_read_back_as_it_was_set(s3, bucket):
+    def found():
+        return s3.get_bucket_encryption(Bucket=bucket)["ServerSideEncryptionConfiguration"]["Rules"]
+
+    usual = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}, "BucketKeyEnabled": False}
+    for rule in (
+        {**usual, "BucketKeyEnabled": True},
+        usual,
+        {**usual, "BlockedEncryptionTypes": {"EncryptionType": ["NONE"]}},
+        {"BucketKeyEnabled": True},
+    ):
+        s3.put_bucket_encryption(Bucket=bucket, ServerSideEncryptionConfiguration={"Rules": [rule]})
+        assert found() == [rule]
+    assert s3.put_object(Bucket=bucket, Key="k")["ServerSideEncryption"] == "AES256"
+
+    s3.delete_bucket_encryption(Bucket=bucket)
+    assert found() == [usual]
+
+
 def test_a_listing_has_the_metadata_of_an_object_with_a_clients_key(node, s3, bucket):
     """Regression: it was left out, so `mc find --metadata 'keep='` selected the object for deletion."""
     s3.put_object(Bucket=bucket, Key="k", Metadata={"keep": "yes"}, **client_key())

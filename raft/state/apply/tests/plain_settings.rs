@@ -4,7 +4,10 @@ use prost::Message;
 
 use super::*;
 use crate::state::read;
-use crate::state::record::{Cors, CorsRule, PlainSetting, StoredSetting, Tag, TagEdit, Tags};
+use crate::state::record::{
+    Cors, CorsRule, EncryptionRule, PlainSetting, Replication, ReplicationRule, RuleWording,
+    StoredSetting, Tag, TagEdit, Tags,
+};
 
 fn tags(value: &str) -> Tags {
     let tag = Tag {
@@ -154,4 +157,37 @@ fn an_edit_keeps_the_other_tags_unless_there_would_be_too_many() {
     assert_eq!(edit(0..50, &[]), (Outcome::TooManyTags, "0001k".into()));
     assert_eq!(edit(0..0, &["01", "x"]), (Outcome::Done, "00k".into()));
     assert_eq!(edit(0..49, &[]).0, Outcome::Done);
+}
+
+#[test]
+fn the_settings_that_earlier_members_do_not_know_wait_for_the_upgrade() {
+    let rule = ReplicationRule {
+        wording: Some(RuleWording::default()),
+        ..ReplicationRule::default()
+    };
+    let replication = Replication {
+        role: String::new(),
+        rules: vec![rule],
+    };
+    let generation = |setting| {
+        let change = ChangeBucket {
+            name: "b".into(),
+            setting: Some(setting),
+        };
+        change.generation()
+    };
+
+    for setting in [
+        Setting::TagEdit(TagEdit::default()),
+        Setting::VersioningWithoutMfa(Versioning::Enabled.into()),
+        Setting::Plain(PlainSetting::EncryptionRule(EncryptionRule::default()).into()),
+        Setting::Plain(PlainSetting::AccelerationSuspended(true).into()),
+        Setting::Replication(replication.clone()),
+    ] {
+        assert_eq!(generation(setting), 10);
+    }
+    assert_eq!(
+        generation(Setting::Replication(replication.without_wording())),
+        8
+    );
 }
