@@ -12,6 +12,7 @@ from support.nodes.server import target_dir
 
 # Tools that Debian 12 does not package.
 CRATE_VERSIONS = {"cargo-deny": "0.22.3", "lychee": "0.25.1", "mdbook": "0.5.4"}
+CONDA_VERSIONS = {"opentofu": "1.11.5", "terraform-provider-aws": "6.46.0"}
 
 
 def require(*tools, root=False):
@@ -45,6 +46,19 @@ def debian_program(name, packages):
                 pathlib.Path(folder, "usr/bin", name).rename(program)
                 return program
     pytest.skip(f"no {name}")
+
+
+def conda_package(name):
+    """Returns the directory of a package of conda-forge, which it installs under target/ the first time."""
+    prefix = target_dir().resolve() / "tools" / f"{name}-{CONDA_VERSIONS[name]}"
+    finished = prefix / ".installed"
+    if not finished.exists():
+        require("micromamba")
+        shutil.rmtree(prefix, ignore_errors=True)
+        package = f"{name}={CONDA_VERSIONS[name]}"
+        subprocess.run(["micromamba", "create", "--yes", "-p", prefix, "-c", "conda-forge", package], check=True)
+        finished.touch()
+    return prefix
 
 
 def crate(name):
