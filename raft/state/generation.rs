@@ -65,7 +65,7 @@ pub const STRETCHED_ROOT_GENERATION: u32 = 10;
 pub const ENCRYPTED_MIRRORS_GENERATION: u32 = 10;
 /// The generation from which a command can add and remove single tags of a bucket.
 pub const TAG_EDIT_GENERATION: u32 = 10;
-/// The generation from which a bucket keeps the parts of its settings that have no effect, so that clients can read them back.
+/// The generation from which a bucket keeps the parts of its settings that have no effect, for clients to read back.
 pub const READ_BACK_GENERATION: u32 = 10;
 /// The generation from which checkpoints, backups and the snapshots for other members are compressed.
 pub const COMPRESSED_SNAPSHOT_GENERATION: u32 = 10;

@@ -323,8 +323,8 @@ impl ActionSet {
         ActionSet(members.fold(0, |all, action| all | (1 << action.0)))
     }
 
-    /// Adds the actions of S3 Control that do what an action of this set does. A policy that withholds the bucket's tags
-    /// from someone may be older than those actions, and must hold for them too.
+    /// Adds the actions of S3 Control that do what an action of this set does. A policy that withholds a bucket's
+    /// tags from someone may be older than those actions, and must hold for them too.
     pub(super) fn with_control_equivalents(self) -> ActionSet {
         const GET_TAGS: Action = Action::of("s3:GetBucketTagging");
         const PUT_TAGS: Action = Action::of("s3:PutBucketTagging");

@@ -208,8 +208,8 @@ impl<'r, 'w> Exchange<'r, 'w> {
         Ok(lock)
     }
 
-    /// Whether all members can store the parts of a setting that have no effect. Until then such parts are dropped, so that
-    /// an upgrade in progress refuses nothing that was accepted before.
+    /// Whether all members can store the parts of a setting that have no effect. Until then such parts are dropped,
+    /// so that an upgrade in progress refuses nothing that was accepted before.
     pub(crate) fn can_read_back(&self) -> bool {
         self.service.metadata.generation() >= READ_BACK_GENERATION
     }

@@ -158,8 +158,8 @@ pub(super) fn expires_more(current: &str, original: Option<&str>) -> bool {
     })
 }
 
-/// Whether two rules differ at most in their ids and the order of their tags. Hamster gives a random id to a rule that has
-/// none.
+/// Whether two rules differ at most in their ids and the order of their tags. Hamster gives a random id to a rule
+/// that has none.
 fn has_same_effect(first: &LifecycleRule, second: &LifecycleRule) -> bool {
     let normalised = |rule: &LifecycleRule| {
         let mut rule = rule.clone();
