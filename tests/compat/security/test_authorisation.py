@@ -12,7 +12,7 @@ from support.clients.access import ACCOUNT, at, key_command, new_key, outcome, p
 from support.clients.wire import RawClient
 from support.nodes.server import ROOT
 
-ROW = re.compile(r'^ +(\w+) (Service|Bucket|Object|Any) (\w+) \[(.*?)\] "(.+?)" \w+ \[', re.MULTILINE)
+ROW = re.compile(r'^ +(\w+) (Service|Bucket|Control|Object|Any) (\w+) \[(.*?)\] "(.+?)" \w+ \[', re.MULTILINE)
 TABLE = (ROOT / "s3/operation.rs").read_text()
 # Listed by hand, so that a wrong action in the table shows.
 READS = {
@@ -56,7 +56,11 @@ def request_of(row, bucket):
         headers["content-md5"] = base64.b64encode(hashlib.md5(body).digest()).decode()
     if name == "PreflightRequest":
         headers = {"origin": "http://a.example", "access-control-request-method": "GET"}
-    return method.upper(), {"Service": "/", "Object": f"/{bucket}/k"}.get(target, f"/{bucket}"), query, headers, body
+    if target == "Control":
+        headers["x-amz-account-id"] = ACCOUNT.split(":")[-1]
+
+    paths = {"Service": "/", "Object": f"/{bucket}/k", "Control": f"/v20180820/tags/arn%3Aaws%3As3%3A%3A%3A{bucket}"}
+    return method.upper(), paths.get(target, f"/{bucket}"), query, headers, body
 
 
 @pytest.mark.parametrize("who", ["anonymous", "without rights", "read-only", "for another bucket"])

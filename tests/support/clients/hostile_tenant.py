@@ -22,7 +22,7 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from support.clients.access import new_key, policy, statement
+from support.clients.access import ACCOUNT, new_key, policy, statement
 from support.clients.history import moment, view_of
 from support.clients.sigv4 import quote_path
 from support.clients.wire import RawClient, head_bytes
@@ -140,6 +140,10 @@ class HostileTenant:
             name, _, value = selector.partition("=")
             (headers if name.startswith("x-amz-") else query).setdefault(name, value)
 
+        if row.target == "Control":
+            path = f"v20180820/tags/arn:aws:s3:::{path}"
+            headers["x-amz-account-id"] = ACCOUNT.split(":")[-1]
+
         body = body.encode() if isinstance(body, str) else body
         if body:
             headers["content-md5"] = base64.b64encode(hashlib.md5(body).digest()).decode()
@@ -222,6 +226,11 @@ class HostileTenant:
             ("PutBucketCors", 200, large["cors"]),
             ("PutBucketWebsite", 200, large["website"]),
             ("PutBucketTagging", 204, large["tagging"]),
+            ("TagResource", 204, large["tagging"].replace("Tagging>", "TagResourceRequest>").replace("TagSet>", "Tags>")),
+            ("PutBucketAbac", 200, element("AbacStatus", "<Status>Disabled</Status>", padding)),
+            ("PutBucketAccelerateConfiguration", 200, element("AccelerateConfiguration", "<Status>Suspended</Status>", padding)),
+            ("PutBucketLogging", 200, element("BucketLoggingStatus", padding)),
+            ("PutBucketRequestPayment", 200, element("RequestPaymentConfiguration", "<Payer>BucketOwner</Payer>", padding)),
             ("PutBucketVersioning", 200, element("VersioningConfiguration", "<Status>Enabled</Status>", padding)),
             ("PutObjectLockConfiguration", 200, element("ObjectLockConfiguration", "<ObjectLockEnabled>Enabled</ObjectLockEnabled>", padding)),
             ("PutPublicAccessBlock", 200, element("PublicAccessBlockConfiguration", "<BlockPublicAcls>true</BlockPublicAcls>", padding)),
@@ -233,6 +242,8 @@ class HostileTenant:
         ]  # fmt: skip
         forms = [self.form(operation, status, SETTINGS, body=body) for operation, status, body in changes]
         forms.append(self.form("PutBucketAcl", 200, SETTINGS, headers={"x-amz-acl": "private"}))
+        forms.append(self.form("UntagResource", 204, SETTINGS, {"tagKeys": f"{0:0128}"}))
+        forms.append(self.form("ListTagsForResource", 200, SETTINGS))
 
         # The other operations on a setting have no input, so the size of their bucket's record is all that can vary.
         for row in self.rows.values():
@@ -242,7 +253,8 @@ class HostileTenant:
                 forms.append(self.form(row.operation, 404 if is_absent else 200, SETTINGS))
         for row in self.rows.values():
             if row.method == "DELETE" and row.handler.startswith("bucket::") and row.selectors:
-                forms.append(self.form(row.operation, 403 if row.selectors == ["replication"] else 204, SETTINGS))
+                status = 404 if row.handler.endswith("by_id") else 403 if row.selectors == ["replication"] else 204
+                forms.append(self.form(row.operation, status, SETTINGS))
         return forms
 
     def listing_forms(self):
