@@ -6,9 +6,9 @@ use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies};
 use s3::iam::pattern::matches_wildcard;
 use serde_json::json;
 
-use super::actions;
 use super::document::{Document, Effect, Statement};
-use super::rights::{Caller, Rights};
+use super::rights::{Caller, Rights, denied_part_of_listing};
+use super::{actions, resources};
 use crate::text::quoted;
 
 /// The built-in policy that allows everything.
@@ -48,6 +48,7 @@ pub(crate) fn compact(text: &str) -> Result<Option<String>, String> {
         return Ok(None);
     }
     document.statements().try_for_each(check)?;
+    document.statements().try_for_each(check_deny)?;
     let value: serde_json::Value = serde_json::from_str(text).map_err(|why| why.to_string())?;
     Ok(Some(value.to_string()))
 }
@@ -67,10 +68,8 @@ fn check(statement: &Statement) -> Result<(), String> {
         Effect::Deny => actions,
     };
     let is_unknown = |pattern: &&String| {
-        let is_of_other_service = ["admin:", "kms:", "sts:"]
-            .iter()
-            .any(|service| pattern.starts_with(service));
-        !is_of_other_service && !actions::all().any(|action| matches_wildcard(pattern, action))
+        !is_of_other_service(pattern)
+            && !actions::all().any(|action| matches_wildcard(pattern, action))
     };
     match restricting.iter().find(is_unknown) {
         Some(pattern) => Err(format!(
@@ -79,6 +78,49 @@ fn check(statement: &Statement) -> Result<(), String> {
         )),
         None => Ok(()),
     }
+}
+
+/// Refuses a Deny that would protect nothing.
+fn check_deny(statement: &Statement) -> Result<(), String> {
+    if let Some(action) = denied_part_of_listing(statement) {
+        return Err(format!(
+            "the policy denies {action}, which Hamster allows with s3:ListBucket: deny that too"
+        ));
+    }
+
+    let mut patterns = statement.action.0.iter();
+    if statement.effect == Effect::Allow || patterns.any(|it| is_of_other_service(it)) {
+        return Ok(());
+    }
+
+    let mut targets = Vec::new();
+    for gate in actions::deniable() {
+        let mut minio_actions = gate.minio_actions().iter().chain(&gate.also_denied_by);
+        if minio_actions.any(|action| statement.covers(action)) {
+            targets.push(gate.target);
+        }
+        let own_gate = gate.by_own_name().filter(|it| statement.names(it.action));
+        targets.extend(own_gate.map(|it| it.target));
+    }
+
+    // A resource that cannot be translated widens the Deny. Actions without a gate are never performed.
+    let matches_nothing = |target: &actions::Target| {
+        let resources = resources::translate(statement, *target, Caller::User("user"));
+        matches!(resources, Ok(None))
+    };
+    if !targets.is_empty() && targets.iter().all(matches_nothing) {
+        return Err(
+            "a Deny of the policy has no effect, because its actions apply to none of its resources: give \
+             arn:aws:s3:::BUCKET for a bucket, and arn:aws:s3:::BUCKET/* for its objects"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
+fn is_of_other_service(pattern: &str) -> bool {
+    let services = ["admin:", "kms:", "sts:"];
+    services.iter().any(|service| pattern.starts_with(service))
 }
 
 fn parse(text: &str) -> Result<Document, String> {

@@ -38,6 +38,16 @@ impl Gate {
         }
     }
 
+    /// Returns the gate that matches Hamster's action by its own name and resource; `None` if this gate does that.
+    pub(super) fn by_own_name(&self) -> Option<Gate> {
+        let target = match self.target {
+            Target::ObjectsOfBucket => Target::Object,
+            target => target,
+        };
+        let is_renamed = !self.minio_actions().contains(&self.action);
+        is_renamed.then(|| Gate::same(self.action, target))
+    }
+
     pub(super) fn minio_actions(&self) -> &[&'static str] {
         if self.minio_actions.is_empty() {
             std::slice::from_ref(&self.action)
@@ -169,6 +179,36 @@ pub(super) const GATES: &[Gate] = &[
     },
 ];
 
+/// Hamster's other actions. No translation allows them, but a bucket's policy or an ACL can, so a Deny must name them.
+pub(super) const ONLY_DENIED: &[Gate] = &[
+    Gate::same("s3:DeleteBucketWebsite", Target::Bucket),
+    Gate::same("s3:GetAnalyticsConfiguration", Target::Bucket),
+    Gate::same("s3:GetBucketDefaultStorageClass", Target::Bucket),
+    Gate::same("s3:GetBucketOwnershipControls", Target::Bucket),
+    Gate::same("s3:GetBucketPublicAccessBlock", Target::Bucket),
+    Gate::same("s3:GetIntelligentTieringConfiguration", Target::Bucket),
+    Gate::same("s3:GetInventoryConfiguration", Target::Bucket),
+    Gate::same("s3:GetMetricsConfiguration", Target::Bucket),
+    Gate::same("s3:ListTagsForResource", Target::Bucket),
+    Gate::same("s3:PutBucketDefaultStorageClass", Target::Bucket),
+    Gate::same("s3:PutBucketOwnershipControls", Target::Bucket),
+    Gate::same("s3:PutBucketPublicAccessBlock", Target::Bucket),
+    Gate::same("s3:PutBucketRequestPayment", Target::Bucket),
+    Gate::same("s3:PutBucketWebsite", Target::Bucket),
+    Gate::same("s3:ReadBucketHistory", Target::Bucket),
+    Gate::same("s3:UntagResource", Target::Bucket),
+    Gate::same("s3:PutObjectAcl", Target::Object),
+    Gate::same("s3:PutObjectVersionAcl", Target::Object),
+];
+
+/// MinIO's actions for requests that Hamster decides by `s3:ListBucket`, so that they cannot be denied alone.
+pub(super) const PART_OF_LISTING: [&str; 2] = ["s3:HeadBucket", "s3:ListenBucketNotification"];
+
+/// Returns the gates of all actions that a translation can deny.
+pub(super) fn deniable() -> impl Iterator<Item = &'static Gate> {
+    GATES.iter().chain(&IMPLIED_BY_READING).chain(ONLY_DENIED)
+}
+
 /// MinIO's actions that decide none of Hamster's.
 const WITHOUT_GATE: [&str; 11] = [
     "s3:ForceDeleteBucket",
@@ -187,7 +227,7 @@ const WITHOUT_GATE: [&str; 11] = [
 /// Returns the actions of S3 that a policy of MinIO can name. Some come more than once.
 pub(super) fn all() -> impl Iterator<Item = &'static str> {
     let mut names = WITHOUT_GATE.to_vec();
-    for gate in GATES.iter().chain(&IMPLIED_BY_READING) {
+    for gate in deniable() {
         names.push(gate.action);
         names.extend(gate.minio_actions());
         names.extend(gate.also_denied_by);

@@ -141,6 +141,11 @@ impl Statement {
         is_named && !names(&self.not_action, action)
     }
 
+    /// Whether the statement's `Action` matches an action. Unlike [`Statement::covers`], a `NotAction` names nothing.
+    pub(super) fn names(&self, action: &str) -> bool {
+        !self.action.0.is_empty() && self.covers(action)
+    }
+
     fn is_canned(&self, bucket: &str) -> bool {
         let is_in_bucket = |arn: &String| {
             let rest = arn

@@ -6,7 +6,7 @@ use s3::iam::action::Action;
 use s3::iam::policy::S3_ARN;
 use serde_json::{Value, json};
 
-use super::actions::{GATES, Gate, IMPLIED_BY_READING, Target};
+use super::actions::{self, GATES, Gate, IMPLIED_BY_READING, Target};
 use super::conditions::{self, Conditions};
 use super::document::{Effect, Statement};
 use super::resources::{self, Resources};
@@ -90,29 +90,29 @@ impl Rights {
             statements.retain(|statement| statement.names_anonymous());
         }
         for gate in GATES {
-            // No bucket's policy can allow these at both servers.
-            if rights.is_anonymous
-                && (gate.target == Target::Service
-                    || matches!(gate.action, "s3:CreateBucket" | "s3:PutBucketCORS"))
-            {
+            if !rights.applies(gate) {
                 continue;
             }
             let allows = rights.scopes(&statements, Effect::Allow, gate, caller);
-            // A Deny matters only beside an Allow, and the policy has a size limit.
             if !allows.is_empty() {
-                let denies = rights.scopes(&statements, Effect::Deny, gate, caller);
                 rights.allows.insert(gate.action, allows);
-                rights.denies.insert(gate.action, denies);
             }
         }
+
+        // A Deny also counts without an Allow beside it, because a bucket's policy or an ACL can grant the action.
+        for gate in actions::deniable() {
+            if rights.applies(gate) {
+                rights.add_denies(&statements, gate, caller);
+            }
+        }
+
         if rights.allows.contains_key("s3:GetObject") {
             for gate in &IMPLIED_BY_READING {
                 let allows = rights.scopes(&statements, Effect::Allow, gate, caller);
-                let denies = rights.scopes(&statements, Effect::Deny, gate, caller);
-                rights.denies.entry(gate.action).or_default().extend(denies);
                 rights.deny_outside(gate.action, &allows);
             }
         }
+
         rights.check_listing_denies(&statements);
         if statements
             .iter()
@@ -128,6 +128,26 @@ impl Rights {
 
     fn differ(&mut self, sentence: impl Into<String>) {
         self.differences.insert(sentence.into());
+    }
+
+    /// Whether the caller's policy can decide a gate at both servers.
+    fn applies(&self, gate: &Gate) -> bool {
+        let needs_user = gate.target == Target::Service
+            || matches!(gate.action, "s3:CreateBucket" | "s3:PutBucketCORS");
+        !(self.is_anonymous && needs_user)
+    }
+
+    /// Denies a gate's action where MinIO would, and where a statement denies it by Hamster's name.
+    fn add_denies(&mut self, statements: &[&Statement], gate: &Gate, caller: Caller<'_>) {
+        let mut scopes = self.scopes(statements, Effect::Deny, gate, caller);
+
+        if let Some(own_gate) = gate.by_own_name() {
+            let mut naming = statements.to_vec();
+            naming.retain(|statement| statement.names(gate.action));
+            scopes.extend(self.scopes(&naming, Effect::Deny, &own_gate, caller));
+        }
+
+        self.denies.entry(gate.action).or_default().extend(scopes);
     }
 
     /// Returns the scopes of the statements with this effect that are about a gate.
@@ -164,7 +184,16 @@ impl Rights {
             }
         };
         let is_allow = statement.effect == Effect::Allow;
-        for part in &translation.unknown {
+
+        // A wider Deny of an action that no statement allows takes away nothing that MinIO gave.
+        let is_implied = IMPLIED_BY_READING.iter().any(|it| it.action == gate.action);
+        let allowing_action = if is_implied {
+            "s3:GetObject"
+        } else {
+            gate.action
+        };
+        let is_noticed = is_allow || self.allows.contains_key(allowing_action);
+        for part in translation.unknown.iter().filter(|_| is_noticed) {
             let consequence = if is_allow {
                 "its Allow is left out"
             } else {
@@ -206,8 +235,18 @@ impl Rights {
         }
     }
 
-    /// Reports the one case in which the gates are stricter than MinIO, which lists versions if either action is allowed.
+    /// Reports the Denies that Hamster's actions for listings cannot state exactly.
     fn check_listing_denies(&mut self, statements: &[&Statement]) {
+        for action in statements
+            .iter()
+            .filter_map(|it| denied_part_of_listing(it))
+        {
+            self.differ(format!(
+                "a Deny of {action} has no effect: deny s3:ListBucket instead"
+            ));
+        }
+
+        // MinIO lists versions if either action is allowed.
         let denies_only_one = |statement: &&Statement| {
             statement.effect == Effect::Deny
                 && statement.covers("s3:ListBucket") != statement.covers("s3:ListBucketVersions")
@@ -271,7 +310,6 @@ impl Rights {
         }
         for (action, own) in self.allows {
             let Some(others) = other.allows.remove(action) else {
-                both.denies.remove(action);
                 continue;
             };
             // One side is allowed, and all that the other does not allow is denied.
@@ -344,6 +382,15 @@ impl Rights {
         }
         statement
     }
+}
+
+/// Returns an action that a statement denies in vain, because it does not deny `s3:ListBucket` too.
+pub(super) fn denied_part_of_listing(statement: &Statement) -> Option<&'static str> {
+    if statement.effect == Effect::Allow || statement.covers("s3:ListBucket") {
+        return None;
+    }
+    let mut parts = actions::PART_OF_LISTING.into_iter();
+    parts.find(|action| statement.names(action))
 }
 
 /// Merges the scopes that differ only in the resources that they name.

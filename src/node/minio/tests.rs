@@ -8,7 +8,8 @@ use s3::iam::policy::{Holder, Policy, S3_ARN};
 use s3::iam::principal::Principal;
 use serde_json::{Value, json};
 
-use super::actions::{GATES, IMPLIED_BY_READING};
+use super::accounts::compact;
+use super::actions;
 use super::export::{Export, Omission, PlannedKey};
 
 fn statement(effect: &str, action: &str, pattern: &str) -> Value {
@@ -56,9 +57,63 @@ fn allows(key: &PlannedKey, action: &str, path: &str) -> bool {
     allows_with(key, action, path, Vec::new())
 }
 
+fn denies(key: &PlannedKey, action: &str, path: &str) -> bool {
+    let policy = Policy::parse(key.policy.as_ref().unwrap(), Holder::Key).unwrap();
+    let action = Action::named(action).unwrap();
+    let arn = format!("{S3_ARN}{path}");
+
+    let decisive = policy.evaluate(&Principal::Anonymous, action, &arn, &Vec::new());
+    decisive.is_some_and(|statement| !statement.allows)
+}
+
+#[test]
+fn a_deny_without_an_allow_is_kept_in_a_policy_and_in_a_limit() {
+    let deny = statement("Deny", "s3:*", "box/*");
+    let of_user = key(std::slice::from_ref(&deny));
+    let limit = json!({"sessionPolicy": {"Statement": [deny]}});
+    let of_limit = plan(&[statement("Allow", "s3:*", "*")], limit)
+        .ok()
+        .unwrap();
+
+    for key in [of_user, of_limit] {
+        for action in ["s3:GetObject", "s3:GetObjectAttributes", "s3:PutObjectAcl"] {
+            assert!(denies(&key, action, "box/k"), "{action}");
+            assert!(!denies(&key, action, "other/k"), "{action}");
+        }
+        assert!(denies(&key, "s3:PutBucketWebsite", "box"));
+    }
+}
+
+#[test]
+fn a_deny_of_an_action_that_minio_decides_by_another_is_kept() {
+    let key = key(&[
+        statement("Allow", "s3:*", "*"),
+        statement("Deny", "s3:GetObjectAcl", "box/private/*"),
+    ]);
+    assert!(denies(&key, "s3:GetObjectAcl", "box/private/k"));
+    assert!(allows(&key, "s3:GetObjectAcl", "box/k"));
+}
+
+#[test]
+fn a_deny_that_protects_nothing_is_refused() {
+    let is_accepted = |action, pattern| {
+        let document = json!({"Statement": [statement("Deny", action, pattern)]});
+        compact(&document.to_string()).is_ok()
+    };
+
+    assert!(!is_accepted("s3:GetObject", "box"));
+    assert!(!is_accepted("s3:GetObject", "My_Box/*"));
+    assert!(!is_accepted("s3:ListBucket", "box/private/*"));
+    assert!(!is_accepted("s3:ListenBucketNotification", "box"));
+
+    assert!(is_accepted("s3:GetObject", "box/*"));
+    assert!(is_accepted("s3:List*", "box"));
+    assert!(is_accepted("s3:ForceDeleteBucket", "box"));
+}
+
 #[test]
 fn every_gate_has_an_action_of_hamster() {
-    for gate in GATES.iter().chain(&IMPLIED_BY_READING) {
+    for gate in actions::deniable() {
         assert!(Action::named(gate.action).is_some(), "{}", gate.action);
     }
 }

@@ -191,6 +191,12 @@ def client(server, access_key, attempts=1):
     )
 
 
+def denies_acls(key):
+    """Whether a key has a Deny of reading ACLs. MinIO decides those requests by another action."""
+    statements = json.loads(key["policy"])["Statement"] if key["policy"] else []
+    return any(it["Effect"] == "Deny" and "s3:GetObjectAcl" in it["Action"] for it in statements)
+
+
 def is_allowed(s3, method, arguments):
     try:
         getattr(s3, method)(**arguments)
@@ -230,6 +236,7 @@ def test_a_matrix_of_accounts_and_requests_gets_the_same_answers_or_the_differen
     # A remark about a proxy or about admin actions explains no refusal.
     excused = {name for name in ids if any("cannot be" in note or "now prevents" in note for note in notes[name])}
     assert len(excused) < len(ids) / 2, notes
+    with_deny_of_acls = {key["access_key_id"] for key in node.report("key", "list")["keys"] if denies_acls(key)}
 
     def answers(s3):
         return [is_allowed(s3, method, arguments) for _, method, arguments in requests()]
@@ -244,6 +251,7 @@ def test_a_matrix_of_accounts_and_requests_gets_the_same_answers_or_the_differen
             for (name, _, arguments), at_minio, at_hamster in zip(requests(), theirs, ours):
                 verdicts[at_minio, at_hamster] += 1
                 may_be_stricter = access_key in excused or name in GENERAL_DIFFERENCES
+                may_be_stricter |= name == "get acl" and access_key in with_deny_of_acls
                 # A caller who may list a folder learns nothing from the 404.
                 if name == "list folder":
                     may_list = at_minio
