@@ -34,6 +34,14 @@ impl KeyTable {
         self.0.borrow().by_id.get(access_key_id).cloned()
     }
 
+    /// Returns the user of a service account of `mc admin`; `None` for any other key, and if that user is root or was
+    /// revoked.
+    pub fn user_of(&self, key: &KeyRecord) -> Option<Arc<KeyRecord>> {
+        let account = key.minio.as_ref()?;
+        let user = self.named(&account.parent_key)?;
+        (user.created_ms == account.parent_created_ms).then_some(user)
+    }
+
     /// Returns all keys, by name.
     pub fn all(&self) -> Vec<Arc<KeyRecord>> {
         self.0.borrow().by_name.values().cloned().collect()

@@ -79,6 +79,9 @@ pub const SHORT_WALK_GENERATION: u32 = 10;
 pub const REVOKED_PAIRS_GENERATION: u32 = 10;
 /// The generation that added the users of the IAM API.
 pub const IAM_GENERATION: u32 = 10;
+/// The generation from which a key of `mc admin` records its creator, its lockout and its right to make service
+/// accounts.
+pub const SELF_SERVICE_GENERATION: u32 = 10;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

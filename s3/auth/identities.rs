@@ -276,7 +276,14 @@ impl Identities {
         let entries = key.read.iter().chain(&key.write);
         let shorthand_bytes: usize = entries.map(|entry| 64 + 2 * entry.len()).sum();
         let text_bytes = key.policy.len() + shorthand_bytes;
-        Ok((Identity::of_key(&key, access_key.into()), text_bytes))
+
+        let identity = Identity::in_table(&self.keys, &key, access_key.into());
+        let identity = identity.ok_or_else(|| unknown_key(access_key))?;
+        let user = identity
+            .owner
+            .as_ref()
+            .and_then(|_| self.keys.user_of(&key));
+        Ok((identity, text_bytes + user.map_or(0, |it| it.policy.len())))
     }
 
     /// Returns the secret and the identity of an access key, and the length of its policies' text.

@@ -4,7 +4,7 @@
 //! The rules apply in this order. A Deny in any policy refuses the action. If the caller's session
 //! has a policy, that policy must allow the action. Then the root credential and admin keys may do
 //! everything, and others need an Allow in their own policy or in the bucket's, or a grant of an
-//! ACL.
+//! ACL. A service account that a user has made for itself is also refused what that user is refused.
 
 use std::cell::Cell;
 use std::fmt;
@@ -150,6 +150,15 @@ impl Context for FullContext<'_> {
     }
 }
 
+/// A request's context without its cache, whose results hold for only one caller.
+struct Uncached<'a>(&'a dyn Context);
+
+impl Context for Uncached<'_> {
+    fn get(&self, key: &Key) -> Value<'_> {
+        self.0.get(key)
+    }
+}
+
 impl Bucket<'_> {
     /// Whether the ACLs of the bucket and of its objects grant anything.
     pub fn honours_acls(self) -> bool {
@@ -166,11 +175,27 @@ impl Request<'_> {
             depends_on_object: Cell::new(false),
         };
         let (is_allowed, reason) = self.evaluate_policies_and_acls(&context);
-        Decision {
+        let mut decision = Decision {
             is_allowed,
             reason,
             depends_on_object: context.depends_on_object.get(),
+        };
+
+        // Otherwise a user could escape a bucket's Deny of its name by making an account.
+        if is_allowed && let Some(owner) = self.principal.owner() {
+            let of_owner = Request {
+                principal: owner,
+                context: &Uncached(self.context),
+                ..*self
+            }
+            .decide();
+            decision.depends_on_object |= of_owner.depends_on_object;
+            if !of_owner.is_allowed {
+                decision.is_allowed = false;
+                decision.reason = of_owner.reason;
+            }
         }
+        decision
     }
 
     /// Returns whether the request is allowed, and why.

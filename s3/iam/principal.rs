@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::FixedState;
+use raft::metadata::KeyTable;
 use raft::state::audit::{Actor, Route};
 use raft::state::command::{AccessVersion, Authority};
 use raft::state::record::{Caller, CallerKind, KeyRecord};
@@ -91,6 +92,9 @@ pub struct Identity {
     pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
+    /// The user who has made this service account for itself. The account may do only what that user may do too, and
+    /// counts as that user wherever a limit applies to each key.
+    pub owner: Option<Principal>,
 }
 
 /// The further names by which policies know a user of the IAM API.
@@ -256,8 +260,32 @@ impl Identity {
                 version: key.access_version,
             }],
             session: None,
+            owner: None,
             access_key,
         }
+    }
+
+    /// Like [`Identity::of_key`], but also ties a self-made service account to its user. Returns `None` if that user
+    /// was revoked.
+    pub fn in_table(keys: &KeyTable, key: &KeyRecord, access_key: Arc<str>) -> Option<Identity> {
+        let mut identity = Identity::of_key(key, access_key);
+        if !key.minio.as_ref().is_some_and(|it| it.is_self_made) {
+            return Some(identity);
+        }
+
+        let user = keys.user_of(key)?;
+        let owner = Identity::of_key(&user, user.pairs.first()?.access_key_id.as_str().into());
+        identity.is_admin &= owner.is_unrestricted_admin();
+        identity.expires_ms = identity
+            .expires_ms
+            .into_iter()
+            .chain(owner.expires_ms)
+            .min();
+
+        // Apply charges the work of a command to its first key.
+        identity.records = [&owner.records[..], &identity.records[..]].concat();
+        identity.owner = Some(Principal::Key(Rc::new(owner)));
+        Some(identity)
     }
 
     /// Whether the key is an admin key without a policy of its own.
@@ -330,6 +358,11 @@ impl Principal {
         }
     }
 
+    /// The user of a self-made service account; see [`Identity::owner`].
+    pub fn owner(&self) -> Option<&Principal> {
+        self.identity()?.owner.as_ref()
+    }
+
     /// Returns the records on which the caller's own rights depend, and their expiry.
     pub fn authority(&self) -> Authority {
         let identity = self.identity();
@@ -371,6 +404,15 @@ impl Principal {
             (None, _) => String::new(),
         };
         let address = client.map(|client| client.ip().to_canonical().to_string());
+
+        // A user must not get a further share of the audit log with each account that it makes.
+        if let Some(owner) = self.owner() {
+            return Actor {
+                person: format!("the service account {}", self.name().unwrap_or_default()),
+                is_session: true,
+                ..owner.actor(route, client)
+            };
+        }
 
         Actor {
             route: route.into(),

@@ -1,6 +1,6 @@
-//! Takes the requests of `mc admin` that init containers make, and passes those of administrators to the node.
+//! Takes the requests of `mc admin`, and passes those that their callers may make to the node.
 //!
-//! Nothing of a request's body is read before its caller is known to be an administrator.
+//! Nothing of a request's body is read before that is known.
 
 use raft::state::audit::Route;
 use sha2::{Digest, Sha256};
@@ -56,12 +56,13 @@ pub(super) async fn serve(
         return Err(Code::AccessDenied.with("`mc admin` needs Signature Version 4."));
     }
     let principal = &verified.principal;
-    let Some(access_key_id) = principal
-        .access_key()
-        .filter(|_| principal.is_administrator())
-    else {
+    let is_administrator = principal.is_administrator();
+    let is_allowed =
+        is_administrator || call.is_allowed_to_user(principal, service.metadata.keys());
+    let Some(access_key_id) = principal.access_key().filter(|_| is_allowed) else {
         return Err(Code::AccessDenied.with(
-            "Only the root credentials and admin keys without a policy may use `mc admin`.",
+            "Only the root credentials and admin keys without a policy may use `mc admin`. A user may manage \
+             its own service accounts if its policy allows admin:CreateServiceAccount and the related actions.",
         ));
     };
     let signer = service
@@ -77,6 +78,7 @@ pub(super) async fn serve(
         query: head.query().raw().to_vec(),
         body: bytes?,
         actor: principal.actor(Route::MinioAdmin, access.client),
+        is_administrator,
         access_key_id: access_key_id.to_string(),
         secret: signer.secret,
     };

@@ -22,14 +22,15 @@ use raft::consensus::debts::Debtor;
 
 use crate::iam::principal::Principal;
 
-/// The callers that count as one when a resource is divided: a key or a role with all its sessions,
-/// the root credential with its sessions, or all anonymous callers.
+/// The callers that count as one when a resource is divided: a key or a role with all its sessions and self-made
+/// service accounts, the root credential with its sessions, or all anonymous callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Share(pub(crate) u64);
 
 impl Share {
     pub(crate) fn of(principal: &Principal) -> Share {
-        Share(Debtor::named(principal.name()).0)
+        let payer = principal.owner().unwrap_or(principal);
+        Share(Debtor::named(payer.name()).0)
     }
 
     /// The name under which apply charges the share's commands.

@@ -71,7 +71,10 @@ impl From<RpcError> for ApiError {
         let (status, code) = match error.code() {
             ErrorCode::InvalidRequest => (StatusCode::BAD_REQUEST, "InvalidRequest"),
             ErrorCode::Denied => (StatusCode::FORBIDDEN, "Denied"),
-            ErrorCode::NotFound => (StatusCode::NOT_FOUND, "NotFound"),
+            ErrorCode::NotFound
+            | ErrorCode::NoSuchMinioUser
+            | ErrorCode::NoSuchServiceAccount
+            | ErrorCode::NoSuchMinioPolicy => (StatusCode::NOT_FOUND, "NotFound"),
             ErrorCode::FailedPrecondition => (StatusCode::CONFLICT, "FailedPrecondition"),
             ErrorCode::DataLoss => (StatusCode::CONFLICT, "DataLoss"),
             ErrorCode::NameTaken => (StatusCode::CONFLICT, "NameTaken"),

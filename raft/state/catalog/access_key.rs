@@ -10,6 +10,7 @@ use crate::state::apply::{Change, Transaction};
 use crate::state::command::{AccessVersion, KeyRefusal, Outcome};
 use crate::state::generation::{
     IAM_GENERATION, MINIO_GENERATION, OLDEST_GENERATION, REVOKED_PAIRS_GENERATION,
+    SELF_SERVICE_GENERATION,
 };
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, MinioAccount, Record};
@@ -248,11 +249,14 @@ pub struct ChangeKey {
 impl ChangeKey {
     pub(crate) fn generation(&self) -> u32 {
         let mut records = self.old.iter().chain(&self.new);
+        let account = self.new.as_ref().and_then(|key| key.minio.as_ref());
         if records.any(|key| key.iam.is_some()) {
             IAM_GENERATION
+        } else if account.is_some_and(|it| *it != it.before_self_service()) {
+            SELF_SERVICE_GENERATION
         } else if !self.revoked.is_empty() {
             REVOKED_PAIRS_GENERATION
-        } else if self.new.as_ref().is_some_and(|key| key.minio.is_some()) {
+        } else if account.is_some() {
             MINIO_GENERATION
         } else {
             OLDEST_GENERATION

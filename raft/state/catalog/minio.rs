@@ -1,6 +1,7 @@
 //! The named policies of `mc admin` (one row), and what a key remembers of them. Since generation 9.
 //!
-//! No request is authorised by these records. A node translates them into the permissions of each key that has them.
+//! No request of S3 is authorised by these policies. A node translates them into the permissions of each key that has
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +46,72 @@ pub struct MinioAccount {
     /// For a user, its name at MinIO, which `${aws:username}` stands for: its access key id before any rotation.
     #[prost(string, tag = "6")]
     pub user: String,
+    /// For a service account, the name of the key that has created it or last set its secret; empty for the root
+    /// credential and for a command on a node. This field and the following ones exist since generation 10.
+    #[prost(string, tag = "7")]
+    pub creator_key: String,
+    /// When that key was created, milliseconds since 1970.
+    #[prost(uint64, tag = "8")]
+    pub creator_created_ms: u64,
+    /// Whether a user who is not an administrator has made this service account for itself.
+    #[prost(bool, tag = "9")]
+    pub is_self_made: bool,
+    /// Why the key is disabled, if it is. Read it with `lockout()`.
+    #[prost(enumeration = "Lockout", tag = "10")]
+    pub lockout: i32,
+    /// What a user's policies let it do with its own service accounts. Read it with `self_service()`.
+    #[prost(enumeration = "SelfService", repeated, tag = "11")]
+    pub self_service: Vec<i32>,
+    /// The name that `mc admin` shows for a service account.
+    #[prost(string, tag = "12")]
+    pub label: String,
+    /// The description of a service account.
+    #[prost(string, tag = "13")]
+    pub description: String,
+}
+
+impl MinioAccount {
+    /// Returns the record without the fields of generation 10.
+    #[must_use]
+    pub fn before_self_service(&self) -> MinioAccount {
+        MinioAccount {
+            policies: self.policies.clone(),
+            parent: self.parent.clone(),
+            limit: self.limit.clone(),
+            parent_key: self.parent_key.clone(),
+            parent_created_ms: self.parent_created_ms,
+            user: self.user.clone(),
+            ..MinioAccount::default()
+        }
+    }
+}
+
+/// Why a key of `mc admin` is disabled, from the strongest reason to the weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
+#[repr(i32)]
+pub enum Lockout {
+    /// `hamster key`, `hamster apply` or the console has disabled it.
+    Operator = 0,
+    /// An administrator has disabled it with `mc admin`.
+    Administrator = 1,
+    /// The user of a service account has disabled it.
+    Owner = 2,
+    /// The user of a service account is disabled.
+    WithUser = 3,
+}
+
+/// Something that a user does with its own service accounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, prost::Enumeration)]
+#[repr(i32)]
+pub enum SelfService {
+    /// It lists and shows them.
+    List = 0,
+    /// It creates one.
+    Create = 1,
+    /// It edits, disables or enables one.
+    Update = 2,
+    /// It removes one.
+    Remove = 3,
 }
 
 /// Creates, replaces or deletes one of the [`MinioPolicies`].

@@ -87,10 +87,13 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Delete a key; its presigned URLs and its sessions stop working too
+    /// Delete a key; its presigned URLs, its sessions and the service accounts that it has or created stop working too
     Revoke {
         /// Name of the key
         name: String,
+        /// Keep the service accounts that the key has created for other users or for root
+        #[arg(long)]
+        keep_created_accounts: bool,
     },
     /// Show which policy statement allows or denies a request; exits with 1 if it is denied
     Check {
@@ -328,13 +331,15 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             name,
             grace_ms: grace.unwrap_or(0),
         })?,
-        Action::Revoke { name } => {
-            let KeyName { name } = remote.call::<RevokeKey>(&RevokeRequest::of(name))?;
-            let text = format!(
-                "revoked {name}: no node accepts the key, its presigned URLs or its sessions"
-            );
-            remote.print(out, &serde_json::json!({ "revoked": name }), &text)?;
-            return warn_of_imported_accounts(&remote, &name);
+        Action::Revoke {
+            name,
+            keep_created_accounts,
+        } => {
+            let request = RevokeRequest {
+                keeps_created_accounts: keep_created_accounts,
+                ..RevokeRequest::of(name)
+            };
+            return revoke(&remote, &request, out);
         }
         Action::List => return list(&remote, out),
         Action::Check {
@@ -441,6 +446,29 @@ fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_
     Ok(())
 }
 
+fn revoke(remote: &Remote, request: &RevokeRequest, out: Out<'_>) -> Result<()> {
+    let report = remote.call::<RevokeKey>(request)?;
+    let name = &report.name;
+
+    let mut text =
+        format!("revoked {name}: no node accepts the key, its presigned URLs or its sessions");
+    let mut json = serde_json::json!({ "revoked": name });
+    for (field, accounts, verb) in [
+        ("revoked_accounts", &report.revoked_accounts, "revoked"),
+        ("remaining_accounts", &report.remaining_accounts, "kept"),
+    ] {
+        for account in accounts {
+            text.push_str(&format!("\n{verb} the service account {account}"));
+        }
+        if !accounts.is_empty() {
+            json[field] = serde_json::json!(accounts);
+        }
+    }
+
+    remote.print(out, &json, &text)?;
+    warn_of_imported_accounts(remote, name)
+}
+
 /// Names the keys `USER+ID` that still work. An import makes each service account a key of its own.
 fn warn_of_imported_accounts(remote: &Remote, user: &str) -> Result<()> {
     let prefix = format!("{user}+");
@@ -545,6 +573,7 @@ fn describe(key: &KeyReport) -> String {
             ),
         ),
         ("permissions", Some(permissions(key))),
+        ("created by", key.creator.clone()),
         ("state", Some(key.state.clone())),
         ("created", Some(key.created.clone())),
         ("last used", key.last_used.clone()),

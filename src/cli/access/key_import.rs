@@ -300,8 +300,8 @@ impl KeyImporter<'_> {
 
         if outcome == Outcome::Replaced {
             self.remote.call::<RevokeKey>(&RevokeRequest {
-                name: name.to_owned(),
                 successor: request.pair.clone(),
+                ..RevokeRequest::of(name)
             })?;
         }
         let key = self.remote.call::<CreateKey>(&request)?;

@@ -6,6 +6,7 @@ use hamster_node::admin::api::{
     Pair, ReconcileKey, ReconcileTarget, RevokeKey, RevokeRequest, SettingRequest,
 };
 use hamster_node::error::{Error, Result};
+use hamster_node::text::listed;
 
 use super::file::File;
 use super::plan::{Options, plan};
@@ -73,7 +74,7 @@ impl Run<'_> {
                     .is_some_and(|pair| self.renamed.contains(pair));
                 self.reconcile(&key, dry_run).map(|_| changed())?
             }
-            Action::Revoke(revocation) => self.revoke(revocation).map(|()| changed())?,
+            Action::Revoke(revocation) => Outcome::Changed(self.revoke(revocation)?),
             Action::Setting(request) => {
                 remote.call::<ChangeBucket>(&SettingRequest {
                     dry_run,
@@ -100,8 +101,9 @@ impl Run<'_> {
     }
 
     /// Revokes a key, unless the credentials of its successor would be refused. An old file must not end the key that has
-    /// replaced a stolen one.
-    fn revoke(&mut self, Revocation { name, successor }: &Revocation) -> Result<()> {
+    /// replaced a stolen one. Returns a phrase about the service accounts that have ended, and one about those that
+    /// remain.
+    fn revoke(&mut self, Revocation { name, successor }: &Revocation) -> Result<Vec<String>> {
         let pair = successor.as_ref().and_then(|key| key.pair.clone());
         if let Some(successor) = successor {
             let as_present_key = KeyRequest {
@@ -116,13 +118,30 @@ impl Run<'_> {
             }
         }
 
-        if !self.is_dry_run {
-            self.remote.call::<RevokeKey>(&RevokeRequest {
-                name: name.clone(),
-                successor: pair,
-            })?;
+        if self.is_dry_run {
+            return Ok(Vec::new());
         }
-        Ok(())
+
+        // The plan does not show the accounts that the key has created for others, so they stay.
+        let report = self.remote.call::<RevokeKey>(&RevokeRequest {
+            successor: pair,
+            keeps_created_accounts: true,
+            ..RevokeRequest::of(name)
+        })?;
+
+        let mut phrases = Vec::new();
+        for (accounts, fate) in [
+            (
+                &report.remaining_accounts,
+                "the service accounts that it has created remain",
+            ),
+            (&report.revoked_accounts, "its service accounts have ended"),
+        ] {
+            if !accounts.is_empty() {
+                phrases.push(format!("{fate} ({})", listed(accounts)));
+            }
+        }
+        Ok(phrases)
     }
 
     fn reconcile(&self, key: &KeyRequest, dry_run: bool) -> Result<Differences> {

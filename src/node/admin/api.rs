@@ -39,14 +39,14 @@ pub use super::iam::{IamAccessKeyRequest, IamCreated, IamPolicyRequest, IamUserR
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
     CheckReport, CheckRequest, IamAccessKey, IamReport, KeyName, KeyPage, KeyReport, KeyRequest,
-    Pair, Permissions, PreviousPair, RevokeRequest, RotateRequest,
+    Pair, Permissions, PreviousPair, RevokeReport, RevokeRequest, RotateRequest,
     is_valid_name as is_valid_key_name, key_name_for_minio,
 };
 pub use super::level::{Caller, Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
 pub use super::minio::{
-    MinioAttachReport, MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest,
-    MinioUserRequest,
+    MinioAccountChange, MinioAttachReport, MinioAttachRequest, MinioPolicyRequest,
+    MinioServiceAccountRequest, MinioUserRequest, MinioUserStatus,
 };
 pub use super::owners::BlobOwner;
 pub use super::prefix_quota::{
@@ -316,7 +316,7 @@ operations! {
     /// Gives a key new credentials.
     RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
     /// Deletes a key.
-    RevokeKey = 49: RevokeRequest => KeyName, TIMEOUT, keys::revoke, Operate;
+    RevokeKey = 49: RevokeRequest => RevokeReport, TIMEOUT, keys::revoke, Operate;
     /// Reports one key.
     ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
     /// Lists one page of the keys after a name.
@@ -387,12 +387,17 @@ operations! {
     PutMinioUser = 109: MinioUserRequest => Empty, TIMEOUT, minio::put_user, Operate;
     /// Creates a key with the rights of a user of `mc admin`.
     AddMinioServiceAccount = 111: MinioServiceAccountRequest => Empty, TIMEOUT,
-        minio::add_service_account, Operate;
+        minio::service_accounts::add, Operate;
     /// Creates, replaces or removes a named policy, and updates the keys that have it.
     ChangeMinioPolicy = 113: MinioPolicyRequest => Empty, TIMEOUT, minio::change_policy, Operate;
     /// Gives named policies to a user of `mc admin`, or takes them away.
     AttachMinioPolicies = 115: MinioAttachRequest => MinioAttachReport, TIMEOUT,
         minio::attach, Operate;
+    /// Disables a user of `mc admin` with its service accounts, or enables one that `mc admin` has disabled.
+    SetMinioUserStatus = 201: MinioUserStatus => Empty, TIMEOUT, minio::set_user_status, Operate;
+    /// Changes the given parts of a service account of `mc admin`.
+    EditMinioServiceAccount = 203: MinioAccountChange => Empty, TIMEOUT,
+        minio::service_accounts::edit, Operate;
     /// Sets the class of a drive of the node that is asked.
     SetDriveClass = 117: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
     /// Changes the given settings of a bucket's history, and reports it. Only the level local can raise the limit.
@@ -496,6 +501,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
         PutMinioUser::KIND..=AttachMinioPolicies::KIND => "key list",
         CreateIamUser::KIND..=ChangeIamPolicy::KIND => "key list",
+        SetMinioUserStatus::KIND | EditMinioServiceAccount::KIND => "key list",
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
         ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",

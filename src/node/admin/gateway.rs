@@ -16,6 +16,7 @@ use raft::state::audit::Actor;
 use s3::auth::sigv4::Verifier;
 use s3::auth::sigv4::keys::Secret;
 use s3::error::{Code, S3Result};
+use s3::iam::principal::Principal;
 use zeroize::Zeroizing;
 
 use super::api::{self, Caller, Level, Operation};
@@ -125,6 +126,26 @@ impl<'a> Client<'a> {
         access_key_id: &str,
         secret: &Secret,
     ) -> RpcResult<Client<'a>> {
+        Client::checked_by(
+            admin,
+            actor,
+            access_key_id,
+            secret,
+            Principal::is_administrator,
+        )
+    }
+
+    /// Acts for any signer for as long as `is_allowed` accepts it. The protocol's server must confine what it does.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Denied`] if the caller is no longer accepted.
+    pub(super) fn checked_by(
+        admin: &'a Admin,
+        actor: &'a Actor,
+        access_key_id: &str,
+        secret: &Secret,
+        is_allowed: impl Fn(&Principal) -> bool + 'static,
+    ) -> RpcResult<Client<'a>> {
         let roots = admin.root_credentials().ok_or_else(lost_authority)?;
         let keys = admin.metadata.keys().clone();
         let verifier = RefCell::new(Verifier::with_keys("", roots.clone(), keys));
@@ -135,7 +156,7 @@ impl<'a> Client<'a> {
             let mut verifier = verifier.borrow_mut();
             let verified = verifier.verify_secret(&id, &secret, None, unix_ms() / 1000);
             let principal = verified.ok()?.principal;
-            principal.is_administrator().then(|| principal.authority())
+            is_allowed(&principal).then(|| principal.authority())
         });
         authorise().ok_or_else(lost_authority)?;
 

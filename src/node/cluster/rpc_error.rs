@@ -31,6 +31,12 @@ pub enum ErrorCode {
     LimitExceeded = 10,
     /// The policy of an IAM user is not valid.
     InvalidPolicy = 11,
+    /// `mc admin` has no user with this access key id.
+    NoSuchMinioUser = 20,
+    /// `mc admin` has no service account with this access key id.
+    NoSuchServiceAccount = 21,
+    /// `mc admin` has no policy with this name.
+    NoSuchMinioPolicy = 22,
 }
 
 impl ErrorCode {

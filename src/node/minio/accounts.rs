@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies};
+use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies, SelfService};
 use s3::iam::pattern::matches_wildcard;
 use serde_json::json;
 
@@ -21,6 +21,17 @@ const BUILT_IN: [(&str, &[&str]); 5] = [
     ("readonly", &["s3:GetBucketLocation", "s3:GetObject"]),
     ("readwrite", &["s3:*"]),
     ("writeonly", &["s3:PutObject"]),
+];
+
+const CREATE_ACCOUNT: &str = "admin:CreateServiceAccount";
+
+/// MinIO's action for each thing that a user can do with its service accounts, and whether [`CREATE_ACCOUNT`] allows it
+/// too. At MinIO, every user can list and remove its own.
+const SELF_SERVICE: [(SelfService, &str, bool); 4] = [
+    (SelfService::List, "admin:ListServiceAccounts", true),
+    (SelfService::Create, CREATE_ACCOUNT, true),
+    (SelfService::Update, "admin:UpdateServiceAccount", false),
+    (SelfService::Remove, "admin:RemoveServiceAccount", true),
 ];
 
 /// Policies in MinIO's JSON, by name.
@@ -159,9 +170,64 @@ pub(crate) fn grant(
     } else {
         rights.to_policy().unwrap_or_default()
     };
+
+    let mut allowed = Vec::new();
+    if parent.is_none() && !rights.is_admin {
+        allowed = self_service(&documents);
+    }
     if rights.has_admin_actions && !rights.is_admin {
-        let sentence = "its admin: actions are left out";
+        let sentence = if allowed.is_empty() {
+            "its admin: actions are left out"
+        } else {
+            "its admin: actions apply only to its own service accounts"
+        };
         rights.differences.insert(sentence.to_owned());
     }
+    if let Some(account) = &mut key.minio {
+        account.self_service = allowed.into_iter().map(i32::from).collect();
+    }
     Ok(Vec::from_iter(rights.differences))
+}
+
+/// Returns what a user with these policies may do with its own service accounts. Conditions are not evaluated, so an
+/// Allow with one is left out, and a Deny applies without it.
+fn self_service(documents: &[Document]) -> Vec<SelfService> {
+    let statements = || documents.iter().flat_map(Document::statements);
+    let is_allowed = |action: &str| {
+        statements().any(|statement| {
+            let mut patterns = statement.action.0.iter();
+            statement.effect == Effect::Allow
+                && statement.condition.is_empty()
+                && statement.covers(action)
+                && patterns.any(|it| it.starts_with("admin:") && matches_wildcard(it, action))
+        })
+    };
+    let is_denied =
+        |action: &str| statements().any(|it| it.effect == Effect::Deny && it.covers(action));
+
+    let mut allowed = Vec::new();
+    for (service, action, is_implied) in SELF_SERVICE {
+        if (is_allowed(action) || (is_implied && is_allowed(CREATE_ACCOUNT))) && !is_denied(action)
+        {
+            allowed.push(service);
+        }
+    }
+    allowed
+}
+
+/// Returns one policy with the statements of the attached ones.
+pub(crate) fn join(attached: &[String], policies: &Policies) -> Result<String, String> {
+    let mut statements = Vec::new();
+    for (name, text) in policies.iter().filter(|(name, _)| attached.contains(name)) {
+        let document: serde_json::Value = serde_json::from_str(text)
+            .map_err(|why| format!("the stored policy {name} is damaged: {why}"))?;
+        statements.extend(
+            document["Statement"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
+    }
+    Ok(json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }

@@ -20,7 +20,7 @@ use s3::service::{Port, ReplicaCheck, RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::{check_rescued, stats};
-use crate::admin::{self, Admin, SettlingMonitor, iam, minio};
+use crate::admin::{self, Admin, SettlingMonitor, iam};
 use crate::changes::Outlets;
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
@@ -307,10 +307,7 @@ async fn start_raft(
         shared.iam_changes.clone(),
         admin.clone(),
     ));
-    spawn(minio::server::serve(
-        shared.minio_admin.clone(),
-        admin.clone(),
-    ));
+    spawn(shared.minio_admin.clone().serve(admin.clone()));
     if let Some(admin_port) = &plan.outside.admin_port {
         let region = &plan.config.settings.region;
         admin_port.serve_calls(admin.clone(), region, shared.has_wrong_credential.clone());
@@ -557,7 +554,7 @@ fn open_s3(
         public_metrics: stats::public_metrics(plan),
         check_replica: replica_check(plan, metadata),
         change_iam_user: shared.iam_changes.handler(iam::server::WORK_TIME),
-        minio_admin: shared.minio_admin.handler(minio::server::WORK_TIME),
+        minio_admin: shared.minio_admin.handler(),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };

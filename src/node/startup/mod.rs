@@ -248,7 +248,7 @@ pub struct NodeContext {
     /// Carries the changes of IAM users to core 0.
     pub(crate) iam_changes: Queue<s3::iam::users::Request, s3::iam::users::Response>,
     /// Carries the requests of `mc admin` to core 0.
-    pub(crate) minio_admin: Queue<s3::minio::admin::Request, s3::minio::admin::Response>,
+    pub(crate) minio_admin: crate::admin::minio::Queues,
     /// The number of cores that have opened their segments, and of the index entries that they found.
     opened: AtomicUsize,
     index_entries: AtomicUsize,

@@ -124,7 +124,16 @@ pub(in crate::admin) async fn check(
             // An IAM user's policies can be checked before it has an access key.
             let pair = key.current_pairs().next();
             let access_key_id = pair.map_or("", |pair| &pair.access_key_id);
-            Principal::Key(Rc::new(Identity::of_key(&key, access_key_id.into())))
+            let Some(identity) =
+                Identity::in_table(admin.metadata.keys(), &key, access_key_id.into())
+            else {
+                return Ok(CheckReport {
+                    allowed: false,
+                    reason: "the user of this service account was revoked".to_owned(),
+                    lacks_context: false,
+                });
+            };
+            Principal::Key(Rc::new(identity))
         }
     };
     let path = request

@@ -12,7 +12,7 @@ use engine::io::unix_ms;
 use raft::limits::{KEY_PAIRS_MAX, KEYS_MAX};
 use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
 use raft::state::generation::KEY_PREFIX_GENERATION;
-use raft::state::record::{KeyPair, KeyRecord, WebIdentity};
+use raft::state::record::{KeyPair, KeyRecord, Lockout, WebIdentity};
 use s3::auth::sigv4::keys::Secret;
 use s3::auth::web_identity;
 use s3::http::time::{LAST_SECOND, iso8601_string};
@@ -22,9 +22,10 @@ use s3::name::BucketName;
 use sha2::{Digest, Sha256};
 pub use types::{
     CheckReport, CheckRequest, IamAccessKey, IamReport, KeyName, KeyPage, KeyReport, KeyRequest,
-    Pair, Permissions, PreviousPair, RevokeRequest, RotateRequest,
+    Pair, Permissions, PreviousPair, RevokeReport, RevokeRequest, RotateRequest,
 };
 
+use super::minio::revocation::{Revocation, remaining_accounts};
 use super::{Admin, minio, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::credentials::{self, Credentials};
@@ -167,6 +168,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         parent: minio::parent_key(key).map(str::to_owned),
         mc_admin: key.minio.is_some(),
         iam: iam_report(key),
+        creator: minio::creator_key(key).map(str::to_owned),
     }
 }
 
@@ -201,26 +203,23 @@ fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) 
     report
 }
 
-/// Creates or replaces a key. Its service accounts are disabled with it, and expire no later.
+/// Creates or replaces a key. Its service accounts are disabled and enabled with it, and expire no later.
 pub(super) async fn commit(
     admin: &Admin,
     old: Option<&KeyRecord>,
     new: &KeyRecord,
 ) -> RpcResult<()> {
-    // They go first, so that repeating an interrupted command still changes them.
-    if new.is_disabled || new.expires_ms.is_some() {
-        for account in minio::accounts_of(admin, new) {
-            let mut limited = KeyRecord::clone(&account);
-            minio::limit_to_user(&mut limited, new);
-            if limited != *account {
-                change_key(admin, &account.name, Some(&account), Some(&limited)).await?;
-            }
-        }
-    }
-    change_key(admin, &new.name, old, Some(new)).await
+    let Some(old) = old else {
+        return change_key(admin, &new.name, None, Some(new)).await;
+    };
+    minio::check_within_user(admin, old, new)?;
+
+    minio::update::restrict_accounts(admin, new).await?;
+    change_key(admin, &new.name, Some(old), Some(new)).await?;
+    minio::update::update_accounts(admin, old, new).await
 }
 
-async fn change_key(
+pub(super) async fn change_key(
     admin: &Admin,
     name: &str,
     old: Option<&KeyRecord>,
@@ -347,7 +346,9 @@ pub(super) async fn apply_request(
         }
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
     }
-    key.is_disabled = request.is_disabled.unwrap_or(key.is_disabled);
+    if let Some(is_disabled) = request.is_disabled {
+        minio::lockout::set(key, is_disabled.then_some(Lockout::Operator));
+    }
     if let Some(trust) = request.web_identity {
         key.web_identity = Some(with_issuer_keys(admin, trust).await?);
     }
@@ -568,17 +569,12 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     commit(admin, Some(&old), &key).await?;
     let mut report = report_with_warnings(admin, &key, None);
     report.warnings.extend(missing);
-    let is_extended = old.expires_ms.is_some() && old.expires_ms != key.expires_ms;
-    if is_extended || (old.is_disabled && !key.is_disabled) {
-        for account in minio::accounts_of(admin, &key) {
-            if account.is_disabled || account.expires_ms != key.expires_ms {
-                report.warnings.push(format!(
-                    "its service account {} keeps its own state and expiry: see `hamster key list`",
-                    account.name
-                ));
-            }
-        }
+    if key.is_disabled {
+        report.warnings.extend(remaining_accounts(admin, &key));
     }
+    report
+        .warnings
+        .extend(minio::accounts_left_behind(admin, &old, &key));
     if ends_sessions {
         report.warnings.push(
             "all sessions of the role have ended, because it no longer trusts everyone whom it trusted before".to_owned(),
@@ -656,31 +652,33 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
         )));
     }
     commit(admin, Some(&old), &key).await?;
-    Ok(report(
-        admin,
-        &key,
-        Some(pair.secret_access_key.to_string()),
-    ))
+
+    let mut report = report(admin, &key, Some(pair.secret_access_key.to_string()));
+    report.warnings.extend(remaining_accounts(admin, &key));
+    Ok(report)
 }
 
-/// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all
-/// that is needed.
-pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<KeyName> {
-    let RevokeRequest { name, successor } = request;
+/// Deletes a key with its service accounts. Every node passes a read barrier before it accepts a key, so the commit is
+/// all that is needed.
+pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<RevokeReport> {
+    let RevokeRequest {
+        name,
+        successor,
+        keeps_created_accounts,
+    } = request;
     catch_up(admin).await?;
-    let user = find_key(admin, &name)?;
+    let key = find_key(admin, &name)?;
 
-    // They go first, so that repeating an interrupted command still finds them.
-    for account in minio::accounts_of(admin, &user) {
-        change_key(admin, &account.name, None, None).await?;
-    }
+    // A key with a successor is only being replaced.
+    let keeps_created = keeps_created_accounts || successor.is_some();
+    let revocation = Revocation::begin(admin, key, keeps_created).await?;
 
     let mut revoked = revoked::ended_by(admin, &name, None).await;
     if let Some(successor) = &successor {
         revoked::spare(admin, &mut revoked, successor).await;
     }
-    commit_change(admin, &name, None, None, revoked).await?;
-    Ok(KeyName { name })
+    commit_change(&revocation.admin, &name, None, None, revoked).await?;
+    revocation.finish().await
 }
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {

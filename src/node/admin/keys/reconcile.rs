@@ -12,6 +12,7 @@ use super::{
 };
 use crate::admin::Admin;
 use crate::admin::differences::Differences;
+use crate::admin::minio::revocation::remaining_accounts;
 use crate::admin::rights;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials::Credentials;
@@ -102,7 +103,13 @@ pub(in crate::admin) async fn reconcile(
              another id",
             owner.name, key.name
         ))),
-        None => Ok(compare(&old, &key)),
+        None => {
+            let mut differences = compare(&old, &key);
+            if key.pairs != old.pairs {
+                differences.fields.extend(remaining_accounts(admin, &key));
+            }
+            Ok(differences)
+        }
     }
 }
 

@@ -41,6 +41,11 @@ pub(super) async fn ended_by(
         return Vec::new();
     }
 
+    // No script chooses the access key id of a self-made account, and a user must not push out the other fingerprints.
+    if old.minio.as_ref().is_some_and(|it| it.is_self_made) {
+        return Vec::new();
+    }
+
     // A pair counts from the start of its grace period, because no command marks the end.
     let ended_pairs = match new {
         None => &old.pairs[..],

@@ -119,6 +119,24 @@ pub struct RevokeRequest {
     #[prost(message, optional, tag = "2")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub successor: Option<Pair>,
+    /// Keeps the service accounts that the key has created for other users or for root. So does a `successor`.
+    #[prost(bool, tag = "10")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_created_accounts: bool,
+}
+
+/// The response of [`RevokeKey`](crate::admin::api::RevokeKey). Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct RevokeReport {
+    /// The key's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The keys of the service accounts that were revoked with it.
+    #[prost(string, repeated, tag = "2")]
+    pub revoked_accounts: Vec<String>,
+    /// The keys of the service accounts that it has created, and that were kept.
+    #[prost(string, repeated, tag = "3")]
+    pub remaining_accounts: Vec<String>,
 }
 
 impl RevokeRequest {
@@ -126,7 +144,7 @@ impl RevokeRequest {
     pub fn of(name: impl Into<String>) -> RevokeRequest {
         RevokeRequest {
             name: name.into(),
-            successor: None,
+            ..RevokeRequest::default()
         }
     }
 }
@@ -221,6 +239,10 @@ pub struct KeyReport {
     #[prost(message, optional, tag = "24")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iam: Option<IamReport>,
+    /// For a service account from `mc admin`, the name of the key that has created it or last set its secret.
+    #[prost(string, optional, tag = "30")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 /// The access keys and the policies of an IAM user.

@@ -1,84 +1,57 @@
 //! The operations behind `mc admin`, whose requests [`server`] decodes.
 //!
-//! A user or a service account is a key that remembers the source of its permissions ([`MinioAccount`]). A change of a policy or
-//! of a user can concern many keys, which take a command each. So every such operation ends by bringing them up to date
-//! ([`update_keys`]). That also completes an earlier operation that was interrupted, and covers one at another node.
+//! A user or a service account is a key that remembers the source of its permissions ([`MinioAccount`]). `mc admin` may
+//! disable and revoke any key that it sees, but it enables a key, and changes its secret or its rights, only if the key
+//! has that record. A change of a policy or of a user can concern many keys, which [`update`] brings up to date.
 
+mod account_calls;
 mod cipher;
-pub(crate) mod server;
+pub(super) mod lockout;
+mod queues;
+mod quota_calls;
+pub(super) mod revocation;
+mod server;
+pub(super) mod service_accounts;
+mod session;
 mod types;
+pub(super) mod update;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use engine::io::unix_ms;
+pub(crate) use queues::Queues;
 use raft::limits::MINIO_POLICIES_BYTES_MAX;
 use raft::state::command::{ChangeMinioPolicy, CommandKind, KeyRefusal, Outcome};
-use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies};
-use s3::iam::policy::{Holder, POLICY_BYTES_MAX, Policy};
+use raft::state::record::{KeyRecord, Lockout, MinioAccount};
+use s3::iam::policy::POLICY_BYTES_MAX;
 pub use types::{
-    MinioAttachReport, MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest,
-    MinioUserRequest,
+    MinioAccountChange, MinioAttachReport, MinioAttachRequest, MinioPolicyRequest,
+    MinioServiceAccountRequest, MinioUserRequest, MinioUserStatus,
 };
+use update::{Draft, check_users, fit_generation, update_keys};
 
 use super::api::Empty;
-use super::keys::{self, KeyRequest, invalid, key_name_for_minio};
-use super::{ATTEMPTS_MAX, Admin, unexpected};
+use super::keys::{self, invalid, key_name_for_minio};
+use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::jobs::blocking;
-use crate::minio::accounts::{self, CONSOLE_ADMIN, Policies};
+use crate::config::credentials::Credentials;
+use crate::minio::accounts::{self, Policies};
 use crate::text::quoted;
 
 /// The maximum length of a policy's name, in bytes.
 const POLICY_NAME_BYTES_MAX: usize = 128;
 /// The maximum number of policies of one user.
 const ATTACHED_MAX: usize = 32;
-/// The time limit of translating the policies of the keys that one operation concerns.
-const TRANSLATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How an operator brings revoked credentials back. `mc admin` has no flag for that.
 const REVIVAL: &str = "with `hamster key import --revive`";
-
-/// A key that is about to be stored.
-struct Draft {
-    old: Option<Arc<KeyRecord>>,
-    new: KeyRecord,
-    /// The names of the policies of its user.
-    attached: Vec<String>,
-    /// How its rights differ from those at MinIO.
-    differences: Vec<String>,
-}
-
-impl Draft {
-    fn new(old: Option<Arc<KeyRecord>>, new: KeyRecord, attached: Vec<String>) -> Draft {
-        Draft {
-            old,
-            new,
-            attached,
-            differences: Vec::new(),
-        }
-    }
-
-    fn is_change(&self) -> bool {
-        self.old.as_deref() != Some(&self.new)
-    }
-
-    async fn commit(&self, admin: &Admin) -> RpcResult<()> {
-        let key = &self.new.name;
-        keys::commit(admin, self.old.as_deref(), &self.new).await?;
-        for difference in &self.differences {
-            tracing::warn!(key, difference, "a key's rights differ from those at MinIO");
-        }
-        Ok(())
-    }
-}
 
 fn refused(why: String) -> RpcError {
     ErrorCode::FailedPrecondition.with(why)
 }
 
 fn no_such_policy(name: &str) -> RpcError {
-    ErrorCode::NotFound.with(format!(
+    ErrorCode::NoSuchMinioPolicy.with(format!(
         "the policy {} does not exist: `mc admin policy list` shows the policies",
         quoted(name)
     ))
@@ -104,11 +77,33 @@ async fn read_policies(admin: &Admin) -> RpcResult<Policies> {
 
 /// Whether MinIO's clients see a key as a user. They do not see roles and IAM users.
 fn is_user(key: &KeyRecord) -> bool {
-    key.web_identity.is_none() && key.iam.is_none() && parent_of(key).is_none()
+    key.web_identity.is_none() && key.iam.is_none() && !is_account(key)
 }
 
-fn parent_of(key: &KeyRecord) -> Option<&str> {
-    key.minio.as_ref()?.parent.as_deref()
+fn is_account(key: &KeyRecord) -> bool {
+    key.minio.as_ref().is_some_and(|it| it.parent.is_some())
+}
+
+fn user_of(admin: &Admin, account: &KeyRecord) -> Option<Arc<KeyRecord>> {
+    admin.metadata.keys().user_of(account)
+}
+
+/// Returns the key of the running operation's caller; `None` for the root credential, and for a command on a node.
+fn caller_key(admin: &Admin) -> Option<Arc<KeyRecord>> {
+    let authority = admin.authorise.as_ref().and_then(|authorise| authorise())?;
+    admin.metadata.keys().named(&authority.keys.last()?.name)
+}
+
+/// Returns the name of the key that has created a service account, or has last set its secret.
+pub(super) fn creator_key(key: &KeyRecord) -> Option<&str> {
+    let name = key.minio.as_ref()?.creator_key.as_str();
+    (!name.is_empty()).then_some(name)
+}
+
+fn is_created_by(key: &KeyRecord, creator: &KeyRecord) -> bool {
+    key.minio.as_ref().is_some_and(|account| {
+        account.creator_key == creator.name && account.creator_created_ms == creator.created_ms
+    })
 }
 
 /// Returns the name of the key that a service account belongs to; `None` for any other key, and for an account of root.
@@ -118,16 +113,48 @@ pub(super) fn parent_key(key: &KeyRecord) -> Option<&str> {
 }
 
 /// Returns the service accounts of a user.
-pub(super) fn accounts_of(admin: &Admin, user: &KeyRecord) -> Vec<Arc<KeyRecord>> {
+fn accounts_of(admin: &Admin, user: &KeyRecord) -> Vec<Arc<KeyRecord>> {
     let mut keys = admin.metadata.keys().all();
     keys.retain(|key| belongs_to(key, user));
     keys
 }
 
-/// Disables a service account if its user is disabled, and lets it expire no later than its user.
-pub(super) fn limit_to_user(account: &mut KeyRecord, user: &KeyRecord) {
-    account.is_disabled |= user.is_disabled;
-    account.expires_ms = account.expires_ms.into_iter().chain(user.expires_ms).min();
+/// Fails if a change would let a service account work while its user does not.
+pub(super) fn check_within_user(admin: &Admin, old: &KeyRecord, new: &KeyRecord) -> RpcResult<()> {
+    let Some(user) = user_of(admin, new) else {
+        return Ok(());
+    };
+    let mut limited = new.clone();
+    lockout::restrict_to_user(&mut limited, &user);
+
+    let escapes_lockout = old.is_disabled && limited.is_disabled != new.is_disabled;
+    let escapes_expiry = old.expires_ms != new.expires_ms && limited.expires_ms != new.expires_ms;
+    if escapes_lockout || escapes_expiry {
+        return Err(refused(format!(
+            "the key {} is a service account, and cannot work while its user {} is disabled or has expired: change the \
+             user first",
+            new.name, user.name
+        )));
+    }
+    Ok(())
+}
+
+/// Returns a warning for each service account that has not followed its user's later expiry, or its end of a lockout.
+pub(super) fn accounts_left_behind(admin: &Admin, old: &KeyRecord, new: &KeyRecord) -> Vec<String> {
+    let is_extended = old.expires_ms.is_some() && old.expires_ms != new.expires_ms;
+    let is_enabled = old.is_disabled && !new.is_disabled;
+
+    let mut accounts = accounts_of(admin, new);
+    accounts.retain(|it| {
+        (is_enabled && it.is_disabled) || (is_extended && it.expires_ms != new.expires_ms)
+    });
+    let warning = |account: &Arc<KeyRecord>| {
+        format!(
+            "its service account {} keeps its own state and expiry: see `hamster key list`",
+            account.name
+        )
+    };
+    accounts.iter().map(warning).collect()
 }
 
 /// Fails if permissions from `hamster key` would let a service account have rights that its user lacks, or outlive it.
@@ -173,16 +200,11 @@ fn find_user(admin: &Admin, id: &str) -> RpcResult<Arc<KeyRecord>> {
     let key = admin.metadata.keys().with_id(id);
     let user = key.filter(|key| is_user(key) && key.pairs[0].access_key_id == id);
     user.ok_or_else(|| {
-        ErrorCode::NotFound.with(format!(
+        ErrorCode::NoSuchMinioUser.with(format!(
             "the user {} does not exist: `mc admin user list` shows the users",
             quoted(id)
         ))
     })
-}
-
-/// Whether a key has permissions that do not come from `mc admin`.
-fn has_own_rights(key: &KeyRecord) -> bool {
-    key.minio.is_none() && (key.is_admin || !key.policy.is_empty() || has_flags(key))
 }
 
 /// Whether a key has permissions of a kind that no translation gives.
@@ -192,75 +214,42 @@ fn has_flags(key: &KeyRecord) -> bool {
 
 fn managed_elsewhere(key: &KeyRecord) -> RpcError {
     refused(format!(
-        "the key {0} has permissions from `hamster key`, which `mc admin` cannot extend: use `hamster key update {0}`, \
-         or revoke the key and add the user again",
+        "the key {0} has its permissions from `hamster key`, so `mc admin` cannot change or pass them on: use \
+         `hamster key update {0}`, or revoke the key and add the user again",
         key.name
     ))
 }
 
-/// Gives each draft its permissions. That can take long, so it runs off the cores.
-async fn translate(mut drafts: Vec<Draft>, policies: Policies) -> RpcResult<Vec<Draft>> {
-    let translate_all = move || -> RpcResult<Vec<Draft>> {
-        for draft in &mut drafts {
-            let name = draft.new.name.clone();
-            let unusable = |why: String| invalid(format!("cannot give {name} these rights: {why}"));
-            draft.differences =
-                accounts::grant(&mut draft.new, &draft.attached, &policies).map_err(unusable)?;
-            if !draft.new.policy.is_empty() {
-                Policy::parse(&draft.new.policy, Holder::Key)
-                    .map_err(|why| unusable(why.to_string()))?;
-            }
-        }
-        Ok(drafts)
-    };
-    let translated = blocking(TRANSLATION_TIMEOUT, move || Ok(translate_all())).await;
-    translated.map_err(|why| {
-        ErrorCode::Unavailable.with(format!("cannot translate the policies ({why}): try again"))
-    })?
+/// Whether the current credentials of a key have this secret.
+fn has_secret(admin: &Admin, key: &KeyRecord, credentials: &Credentials) -> bool {
+    let roots = admin.secrets.roots.table();
+    let secret = roots.root_keys().decrypt_pair(&key.pairs[0]);
+    secret.is_some_and(|secret| secret.expose() == credentials.secret_access_key.as_bytes())
 }
 
-/// Returns the changes that these policies require of the selected users and of their service accounts.
-async fn outdated_keys(
-    admin: &Admin,
-    policies: Policies,
-    is_selected: &impl Fn(&KeyRecord) -> bool,
-) -> RpcResult<Vec<Draft>> {
-    let table = admin.metadata.keys();
-    let mut drafts = Vec::new();
-    for key in table.all() {
-        let user = match &key.minio {
-            Some(account) if account.parent.is_some() => table
-                .named(&account.parent_key)
-                .filter(|user| belongs_to(&key, user)),
-            _ => Some(key.clone()),
-        };
-        if let Some(user) = user
-            && key.minio.is_some()
-            && is_selected(&user)
-        {
-            let new = KeyRecord::clone(&key);
-            drafts.push(Draft::new(Some(key), new, policies_of(&user).to_vec()));
-        }
+/// Fails if a user is the caller's own key, or the user of that key. MinIO refuses that too.
+fn check_not_caller(admin: &Admin, caller: Option<&KeyRecord>, user: &KeyRecord) -> RpcResult<()> {
+    let callers_user = caller.and_then(|caller| user_of(admin, caller));
+    if caller
+        .into_iter()
+        .chain(callers_user.as_deref())
+        .all(|key| key.name != user.name)
+    {
+        return Ok(());
     }
-    let mut drafts = translate(drafts, policies).await?;
-    drafts.retain(Draft::is_change);
-    Ok(drafts)
+    Err(refused(format!(
+        "the user {} would lock itself out: use the credentials of another administrator",
+        user.name
+    )))
 }
 
-/// Updates the selected users and their service accounts, until a look at the current state finds nothing left to do.
-async fn update_keys(admin: &Admin, is_selected: impl Fn(&KeyRecord) -> bool) -> RpcResult<()> {
-    for _ in 0..ATTEMPTS_MAX {
-        keys::catch_up(admin).await?;
-        let drafts = outdated_keys(admin, read_policies(admin).await?, &is_selected).await?;
-        if drafts.is_empty() {
-            return Ok(());
-        }
-        for draft in drafts {
-            draft.commit(admin).await?;
-        }
+/// Stores a user, and updates its service accounts even if the user is unchanged.
+async fn store_user(admin: &Admin, old: Option<&KeyRecord>, mut new: KeyRecord) -> RpcResult<()> {
+    fit_generation(admin, &mut new);
+    if old == Some(&new) {
+        return update::update_accounts(admin, &new, &new).await;
     }
-    Err(ErrorCode::Unavailable
-        .with("the policies keep changing, so some keys may have outdated rights: try again"))
+    keys::commit(admin, old, &new).await
 }
 
 /// Creates a user without rights, or sets the secret and the state of an existing one, which keeps its rights.
@@ -277,20 +266,19 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
         }),
         ..KeyRecord::default()
     });
+
     // An init container repeats this at each start, which must not end a lockout.
-    if new.is_disabled && !request.is_disabled {
-        tracing::warn!(
-            key = new.name,
-            "`mc admin user add` leaves a key disabled: only `hamster key enable` enables it"
-        );
+    if request.is_disabled {
+        lockout::disable(&mut new, Lockout::Administrator);
+    } else if new.is_disabled {
+        tracing::warn!(key = new.name, "`mc admin user add` leaves a key disabled");
     }
-    new.is_disabled |= request.is_disabled;
-    let roots = admin.secrets.roots.table();
-    let old_secret = old
-        .as_ref()
-        .and_then(|old| roots.root_keys().decrypt_pair(&old.pairs[0]));
+
     // New credentials would end the user's sessions.
-    if old_secret.is_none_or(|secret| secret.expose() != pair.secret_access_key.as_bytes()) {
+    let sets_secret = old
+        .as_ref()
+        .is_none_or(|old| !has_secret(admin, old, &pair));
+    if sets_secret {
         if let Some(old) = old.as_deref().filter(|old| old.minio.is_none()) {
             return Err(refused(format!(
                 "the access key id {} belongs to the key {}, which `mc admin` does not manage: choose another id, or \
@@ -302,74 +290,30 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
         keys::revoked::refuse(admin, &pair, REVIVAL).await?;
         new.pairs = vec![keys::encrypt_pair(admin, &pair).await?];
     }
-    let draft = Draft::new(old, new, Vec::new());
-    if draft.is_change() {
-        draft.commit(admin).await?;
+    store_user(admin, old.as_deref(), new).await?;
+
+    // mc shows nothing of the response.
+    if let Some(old) = old.filter(|_| sets_secret)
+        && let Some(warning) = revocation::remaining_accounts(admin, &old)
+    {
+        tracing::warn!(key = old.name, warning, "a user has a new secret");
     }
     Ok(Empty {})
 }
 
-pub(super) async fn add_service_account(
-    admin: &Admin,
-    request: MinioServiceAccountRequest,
-) -> RpcResult<Empty> {
+pub(super) async fn set_user_status(admin: &Admin, request: MinioUserStatus) -> RpcResult<Empty> {
     begin(admin).await?;
-    let pair = keys::import_pair(request.pair)?;
-    let id = &pair.access_key_id;
-    if admin.metadata.keys().with_id(id).is_some() {
-        return Err(refused(format!(
-            "the access key {id} is already taken: choose another"
-        )));
-    }
-    keys::revoked::refuse(admin, &pair, REVIVAL).await?;
+    let old = find_user(admin, &request.user)?;
 
-    let mut policies = read_policies(admin).await?;
-    let mut account = MinioAccount {
-        parent: Some(request.user.clone()),
-        ..MinioAccount::default()
-    };
-    let mut owner = None;
-    let attached = if admin.secrets.roots.table().get(&request.user).is_some() {
-        // No stored policy changes what the root credentials may do.
-        policies = accounts::with_built_in(MinioPolicies::default());
-        vec![CONSOLE_ADMIN.to_owned()]
+    let mut new = KeyRecord::clone(&old);
+    if request.is_disabled {
+        check_not_caller(admin, caller_key(admin).as_deref(), &old)?;
+        lockout::disable(&mut new, Lockout::Administrator);
     } else {
-        let user = find_user(admin, &request.user)?;
-        if has_own_rights(&user) {
-            return Err(managed_elsewhere(&user));
-        }
-        account.parent = Some(user_name(&user).to_owned());
-        account.parent_key.clone_from(&user.name);
-        account.parent_created_ms = user.created_ms;
-        policies_of(owner.insert(user)).to_vec()
-    };
-    let limit = request
-        .policy
-        .as_deref()
-        .map(checked_document)
-        .transpose()?;
-    let mut key = KeyRecord {
-        name: key_name_for_minio(id, account.parent.as_deref()),
-        created_ms: unix_ms(),
-        pairs: vec![keys::encrypt_pair(admin, &pair).await?],
-        minio: Some(MinioAccount {
-            limit: limit.flatten(),
-            ..account
-        }),
-        ..KeyRecord::default()
-    };
-    let expiry = KeyRequest {
-        expires_ms: request.expires_ms,
-        ..KeyRequest::default()
-    };
-    keys::apply_request(admin, expiry, &mut key).await?;
-    if let Some(user) = &owner {
-        limit_to_user(&mut key, user);
+        lockout::enable(&mut new, Lockout::Administrator)?;
     }
-    for draft in translate(vec![Draft::new(None, key, attached)], policies).await? {
-        draft.commit(admin).await?;
-    }
-    update_keys(admin, |user| user.pairs[0].access_key_id == request.user).await?;
+
+    store_user(admin, Some(&old), new).await?;
     Ok(Empty {})
 }
 
@@ -417,8 +361,8 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
         is_removed
     };
     if is_change {
-        // Nothing is stored unless every key can take its new rights.
-        outdated_keys(admin, accounts::with_built_in(stored), &has_policy).await?;
+        // Nothing is stored unless every user can take its new rights.
+        check_users(admin, &accounts::with_built_in(stored), has_policy).await?;
         let change = ChangeMinioPolicy {
             name: name.clone(),
             document,
@@ -460,29 +404,35 @@ pub(super) async fn attach(
             "a user can have up to {ATTACHED_MAX} policies: merge some"
         )));
     }
-    let attached = Vec::from_iter(after.iter().cloned());
+
     let new = KeyRecord {
         minio: Some(MinioAccount {
-            policies: attached.clone(),
+            policies: after.iter().cloned().collect(),
             user: user_name(&user).to_owned(),
-            ..MinioAccount::default()
+            ..user.minio.clone().unwrap_or_default()
         }),
         ..KeyRecord::clone(&user)
     };
-    let draft = Draft::new(Some(user.clone()), new, attached);
-    for draft in translate(vec![draft], policies).await? {
-        // A key from `hamster key import-minio` may have exactly these rights already.
-        let keeps_rights = draft.new.policy == user.policy && draft.new.is_admin == user.is_admin;
-        if has_own_rights(&user) && (has_flags(&user) || !keeps_rights) {
-            return Err(managed_elsewhere(&user));
-        }
-        if draft.is_change() {
-            draft.commit(admin).await?;
-        }
+    let draft = Draft::new(admin, Some(user.clone()), new, None);
+    let draft = draft.translated(admin).await?;
+    if user.minio.is_none() && !is_imported_as(&user, &draft.new) {
+        return Err(managed_elsewhere(&user));
     }
+
+    draft.commit(admin).await?;
     update_keys(admin, |other| other.name == user.name).await?;
     Ok(MinioAttachReport {
         attached: after.difference(&before).cloned().collect(),
         detached: before.difference(&after).cloned().collect(),
     })
+}
+
+/// Whether a key is as `hamster key import-minio` makes it for a user with the policies of `attached`. An init
+/// container that attaches them again may then go on managing the key.
+fn is_imported_as(key: &KeyRecord, attached: &KeyRecord) -> bool {
+    key.name == key_name_for_minio(user_name(key), None)
+        && !policies_of(attached).is_empty()
+        && !has_flags(key)
+        && key.policy == attached.policy
+        && key.is_admin == attached.is_admin
 }

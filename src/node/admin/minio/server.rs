@@ -1,4 +1,4 @@
-//! Answers the requests of `mc admin` that the S3 port has authenticated, one at a time, on core 0.
+//! Answers the requests of `mc admin` that the S3 port has authenticated, on core 0.
 //!
 //! Every change is an admin operation, so it is audited, and its caller is checked again when it takes effect.
 //!
@@ -6,64 +6,43 @@
 
 use std::time::Duration;
 
-use engine::io::{self, Instant, unix_ms};
+use engine::io::{Instant, unix_ms};
 use raft::state::record::KeyRecord;
 use s3::http::time::iso8601_string;
-use s3::http::uri::Query;
 use s3::minio::admin::{Call, Request, Response};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
-use zeroize::Zeroizing;
 
+use super::session::{CIPHER_TIMEOUT, Session, empty, failure, plain};
 use super::{
-    MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest, MinioUserRequest, begin,
-    cipher, find_user, is_user, no_such_policy, policies_of, read_policies,
+    MinioAttachRequest, MinioPolicyRequest, MinioUserRequest, MinioUserStatus, account_calls,
+    begin, check_not_caller, find_user, is_user, no_such_policy, policies_of, quota_calls,
+    read_policies,
 };
 use crate::admin::Admin;
 use crate::admin::api::{
-    AddMinioServiceAccount, AttachMinioPolicies, ChangeMinioPolicy, Operation, PutMinioUser,
+    AttachMinioPolicies, ChangeMinioPolicy, Operation, PutMinioUser, RevokeKey, SetMinioUserStatus,
 };
-use crate::admin::gateway::{Client, Queue};
-use crate::admin::keys::{Pair, invalid};
+use crate::admin::keys::{Pair, RevokeRequest, invalid};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::config::credentials;
-use crate::jobs::blocking;
-
-/// The time limit of decrypting or encrypting a body.
-const CIPHER_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::text::{listed, quoted};
 
 /// The longest time that one request takes.
-pub(crate) const WORK_TIME: Duration = CIPHER_TIMEOUT
+pub(super) const WORK_TIME: Duration = CIPHER_TIMEOUT
     .saturating_mul(2)
     .saturating_add(PutMinioUser::RESPONSE_TIME);
 
-/// Answers requests for as long as the core runs.
-pub(crate) async fn serve(queue: Queue<Request, Response>, admin: Admin) {
-    let started = io::now();
-    let run = async |request: &Request| run(&admin, request, started).await;
-    queue.serve(run, |error| refusal(&error)).await;
-}
-
-fn ok(body: Vec<u8>) -> Response {
-    Response { status: 200, body }
-}
-
-fn plain(value: &Value) -> Response {
-    ok(value.to_string().into_bytes())
-}
-
-fn failure(status: u16, code: &str, message: &str) -> Response {
-    Response {
-        status,
-        ..plain(&json!({"Code": code, "Message": message}))
-    }
-}
-
-fn refusal(error: &RpcError) -> Response {
+pub(super) fn refusal(error: &RpcError) -> Response {
     let (status, code) = match error.code() {
         ErrorCode::Denied => (403, "AccessDenied"),
         ErrorCode::NotFound => (404, "XMinioAdminNoSuchResource"),
+        ErrorCode::NoSuchMinioUser => (404, "XMinioAdminNoSuchUser"),
+        ErrorCode::NoSuchMinioPolicy => (404, "XMinioAdminNoSuchPolicy"),
+        ErrorCode::NoSuchServiceAccount => {
+            // MinIO's Terraform provider compares the whole message.
+            let message = "The specified service account is not found (Specified service account does not exist)";
+            return failure(404, "XMinioInvalidIAMCredentials", message);
+        }
         ErrorCode::Unavailable | ErrorCode::Removed => (503, "ServiceUnavailable"),
         ErrorCode::Internal => (500, "InternalError"),
         _ => (400, "XMinioAdminInvalidArgument"),
@@ -71,28 +50,39 @@ fn refusal(error: &RpcError) -> Response {
     failure(status, code, &error.message)
 }
 
-async fn run(admin: &Admin, request: &Request, started: Instant) -> RpcResult<Response> {
+pub(super) async fn run(admin: &Admin, request: &Request, started: Instant) -> RpcResult<Response> {
     begin(admin).await?;
-    let session = Session::new(admin, request)?;
+    let session = &Session::new(admin, request)?;
+
     match request.call {
         Call::Info => Ok(plain(&info(admin, started))),
-        Call::UserAdd => session.add_user().await,
+        Call::UserAdd => add_user(session).await,
         Call::UserInfo => {
             let user = find_user(admin, &session.parameter("accessKey")?)?;
             Ok(plain(&user_info(&user)))
         }
         Call::UserList => session.encrypted(&list_users(admin)).await,
-        Call::ServiceAccountAdd => session.add_service_account().await,
+        Call::UserRemove => remove_user(session).await,
+        Call::UserStatus => set_user_status(session).await,
+        Call::ServiceAccountAdd => account_calls::add(session).await,
+        Call::ServiceAccountEdit => account_calls::edit(session).await,
+        Call::ServiceAccountInfo => account_calls::info(session).await,
+        Call::ServiceAccountList => account_calls::list(session).await,
+        Call::ServiceAccountRemove => account_calls::remove(session).await,
+        Call::AccessKeyInfo => account_calls::access_key_info(session).await,
+        Call::AccessKeyList => account_calls::list_by_user(session).await,
         Call::PolicyCreate => {
             let document = String::from_utf8(request.body.clone())
                 .map_err(|_| invalid("the policy is not text in UTF-8"))?;
-            session.change_policy(Some(document)).await
+            change_policy(session, Some(document)).await
         }
-        Call::PolicyRemove => session.change_policy(None).await,
-        Call::PolicyInfo => session.policy_info().await,
+        Call::PolicyRemove => change_policy(session, None).await,
+        Call::PolicyInfo => policy_info(session).await,
         Call::PolicyList => Ok(plain(&Value::Object(list_policies(admin).await?))),
-        Call::PolicyAttach | Call::PolicyDetach => session.attach().await,
-        Call::PolicySet => session.set_policies().await,
+        Call::PolicyAttach | Call::PolicyDetach => attach(session).await,
+        Call::PolicySet => set_policies(session).await,
+        Call::QuotaSet => quota_calls::set(session).await,
+        Call::QuotaInfo => quota_calls::info(session).await,
     }
 }
 
@@ -150,16 +140,6 @@ struct NewUser {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NewServiceAccount {
-    target_user: Option<String>,
-    access_key: Option<String>,
-    secret_key: Option<String>,
-    policy: Option<Value>,
-    expiration: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
 #[serde(default)]
 struct Association {
     policies: Vec<String>,
@@ -167,185 +147,136 @@ struct Association {
     group: String,
 }
 
-/// One request, with the check of its caller.
-struct Session<'a> {
-    admin: &'a Admin,
-    request: &'a Request,
-    client: Client<'a>,
-}
-
-impl<'a> Session<'a> {
-    /// Fails if the caller has ceased to be an administrator while its request waited.
-    fn new(admin: &'a Admin, request: &'a Request) -> RpcResult<Session<'a>> {
-        let client = Client::administrator(
-            admin,
-            &request.actor,
-            &request.access_key_id,
-            &request.secret,
-        )?;
-        Ok(Session {
-            admin,
-            request,
-            client,
-        })
+async fn add_user(session: &Session<'_>) -> RpcResult<Response> {
+    let user: NewUser = session.decrypted().await?;
+    if !user.policy.is_empty() {
+        return Err(invalid(
+            "a new user cannot have a policy: attach it afterwards",
+        ));
     }
-
-    async fn call<O: Operation>(&self, request: O::Request) -> RpcResult<O::Response> {
-        self.client.call::<O>(request).await
-    }
-
-    /// Returns a parameter of the query; empty if it is absent.
-    fn parameter(&self, name: &str) -> RpcResult<String> {
-        let value = Query::new(&self.request.query).get(name);
-        let value = value.map_err(|error| invalid(error.message()))?;
-        Ok(value.unwrap_or_default().into_owned())
-    }
-
-    /// Runs a function of [`cipher`] off the cores.
-    async fn with_cipher<T: Send + 'static>(
-        &self,
-        function: fn(&[u8], &[u8]) -> Option<T>,
-        input: Vec<u8>,
-    ) -> RpcResult<T> {
-        let secret = self.request.secret.clone();
-        let input = Zeroizing::new(input);
-        let output = blocking(CIPHER_TIMEOUT, move || {
-            Ok(function(secret.expose(), &input))
-        })
-        .await;
-        let output = output.map_err(|why| {
-            ErrorCode::Unavailable.with(format!("cannot derive the body's key ({why}): try again"))
-        })?;
-        output.ok_or_else(|| invalid("the body is not encrypted with the caller's secret"))
-    }
-
-    async fn decrypted<T: DeserializeOwned>(&self) -> RpcResult<T> {
-        let body = self.request.body.clone();
-        let text = self.with_cipher(cipher::decrypt, body).await?;
-        // The parser's message could quote a secret.
-        serde_json::from_slice(&text)
-            .map_err(|_| invalid("the body lacks a field, or has one of a wrong type"))
-    }
-
-    async fn encrypted(&self, value: &Value) -> RpcResult<Response> {
-        let text = value.to_string().into_bytes();
-        Ok(ok(self.with_cipher(cipher::encrypt, text).await?))
-    }
-
-    async fn add_user(&self) -> RpcResult<Response> {
-        let user: NewUser = self.decrypted().await?;
-        if !user.policy.is_empty() {
-            return Err(invalid(
-                "a new user cannot have a policy: attach it afterwards",
-            ));
-        }
-        self.call::<PutMinioUser>(MinioUserRequest {
+    session
+        .call::<PutMinioUser>(MinioUserRequest {
             pair: Pair {
-                access_key_id: self.parameter("accessKey")?,
+                access_key_id: session.parameter("accessKey")?,
                 secret_access_key: user.secret_key,
             },
             is_disabled: user.status != "enabled",
         })
         .await?;
-        Ok(ok(Vec::new()))
-    }
+    Ok(empty(200))
+}
 
-    async fn add_service_account(&self) -> RpcResult<Response> {
-        let account: NewServiceAccount = self.decrypted().await?;
-        let random = credentials::random();
-        let pair = Pair {
-            access_key_id: account.access_key.unwrap_or(random.access_key_id.clone()),
-            secret_access_key: account
-                .secret_key
-                .unwrap_or(random.secret_access_key.to_string()),
-        };
-        let expires_ms =
-            crate::minio::export::expiry_ms(account.expiration.as_deref()).map_err(invalid)?;
-        // MinIO gives the start of 1970 for no expiry.
-        let credentials = json!({
-            "accessKey": pair.access_key_id,
-            "secretKey": pair.secret_access_key,
-            "expiration": iso8601_string(expires_ms.unwrap_or(0)),
-        });
-        self.call::<AddMinioServiceAccount>(MinioServiceAccountRequest {
-            pair,
-            user: account
-                .target_user
-                .unwrap_or(self.request.access_key_id.clone()),
-            policy: account.policy.as_ref().map(Value::to_string),
-            expires_ms,
-        })
+async fn remove_user(session: &Session<'_>) -> RpcResult<Response> {
+    let admin = session.admin;
+    let user = find_user(admin, &session.parameter("accessKey")?)?;
+    let caller = admin
+        .metadata
+        .keys()
+        .with_id(&session.request.access_key_id);
+    check_not_caller(admin, caller.as_deref(), &user)?;
+
+    // mc shows nothing of the response.
+    let report = session
+        .call::<RevokeKey>(RevokeRequest::of(&user.name))
         .await?;
-        self.encrypted(&json!({"credentials": credentials})).await
+    if !report.revoked_accounts.is_empty() {
+        let accounts = listed(&report.revoked_accounts);
+        tracing::info!(
+            key = user.name,
+            accounts,
+            "revoked the service accounts of a removed user"
+        );
     }
+    Ok(empty(200))
+}
 
-    async fn change_policy(&self, document: Option<String>) -> RpcResult<Response> {
-        let name = self.parameter("name")?;
-        self.call::<ChangeMinioPolicy>(MinioPolicyRequest { name, document })
-            .await?;
-        Ok(ok(Vec::new()))
+async fn set_user_status(session: &Session<'_>) -> RpcResult<Response> {
+    let is_disabled = match session.parameter("status")?.as_str() {
+        "enabled" => false,
+        "disabled" => true,
+        other => {
+            return Err(invalid(format!(
+                "the status {} is unknown: give enabled or disabled",
+                quoted(other)
+            )));
+        }
+    };
+
+    let user = session.parameter("accessKey")?;
+    session
+        .call::<SetMinioUserStatus>(MinioUserStatus { user, is_disabled })
+        .await?;
+    Ok(empty(200))
+}
+
+async fn change_policy(session: &Session<'_>, document: Option<String>) -> RpcResult<Response> {
+    let name = session.parameter("name")?;
+    session
+        .call::<ChangeMinioPolicy>(MinioPolicyRequest { name, document })
+        .await?;
+    Ok(empty(200))
+}
+
+async fn policy_info(session: &Session<'_>) -> RpcResult<Response> {
+    let name = session.parameter("name")?;
+    let mut policies = list_policies(session.admin).await?;
+    let document = policies
+        .remove(&name)
+        .ok_or_else(|| no_such_policy(&name))?;
+    if session.parameter("v")? == "2" {
+        return Ok(plain(&json!({"PolicyName": name, "Policy": document})));
     }
+    Ok(plain(&document))
+}
 
-    async fn policy_info(&self) -> RpcResult<Response> {
-        let name = self.parameter("name")?;
-        let mut policies = list_policies(self.admin).await?;
-        let document = policies
-            .remove(&name)
-            .ok_or_else(|| no_such_policy(&name))?;
-        if self.parameter("v")? == "2" {
-            return Ok(plain(&json!({"PolicyName": name, "Policy": document})));
-        }
-        Ok(plain(&document))
+async fn attach(session: &Session<'_>) -> RpcResult<Response> {
+    let association: Association = session.decrypted().await?;
+    if !association.group.is_empty() {
+        return Err(no_groups());
     }
-
-    async fn attach(&self) -> RpcResult<Response> {
-        let association: Association = self.decrypted().await?;
-        if !association.group.is_empty() {
-            return Err(no_groups());
-        }
-        let mut request = MinioAttachRequest {
-            user: association.user,
-            ..MinioAttachRequest::default()
-        };
-        if self.request.call == Call::PolicyAttach {
-            request.attach = association.policies;
-        } else {
-            request.detach = association.policies;
-        }
-        let report = self.call::<AttachMinioPolicies>(request).await?;
-        if report.attached.is_empty() && report.detached.is_empty() {
-            // mc takes this code for a success, and scripts for older versions look for this text.
-            return Ok(failure(
-                400,
-                "XMinioAdminPolicyChangeAlreadyApplied",
-                "The specified policy change is already in effect.",
-            ));
-        }
-        let changes = json!({
-            "policiesAttached": report.attached,
-            "policiesDetached": report.detached,
-            "updatedAt": iso8601_string(unix_ms()),
-        });
-        self.encrypted(&changes).await
+    let mut request = MinioAttachRequest {
+        user: association.user,
+        ..MinioAttachRequest::default()
+    };
+    if session.request.call == Call::PolicyAttach {
+        request.attach = association.policies;
+    } else {
+        request.detach = association.policies;
     }
+    let report = session.call::<AttachMinioPolicies>(request).await?;
+    if report.attached.is_empty() && report.detached.is_empty() {
+        // mc takes this code for a success, and scripts for older versions look for this text.
+        return Ok(failure(
+            400,
+            "XMinioAdminPolicyChangeAlreadyApplied",
+            "The specified policy change is already in effect.",
+        ));
+    }
+    let changes = json!({
+        "policiesAttached": report.attached,
+        "policiesDetached": report.detached,
+        "updatedAt": iso8601_string(unix_ms()),
+    });
+    session.encrypted(&changes).await
+}
 
-    /// Serves `mc admin policy set` of releases before 2023, which replaces all policies of a user.
-    async fn set_policies(&self) -> RpcResult<Response> {
-        if self.parameter("isGroup")? == "true" {
-            return Err(no_groups());
-        }
-        let list = self.parameter("policyName")?;
-        let names = list
-            .split(',')
-            .map(str::trim)
-            .filter(|name| !name.is_empty());
-        self.call::<AttachMinioPolicies>(MinioAttachRequest {
-            user: self.parameter("userOrGroup")?,
+/// Serves `mc admin policy set` of releases before 2023, which replaces all policies of a user.
+async fn set_policies(session: &Session<'_>) -> RpcResult<Response> {
+    if session.parameter("isGroup")? == "true" {
+        return Err(no_groups());
+    }
+    let list = session.parameter("policyName")?;
+    let names = list
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty());
+    session
+        .call::<AttachMinioPolicies>(MinioAttachRequest {
+            user: session.parameter("userOrGroup")?,
             attach: names.map(str::to_owned).collect(),
             detach: Vec::new(),
             detach_others: true,
         })
         .await?;
-        Ok(ok(Vec::new()))
-    }
+    Ok(empty(200))
 }

@@ -112,6 +112,7 @@ async function rotate(key, reload) {
   if (!rotated) return;
   // The list would end a session of this very key, before its new secret was seen.
   if (rotated.secret_access_key) await pairDialog(rotated);
+  for (const warning of rotated.warnings) toast(warning, "error");
   await reload();
 }
 
@@ -145,15 +146,16 @@ async function change(listed, reload) {
 
 async function revoke(key, reload) {
   const effect =
-    "The key stops working immediately on every node, and so do its shared links and sessions. This cannot be undone.";
+    "The key stops working immediately on every node, and so do its shared links, its sessions and the service accounts that it has or created. This cannot be undone.";
   const submit = () => admin("revoke-key", { name: key.name });
-  const isRevoked = await dialog(`Revoke ${key.name}?`, h("p", effect), {
+  const report = await dialog(`Revoke ${key.name}?`, h("p", effect), {
     action: "Revoke",
     danger: true,
     submit,
   });
-  if (!isRevoked) return;
-  toast(`${key.name} was revoked`);
+  if (!report) return;
+  const accounts = report.revoked_accounts.join(", ");
+  toast(`${key.name} was revoked${accounts && `, with the service accounts ${accounts}`}`);
   await reload();
 }
 

@@ -1,0 +1,390 @@
+//! Keeps the keys of `mc admin` in step with the named policies, and each service account in step with its user.
+//!
+//! - A service account is stored only if its user is unchanged since the account was derived from it. So an account
+//!   that is created or edited during a change of its user either has the new limits, or exists before that change
+//!   commits.
+//! - After a change of a user, its accounts are updated until none is outdated. Nothing that an account contains can
+//!   prevent the change of its user.
+//! - If an operation is interrupted, repeating it completes it, and so does the next start of a node.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::sleep;
+use raft::state::command::{AccessVersion, Authority};
+use raft::state::generation::SELF_SERVICE_GENERATION;
+use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies};
+use s3::iam::policy::{Holder, Policy};
+
+use super::{
+    accounts_of, is_account, is_user, lockout, parent_key, policies_of, read_policies, user_of,
+};
+use crate::admin::keys::{self, invalid};
+use crate::admin::{ATTEMPTS_MAX, Admin};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::jobs::blocking;
+use crate::minio::accounts::{self, CONSOLE_ADMIN, Policies};
+
+/// The time limit of translating the policies of [`BATCH_KEYS`] keys.
+const TRANSLATION_TIMEOUT: Duration = Duration::from_secs(10);
+const BATCH_KEYS: usize = 200;
+/// The pause between the attempts to update all keys after a start.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The policy of a service account whose rights cannot be stated.
+const NO_RIGHTS: &str =
+    r#"{"Statement":[{"Effect":"Deny","Action":["s3:*","sts:AssumeRole"],"Resource":"*"}]}"#;
+
+/// A key that is about to be stored.
+pub(super) struct Draft {
+    old: Option<Arc<KeyRecord>>,
+    pub(super) new: KeyRecord,
+    /// The user of a service account; `None` for an account of root, and for a user.
+    user: Option<Arc<KeyRecord>>,
+    /// How its rights differ from those at MinIO.
+    differences: Vec<String>,
+    /// Why its rights cannot be stated in a policy. It then has none.
+    refusal: Option<RpcError>,
+}
+
+impl Draft {
+    /// `user` is that of a service account, whose state and expiry then limit the account's.
+    pub(super) fn new(
+        admin: &Admin,
+        old: Option<Arc<KeyRecord>>,
+        mut new: KeyRecord,
+        user: Option<Arc<KeyRecord>>,
+    ) -> Draft {
+        if let Some(user) = &user {
+            lockout::follow_user(&mut new, user);
+        }
+        fit_generation(admin, &mut new);
+
+        Draft {
+            old,
+            new,
+            user,
+            differences: Vec::new(),
+            refusal: None,
+        }
+    }
+
+    /// Gives the key its permissions, or fails if they cannot be stated.
+    pub(super) async fn translated(self, admin: &Admin) -> RpcResult<Draft> {
+        let policies = read_policies(admin).await?;
+        let mut drafts = translate(admin, vec![self], &policies).await?;
+
+        let mut draft = drafts.swap_remove(0);
+        draft.refusal.take().map_or(Ok(draft), Err)
+    }
+
+    pub(super) fn is_change(&self) -> bool {
+        self.old.as_deref() != Some(&self.new)
+    }
+
+    /// Stores the key, or fails if it or its user has changed meanwhile.
+    pub(super) async fn commit(&self, admin: &Admin) -> RpcResult<()> {
+        if !self.is_change() || self.try_commit(admin).await? {
+            return Ok(());
+        }
+        Err(ErrorCode::Unavailable.with(format!(
+            "another command has changed the key {} or its user, so nothing was done: try again",
+            self.new.name
+        )))
+    }
+
+    /// Stores the key. Returns false if it or its user has changed meanwhile.
+    async fn try_commit(&self, admin: &Admin) -> RpcResult<bool> {
+        let key = &self.new.name;
+        let guarded = match &self.user {
+            Some(user) => while_unchanged(admin, user.clone()),
+            None => admin.clone(),
+        };
+
+        if let Err(error) =
+            keys::change_key(&guarded, key, self.old.as_deref(), Some(&self.new)).await
+        {
+            // After this error the command may have taken effect.
+            if error.code() == ErrorCode::Unavailable {
+                return Err(error);
+            }
+            keys::catch_up(admin).await?;
+            let mut sources = self.old.iter().chain(&self.user);
+            let is_current =
+                |it: &Arc<KeyRecord>| admin.metadata.keys().named(&it.name).as_ref() == Some(it);
+            return if sources.all(is_current) {
+                Err(error)
+            } else {
+                Ok(false)
+            };
+        }
+
+        for difference in &self.differences {
+            tracing::warn!(key, difference, "a key's rights differ from those at MinIO");
+        }
+        if let Some(refusal) = &self.refusal {
+            tracing::warn!(
+                key,
+                error = refusal.message,
+                "a service account has lost all rights"
+            );
+        }
+        Ok(true)
+    }
+
+    fn grant(&mut self, policies: &Policies) {
+        let granted = match &self.user {
+            Some(user) => accounts::grant(&mut self.new, policies_of(user), policies),
+            None if is_account(&self.new) => {
+                // No stored policy changes what the root credentials may do.
+                let built_in = accounts::with_built_in(MinioPolicies::default());
+                accounts::grant(&mut self.new, &[CONSOLE_ADMIN.to_owned()], &built_in)
+            }
+            None => {
+                let attached = policies_of(&self.new).to_vec();
+                accounts::grant(&mut self.new, &attached, policies)
+            }
+        };
+
+        let checked = granted.and_then(|differences| {
+            if !self.new.policy.is_empty() {
+                Policy::parse(&self.new.policy, Holder::Key).map_err(|why| why.to_string())?;
+            }
+            Ok(differences)
+        });
+        match checked {
+            Ok(differences) => self.differences = differences,
+            Err(why) => {
+                let name = &self.new.name;
+                self.refusal = Some(invalid(format!("cannot give {name} these rights: {why}")));
+                self.new.is_admin = false;
+                NO_RIGHTS.clone_into(&mut self.new.policy);
+            }
+        }
+    }
+}
+
+/// Leaves out what the nodes of an earlier version cannot store.
+pub(super) fn fit_generation(admin: &Admin, key: &mut KeyRecord) {
+    if admin.metadata.generation() < SELF_SERVICE_GENERATION {
+        key.minio = key.minio.as_ref().map(MinioAccount::before_self_service);
+    }
+}
+
+/// Returns an `admin` whose commands take effect only while this key is unchanged.
+fn while_unchanged(admin: &Admin, key: Arc<KeyRecord>) -> Admin {
+    let authorise_caller = admin.authorise.clone();
+    let table = admin.metadata.keys().clone();
+
+    let authorise = move || {
+        let mut authority = match &authorise_caller {
+            Some(authorise) => authorise()?,
+            None => Authority::default(),
+        };
+        authority.keys.push(AccessVersion {
+            name: key.name.clone(),
+            version: key.access_version,
+        });
+        (table.named(&key.name)? == key).then_some(authority)
+    };
+    Admin {
+        authorise: Some(Rc::new(authorise)),
+        ..admin.clone()
+    }
+}
+
+/// Returns an `admin` that does not check its caller again. It completes a change that has taken effect, and that may
+/// have locked out that very caller.
+pub(super) fn completing(admin: &Admin) -> Admin {
+    Admin {
+        authorise: None,
+        ..admin.clone()
+    }
+}
+
+/// Gives each draft its permissions. That can take long, so it runs off the cores.
+async fn translate(
+    admin: &Admin,
+    mut drafts: Vec<Draft>,
+    policies: &Policies,
+) -> RpcResult<Vec<Draft>> {
+    let mut translated = Vec::new();
+    while !drafts.is_empty() {
+        let mut batch = drafts.split_off(drafts.len().saturating_sub(BATCH_KEYS));
+        let policies = policies.clone();
+        let translate_batch = move || {
+            for draft in &mut batch {
+                draft.grant(&policies);
+            }
+            Ok(batch)
+        };
+
+        let batch = blocking(TRANSLATION_TIMEOUT, translate_batch).await;
+        translated.extend(batch.map_err(|why| {
+            ErrorCode::Unavailable.with(format!("cannot translate the policies ({why}): try again"))
+        })?);
+    }
+
+    for draft in &mut translated {
+        fit_generation(admin, &mut draft.new);
+    }
+    Ok(translated)
+}
+
+fn user_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> Vec<Draft> {
+    let mut users = admin.metadata.keys().all();
+    users.retain(|key| is_user(key) && key.minio.is_some() && is_selected(key));
+
+    let draft =
+        |user: &Arc<KeyRecord>| Draft::new(admin, Some(user.clone()), KeyRecord::clone(user), None);
+    users.iter().map(draft).collect()
+}
+
+/// An account of root is selected by its own key, and any other by its user's.
+fn account_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> Vec<Draft> {
+    let mut drafts = Vec::new();
+    for key in admin.metadata.keys().all() {
+        let user = user_of(admin, &key);
+        let is_of_root = is_account(&key) && parent_key(&key).is_none();
+
+        if user.as_deref().is_some_and(is_selected) || (is_of_root && is_selected(&key)) {
+            let new = KeyRecord::clone(&key);
+            drafts.push(Draft::new(admin, Some(key), new, user));
+        }
+    }
+    drafts
+}
+
+/// Stores the drafts that `find_drafts` returns, until none of them is a change.
+async fn settle(
+    admin: &Admin,
+    mut find_drafts: impl AsyncFnMut() -> RpcResult<Vec<Draft>>,
+) -> RpcResult<()> {
+    for _ in 0..ATTEMPTS_MAX {
+        keys::catch_up(admin).await?;
+        let mut drafts = find_drafts().await?;
+        drafts.retain(Draft::is_change);
+        if drafts.is_empty() {
+            return Ok(());
+        }
+
+        // The next round looks again at a key that another command has changed.
+        for draft in drafts {
+            draft.try_commit(admin).await?;
+        }
+    }
+    Err(ErrorCode::Unavailable
+        .with("the keys keep changing, so some may have outdated rights: try again"))
+}
+
+/// Fails unless each of the selected users can take the rights that these policies give it.
+pub(super) async fn check_users(
+    admin: &Admin,
+    policies: &Policies,
+    is_selected: impl Fn(&KeyRecord) -> bool,
+) -> RpcResult<()> {
+    let drafts = translate(admin, user_drafts(admin, &is_selected), policies).await?;
+    let refusal = drafts.into_iter().find_map(|draft| draft.refusal);
+    refusal.map_or(Ok(()), Err)
+}
+
+/// Updates the selected users and then their service accounts, after a change that has taken effect.
+pub(super) async fn update_keys(
+    admin: &Admin,
+    is_selected: impl Fn(&KeyRecord) -> bool,
+) -> RpcResult<()> {
+    let admin = &completing(admin);
+
+    // The keys are read before the policies, so no key is stored with policies that are older than the key.
+    let mut refusal = None;
+    let find_users = async || {
+        let drafts = user_drafts(admin, &is_selected);
+        let mut drafts = translate(admin, drafts, &read_policies(admin).await?).await?;
+        refusal = drafts.iter().find_map(|draft| draft.refusal.clone());
+        drafts.retain(|draft| draft.refusal.is_none());
+        Ok(drafts)
+    };
+    settle(admin, find_users).await?;
+
+    let find_accounts = async || {
+        let drafts = account_drafts(admin, &is_selected);
+        translate(admin, drafts, &read_policies(admin).await?).await
+    };
+    settle(admin, find_accounts).await?;
+
+    refusal.map_or(Ok(()), Err)
+}
+
+/// Applies the lockout and the expiry that a user is about to get to its service accounts, so that an interrupted
+/// command leaves no account that outlives its user.
+pub(in crate::admin) async fn restrict_accounts(admin: &Admin, user: &KeyRecord) -> RpcResult<()> {
+    let caller = super::caller_key(admin);
+    for account in accounts_of(admin, user) {
+        // The caller must keep its authority until the user is stored.
+        if caller.as_ref().is_some_and(|it| it.name == account.name) {
+            continue;
+        }
+
+        let mut new = KeyRecord::clone(&account);
+        lockout::restrict_to_user(&mut new, user);
+        let draft = Draft::new(admin, Some(account), new, None);
+        if draft.is_change() {
+            // An account that has changed meanwhile is left to `update_accounts`.
+            draft.try_commit(admin).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Updates the service accounts of a key that has changed from `old` to `new`.
+pub(in crate::admin) async fn update_accounts(
+    admin: &Admin,
+    old: &KeyRecord,
+    new: &KeyRecord,
+) -> RpcResult<()> {
+    if !is_user(old) || (old.minio.is_none() && accounts_of(admin, old).is_empty()) {
+        return Ok(());
+    }
+    let admin = &completing(admin);
+    let is_selected = |user: &KeyRecord| user.name == new.name;
+
+    // A lockout needs no translation, so it does not wait for one.
+    settle(admin, async || Ok(account_drafts(admin, &is_selected))).await?;
+    if old.minio.is_some() && new.minio.is_none() {
+        update_keys(admin, is_selected).await?;
+    }
+    Ok(())
+}
+
+/// Updates all keys once after the start. That completes an operation that a crash has interrupted, and replaces the
+/// translations of an earlier version as soon as all nodes are upgraded.
+pub(super) async fn update_after_start(admin: &Admin) {
+    let has_keys = || {
+        admin
+            .metadata
+            .keys()
+            .all()
+            .iter()
+            .any(|key| key.minio.is_some())
+    };
+    loop {
+        let has_started = admin.wait_for_start().await.is_ok();
+        if has_started && admin.metadata.generation() >= SELF_SERVICE_GENERATION {
+            if !has_keys() {
+                return;
+            }
+            let Err(error) = update_keys(admin, |_| true).await else {
+                return;
+            };
+
+            tracing::warn!(
+                error = error.message,
+                "cannot update the keys of `mc admin`"
+            );
+            if error.code() != ErrorCode::Unavailable {
+                return;
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
