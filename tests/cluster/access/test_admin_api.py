@@ -120,6 +120,8 @@ OPERATE = [
             "add-minio-service-account",
             "change-minio-policy",
             "attach-minio-policies",
+            "set-minio-user-status",
+            "edit-minio-service-account",
             "create-iam-user",
             "delete-iam-user",
             "create-iam-access-key",
