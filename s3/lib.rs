@@ -9,6 +9,7 @@ pub mod error;
 pub mod events;
 pub mod http;
 pub mod iam;
+pub mod iam_users;
 pub mod limits;
 pub mod minio;
 pub mod name;

@@ -13,7 +13,6 @@ pub mod person;
 pub mod policy;
 pub mod principal;
 pub mod summary;
-pub mod users;
 mod warnings;
 
 #[cfg(test)]

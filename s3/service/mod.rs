@@ -138,7 +138,7 @@ pub struct ServiceConfig {
     /// Runs the requests of `mc admin`.
     pub minio_admin: minio::admin::Handler,
     /// Runs the requests of the IAM API that change a user.
-    pub change_iam_user: crate::iam::users::Handler,
+    pub change_iam_user: crate::iam_users::Handler,
     /// Set while `credentials` lacks the cluster's root credential. Requests are then refused,
     /// because the credential that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
@@ -179,7 +179,7 @@ pub struct Service {
     pub(crate) public_metrics: Option<MetricsSource>,
     pub(crate) check_replica: ReplicaCheck,
     pub(crate) minio_admin: minio::admin::Handler,
-    pub(crate) change_iam_user: crate::iam::users::Handler,
+    pub(crate) change_iam_user: crate::iam_users::Handler,
     has_wrong_credential: Arc<AtomicBool>,
     pub(crate) is_traced: Arc<AtomicBool>,
 }

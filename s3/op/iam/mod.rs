@@ -17,7 +17,7 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::uri::Query;
-use crate::iam::users::{Change, Created, Request};
+use crate::iam_users::{Change, Created, Request};
 use crate::pipeline::Exchange;
 use crate::service::access::Barrier;
 use crate::xml::write::Xml;

@@ -11,7 +11,7 @@ use crate::error::{Code, S3Result};
 use crate::http::uri::{self, EncodeSet};
 use crate::iam::ACCOUNT_ID;
 use crate::iam::principal::{Principal, user_arn};
-use crate::iam::users::{self, NoUser};
+use crate::iam_users::{self, NoUser};
 use crate::xml::write::Xml;
 
 /// What a reply says about a user.
@@ -88,7 +88,7 @@ pub(super) fn answer(
 }
 
 fn find_user(keys: &KeyTable, parameters: Parameters<'_>) -> S3Result<(Arc<KeyRecord>, IamUser)> {
-    users::find(keys, &parameters.user_name()?).map_err(|why| {
+    iam_users::find(keys, &parameters.user_name()?).map_err(|why| {
         let code = match why {
             NoUser::Absent(_) => Code::NoSuchEntity,
             NoUser::ManagedElsewhere(_) => Code::UnmodifiableEntity,
@@ -174,7 +174,7 @@ fn get_user_policy(keys: &KeyTable, parameters: Parameters<'_>, xml: &mut Xml<'_
     let name = parameters.name("PolicyName")?;
     let (key, user) = find_user(keys, parameters)?;
     let Some(document) = user.policies.get(&name) else {
-        return Err(Code::NoSuchEntity.with(users::no_such_policy(&name)));
+        return Err(Code::NoSuchEntity.with(iam_users::no_such_policy(&name)));
     };
 
     // Clients decode the document, and Terraform compares it with the one that it has sent.

@@ -394,9 +394,9 @@ operations! {
     AttachMinioPolicies = 115: MinioAttachRequest => MinioAttachReport, TIMEOUT,
         minio::attach, Operate;
     /// Disables a user of `mc admin` with its service accounts, or enables one that `mc admin` has disabled.
-    SetMinioUserStatus = 201: MinioUserStatus => Empty, TIMEOUT, minio::set_user_status, Operate;
+    SetMinioUserStatus = 181: MinioUserStatus => Empty, TIMEOUT, minio::set_user_status, Operate;
     /// Changes the given parts of a service account of `mc admin`.
-    EditMinioServiceAccount = 203: MinioAccountChange => Empty, TIMEOUT,
+    EditMinioServiceAccount = 183: MinioAccountChange => Empty, TIMEOUT,
         minio::service_accounts::edit, Operate;
     /// Sets the class of a drive of the node that is asked.
     SetDriveClass = 117: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;

@@ -246,7 +246,7 @@ pub struct NodeContext {
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
     /// Carries the changes of IAM users to core 0.
-    pub(crate) iam_changes: Queue<s3::iam::users::Request, s3::iam::users::Response>,
+    pub(crate) iam_changes: Queue<s3::iam_users::Request, s3::iam_users::Response>,
     /// Carries the requests of `mc admin` to core 0.
     pub(crate) minio_admin: crate::admin::minio::Queues,
     /// The number of cores that have opened their segments, and of the index entries that they found.

@@ -15,7 +15,7 @@ use raft::limits::{KEY_PAIRS_MAX, KEYS_MAX};
 use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
 use raft::state::generation::IAM_GENERATION;
 use raft::state::record::{IamUser, KeyPair, KeyRecord};
-use s3::iam::users::{self, NoUser};
+use s3::iam_users::{self, NoUser};
 pub use types::{IamAccessKeyRequest, IamCreated, IamPolicyRequest, IamUserRequest};
 
 use super::api::Empty;
@@ -50,7 +50,7 @@ pub(super) async fn create_user(admin: &Admin, request: IamUserRequest) -> RpcRe
     };
 
     loop {
-        if let Some(existing) = users::find_key(admin.metadata.keys(), &key.name) {
+        if let Some(existing) = iam_users::find_key(admin.metadata.keys(), &key.name) {
             return Err(already_exists(&existing));
         }
         if try_commit(admin, &key.name, None, Some(key.clone())).await? {
@@ -70,7 +70,7 @@ pub(super) async fn create_user(admin: &Admin, request: IamUserRequest) -> RpcRe
 pub(super) async fn delete_user(admin: &Admin, request: KeyName) -> RpcResult<Empty> {
     keys::catch_up(admin).await?;
     loop {
-        let (key, user) = users::find(admin.metadata.keys(), &request.name).map_err(no_user)?;
+        let (key, user) = iam_users::find(admin.metadata.keys(), &request.name).map_err(no_user)?;
         if !key.pairs.is_empty() {
             return Err(
                 ErrorCode::InUse.with("Cannot delete entity, must delete access keys first.")
@@ -153,7 +153,7 @@ pub(super) async fn change_policy(admin: &Admin, request: IamPolicyRequest) -> R
     edit(admin, &request.user, |key, user| {
         let Some(document) = &request.document else {
             if user.policies.remove(name).is_none() {
-                return Err(ErrorCode::NotFound.with(users::no_such_policy(name)));
+                return Err(ErrorCode::NotFound.with(iam_users::no_such_policy(name)));
             }
             key.policy = policies::join(&user.policies)?;
             return Ok(());
@@ -175,7 +175,7 @@ async fn edit(
     change: impl Fn(&mut KeyRecord, &mut IamUser) -> RpcResult<()>,
 ) -> RpcResult<String> {
     loop {
-        let (old, mut user) = users::find(admin.metadata.keys(), name).map_err(no_user)?;
+        let (old, mut user) = iam_users::find(admin.metadata.keys(), name).map_err(no_user)?;
         let mut new = KeyRecord::clone(&old);
         change(&mut new, &mut user)?;
         new.iam = Some(user);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use s3::auth::sigv4::keys::Secret;
 use s3::error::{Code, S3Error};
-use s3::iam::users::{Change, Created, Request, Response};
+use s3::iam_users::{Change, Created, Request, Response};
 
 use super::{IamAccessKeyRequest, IamCreated, IamPolicyRequest, IamUserRequest};
 use crate::admin::Admin;
