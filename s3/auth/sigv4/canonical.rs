@@ -90,13 +90,30 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
         .is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
-/// How the values of a repeated query parameter are ordered.
+/// A way in which clients build the canonical request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ValueOrder {
-    /// As AWS specifies.
-    Sorted,
-    /// As minio-go signs the `events` of ListenBucketNotification.
-    AsSent,
+pub(crate) enum Reading {
+    /// As AWS specifies. A missing header has its [implied value](implied_value).
+    Standard,
+    /// The values of a repeated parameter are not sorted, as minio-go signs the `events` of ListenBucketNotification.
+    UnsortedValues,
+    /// No missing header has an implied value, as curl signs `--header Expect:`.
+    NothingImplied,
+}
+
+impl Reading {
+    /// Returns the other reading that a client may have used for this request, if there is one.
+    #[cold]
+    pub(crate) fn alternative(head: &RequestHead, signed_headers: &[u8]) -> Option<Reading> {
+        if head.query().has("events") {
+            return Some(Reading::UnsortedValues);
+        }
+
+        let is_implied =
+            |name| head.sent_values(name).next().is_none() && implied_value(head, name).is_some();
+        let mut names = signed_headers.split(|byte| *byte == b';');
+        names.any(is_implied).then_some(Reading::NothingImplied)
+    }
 }
 
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter
@@ -109,7 +126,7 @@ pub(crate) fn request(
     signed_headers: &[u8],
     payload: &[u8],
     presigned: bool,
-    order: ValueOrder,
+    reading: Reading,
     out: &mut Vec<u8>,
 ) -> Result<(), S3Error> {
     out.extend_from_slice(head.method_text());
@@ -119,7 +136,7 @@ pub(crate) fn request(
         path => uri::recode_into(path, EncodeSet::Path, Plus::Literal, out),
     }
     out.push(b'\n');
-    query(head, presigned, order, out);
+    query(head, presigned, reading, out);
     out.push(b'\n');
     for name in signed_headers.split(|b| *b == b';') {
         out.extend_from_slice(name);
@@ -127,7 +144,7 @@ pub(crate) fn request(
         let mut values = head.sent_values(name);
         match values.next() {
             Some(first) => collapse_spaces(first, out),
-            None => out.extend_from_slice(value_of_missing(head, name)?),
+            None => out.extend_from_slice(value_of_missing(head, name, reading)?),
         }
         for value in values {
             out.push(b',');
@@ -170,10 +187,17 @@ pub(crate) fn missing_header(name: &[u8]) -> S3Error {
 /// curl and nginx drop empty headers, so a missing header counts as empty, as at AWS. A condition does not, because an
 /// empty `If-Match` still forbids a write.
 #[cold]
-fn value_of_missing(head: &RequestHead, name: &[u8]) -> Result<&'static [u8], S3Error> {
+fn value_of_missing(
+    head: &RequestHead,
+    name: &[u8],
+    reading: Reading,
+) -> Result<&'static [u8], S3Error> {
     let unprefixed = name.strip_prefix(b"x-amz-copy-source-").unwrap_or(name);
     if unprefixed.starts_with(b"if-") {
         return Err(missing_header(name));
+    }
+    if reading == Reading::NothingImplied {
+        return Ok(b"");
     }
     Ok(implied_value(head, name).unwrap_or_default())
 }
@@ -207,7 +231,7 @@ fn collapse_spaces(value: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Appends the query parameters, re-encoded and sorted by name.
-fn query(head: &RequestHead, presigned: bool, order: ValueOrder, out: &mut Vec<u8>) {
+fn query(head: &RequestHead, presigned: bool, reading: Reading, out: &mut Vec<u8>) {
     if head.query().raw().is_empty() {
         return;
     }
@@ -226,7 +250,7 @@ fn query(head: &RequestHead, presigned: bool, order: ValueOrder, out: &mut Vec<u
         spans.push((start, value_start, text.len()));
     }
     spans.sort_by_key(|&(start, value_start, end)| {
-        let value = (order == ValueOrder::Sorted).then(|| &text[value_start..end]);
+        let value = (reading != Reading::UnsortedValues).then(|| &text[value_start..end]);
         (&text[start..value_start], value)
     });
     for (index, (start, value_start, end)) in spans.into_iter().enumerate() {

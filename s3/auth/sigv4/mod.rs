@@ -21,7 +21,7 @@ mod query;
 
 use std::borrow::Cow;
 
-use canonical::ValueOrder;
+use canonical::Reading;
 use keys::{Credentials, Secret, SigningKey, SigningKeyCache};
 use raft::metadata::KeyTable;
 use raft::state::record::Bytes16;
@@ -385,7 +385,7 @@ impl Verifier {
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
         canonical::check_signed_headers(head, &claim.signed_headers, claim.presigned)?;
-        self.write_canonical_request(head, claim, ValueOrder::Sorted)?;
+        self.write_canonical_request(head, claim, Reading::Standard)?;
 
         let Signer { secret, principal } =
             self.identities.find(scope.access_key, claim.token, now_s)?;
@@ -397,12 +397,15 @@ impl Verifier {
             _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
 
-        let mut checked = self.check_signature(head, claim, &key);
-        if checked.is_err() && head.query().has("events") {
-            self.write_canonical_request(head, claim, ValueOrder::AsSent)?;
-            checked = self.check_signature(head, claim, &key);
+        if let Err(mismatch) = self.check_signature(head, claim, &key) {
+            let Some(reading) = Reading::alternative(head, &claim.signed_headers) else {
+                return Err(mismatch);
+            };
+            self.write_canonical_request(head, claim, reading)?;
+            self.check_signature(head, claim, &key)
+                .map_err(|_| mismatch)?;
         }
-        checked?;
+
         let signature = Some(Signature {
             auth_type,
             version: Version::V4,
@@ -420,7 +423,7 @@ impl Verifier {
         &mut self,
         head: &RequestHead,
         claim: &Claim<'_>,
-        order: ValueOrder,
+        reading: Reading,
     ) -> Result<(), S3Error> {
         self.scratch.clear();
         canonical::request(
@@ -428,7 +431,7 @@ impl Verifier {
             &claim.signed_headers,
             claim.payload_text,
             claim.presigned,
-            order,
+            reading,
             &mut self.scratch,
         )
     }

@@ -303,7 +303,7 @@ fn header_values_are_trimmed_joined_and_collapsed() {
         b"host;x",
         b"UNSIGNED-PAYLOAD",
         false,
-        canonical::ValueOrder::Sorted,
+        canonical::Reading::Standard,
         &mut out,
     )
     .unwrap();

@@ -40,6 +40,12 @@ def test_a_missing_expect_counts_as_100_continue(s3, send, bucket):
     assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"data"
 
 
+def test_a_header_with_an_implied_value_may_also_be_signed_as_empty(send, bucket):
+    """Regression: `curl --aws-sigv4 ... --header Expect:` was told to check its key."""
+    assert send("PUT", f"/{bucket}/k", {"expect": ""}, {"content-length": "4"}, b"data").status == 200
+    assert send("GET", f"/{bucket}/k", {"content-length": ""}).body == b"data"
+
+
 def test_a_signed_length_lets_nobody_attach_replace_or_remove_a_body(s3, send, bucket):
     path = f"/{bucket}/k"
     assert_missing(send("PUT", path, {"content-length": "0"}, CHUNKED, CHUNKS), "content-length")
