@@ -154,6 +154,20 @@ impl Preview {
         ]
         .concat();
 
+        lines.extend(self.lines_of_settings());
+
+        if let Some(first) = self.skipped.first() {
+            lines.push(format!(
+                "warning: {} is changing objects right now, and a rewind leaves those alone. Stop it first",
+                first.caller
+            ));
+        }
+        lines.extend(self.warnings.iter().map(|it| format!("warning: {it}")));
+        lines.join("\n")
+    }
+
+    fn lines_of_settings(&self) -> Vec<String> {
+        let mut lines = Vec::new();
         if !self.settings.is_empty() {
             lines.push("A rewind does not restore settings. These changed after that time, or after the objects were written:".to_owned());
         }
@@ -165,15 +179,7 @@ impl Preview {
             ));
             lines.extend(changed.hazard.iter().map(|it| format!("    WARNING: {it}")));
         }
-
-        if let Some(first) = self.skipped.first() {
-            lines.push(format!(
-                "warning: {} is changing objects right now, and a rewind leaves those alone. Stop it first",
-                first.caller
-            ));
-        }
-        lines.extend(self.warnings.iter().map(|it| format!("warning: {it}")));
-        lines.join("\n")
+        lines
     }
 }
 
@@ -244,8 +250,10 @@ fn preview_and_start(
     };
     let releases_view = !flags.dry_run && history.held_views.iter().any(is_held);
     if preview.objects() == 0 && preview.skipped.is_empty() && !releases_view {
-        let text = format!("no object{scope} differs from {view}");
-        return remote.print(out, &preview, &text);
+        // A thief may have changed only settings, such as the bucket's policy.
+        let mut lines = vec![format!("no object{scope} differs from {view}")];
+        lines.extend(preview.lines_of_settings());
+        return remote.print(out, &preview, &lines.join("\n"));
     }
 
     let mut text = format!("Compared with {view}:\n{}", preview.text());

@@ -652,3 +652,15 @@ def test_a_bucket_is_restored_after_a_thief_has_filled_the_disk_through_its_hist
     until(lambda: outcome(s3.put_object, Bucket=BUCKET, Key="new", Body=bytes(8 * MIB)) == "ok", 120, "free space")
     assert bodies(node.boto3(), view_of(second)) == objects
     node.check(objects)
+
+
+def test_a_preview_names_changed_settings_even_if_no_object_differs(lab):
+    node = lab.add()
+    s3 = node.s3()
+    s3.create_bucket(Bucket=BOX)
+    node.does("history", BOX, "--window", "1h")
+    rewind = rewind_to(moment(), BOX)
+    put_rule(node.boto3(), BOX, Expiration={"Days": 1})
+
+    said = node.does(*rewind, "--dry-run")
+    assert "no object differs" in said and re.search(r"lifecycle rules, at \S+ by key root", said), said
