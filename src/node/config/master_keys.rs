@@ -45,6 +45,8 @@ enum CommandError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Status(ExitStatus),
+    #[error("it printed nothing")]
+    NoOutput,
     #[error("it did not finish within {} s", .0.as_secs())]
     Timeout(Duration),
 }
@@ -141,11 +143,15 @@ fn run_command(
     };
 
     let (status, output) = result?;
-    if status.success() {
-        Ok(output)
-    } else {
-        Err(CommandError::Status(status))
+    if !status.success() {
+        return Err(CommandError::Status(status));
     }
+
+    // A pipeline has the status of its last command, even if the first could not reach the secret store.
+    if output.trim_ascii().is_empty() {
+        return Err(CommandError::NoOutput);
+    }
+    Ok(output)
 }
 
 /// The message leaves out the command, which may contain a secret.
@@ -231,6 +237,7 @@ mod tests {
             fingerprint(source).unwrap_err().exit_code()
         };
         assert_eq!(exit_code("exit 2"), 1);
+        assert_eq!(exit_code("false | cat"), 1);
         assert_eq!(exit_code("echo not a key"), 3);
     }
 
