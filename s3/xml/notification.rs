@@ -139,7 +139,7 @@ fn target_of(arn: &str) -> S3Result<&str> {
     };
     if !is_valid_target_name(name) {
         return Err(Code::InvalidArgument
-            .with("The ARN does not name a target. `hamster target list` shows the ARNs.")
+            .with("The ARN does not name a target. `hamster target list --json` shows the ARNs.")
             .field("ArgumentValue", arn));
     }
     Ok(name)
