@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use crate::state::command::CommandKind;
-use crate::state::record::Record;
+use crate::state::record::{KeyRecord, Record};
 
 /// The maximum length of a record's details, bytes. The longest policy fits, so padding cannot hide one of its statements.
 pub const DETAILS_BYTES_MAX: usize = 24 << 10;
@@ -167,8 +167,7 @@ impl AuditRecord {
             CommandKind::ChangeKey(change) => match (&change.old, &change.new) {
                 (_, None) => true,
                 (Some(old), Some(new)) => {
-                    let ends_access_key = new.current_pairs().count() < old.current_pairs().count();
-                    ends_access_key || (new.is_disabled && !old.is_disabled)
+                    takes_from_iam_user(old, new) || (new.is_disabled && !old.is_disabled)
                 }
                 (None, Some(_)) => false,
             },
@@ -205,6 +204,16 @@ impl AuditRecord {
             && account.len() <= 128
             && !account.contains('\0')
     }
+}
+
+/// Whether a change ends an access key or deletes a policy of an IAM user. An audited change has added either before.
+fn takes_from_iam_user(old: &KeyRecord, new: &KeyRecord) -> bool {
+    let Some((old_user, new_user)) = old.iam.as_ref().zip(new.iam.as_ref()) else {
+        return false;
+    };
+    new.pairs.len() < old.pairs.len()
+        || new.current_pairs().count() < old.current_pairs().count()
+        || new_user.policies.len() < old_user.policies.len()
 }
 
 impl Record for AuditRecord {

@@ -299,6 +299,12 @@ impl KeyIndex {
     pub(crate) fn has(&self, key: &AccessVersion) -> bool {
         self.versions.get(&key.name) == Some(&key.version)
     }
+
+    fn has_name_in_any_case(&self, name: &str) -> bool {
+        self.versions
+            .keys()
+            .any(|other| other.eq_ignore_ascii_case(name))
+    }
 }
 
 fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
@@ -368,10 +374,14 @@ impl<R: Reader> Transaction<'_, R> {
         let old_ids = ids(&stored);
         let new_ids = ids(&new);
         let expects_iam_user = old.as_ref().is_some_and(|old| old.iam.is_some());
+        let is_iam_user = new.as_ref().is_some_and(|new| new.iam.is_some());
         let refusal = match (&stored, &new) {
             (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
             (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
             (Some(_), None) if expects_iam_user && stored != old => Some(KeyRefusal::Changed),
+            (None, _) if is_iam_user && index.has_name_in_any_case(&name) => {
+                Some(KeyRefusal::Changed)
+            }
             (None, _) if index.versions.len() >= KEYS_MAX => Some(KeyRefusal::TooMany),
             _ => new_ids
                 .difference(&old_ids)

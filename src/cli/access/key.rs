@@ -337,6 +337,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         } => {
             let request = RevokeRequest {
                 keeps_created_accounts: keep_created_accounts,
+                allows_iam_user: true,
                 ..RevokeRequest::of(name)
             };
             return revoke(&remote, &request, out);
@@ -466,6 +467,9 @@ fn revoke(remote: &Remote, request: &RevokeRequest, out: Out<'_>) -> Result<()> 
     }
 
     remote.print(out, &json, &text)?;
+    for warning in &report.warnings {
+        note(format_args!("warning: {warning}"));
+    }
     warn_of_imported_accounts(remote, name)
 }
 
@@ -533,10 +537,11 @@ fn permissions(key: &KeyReport) -> String {
     if !key.write.is_empty() {
         parts.push(format!("write {}", key.write.join(", ")));
     }
-    match (&key.policy, &key.iam) {
-        (Some(_), Some(user)) => parts.push(format!("IAM policies {}", user.policies.join(", "))),
-        (Some(_), None) => parts.push("policy".to_owned()),
-        (None, _) => {}
+    if key.iam.is_some() {
+        parts.push("IAM user".to_owned());
+    }
+    if key.policy.is_some() {
+        parts.push("policy".to_owned());
     }
     if parts.is_empty() {
         return "none of its own".to_owned();
@@ -574,6 +579,12 @@ fn describe(key: &KeyReport) -> String {
         ),
         ("permissions", Some(permissions(key))),
         ("created by", key.creator.clone()),
+        (
+            "inline policies",
+            key.iam
+                .as_ref()
+                .and_then(|user| joined(user.policies.iter().cloned())),
+        ),
         ("state", Some(key.state.clone())),
         ("created", Some(key.created.clone())),
         ("last used", key.last_used.clone()),
@@ -651,27 +662,43 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
             "last used",
             "permissions",
         ],
-        listing.keys.iter().map(key_row),
+        listing.keys.iter().flat_map(key_rows),
     );
     remote.print(out, &listing, page.text.trim_start())
 }
 
-fn key_row(key: &KeyReport) -> [String; 6] {
+/// Returns the row of a key. An IAM user has a row for each access key, so that none is cut off.
+fn key_rows(key: &KeyReport) -> Vec<[String; 6]> {
     // The timestamp starts with the date, YYYY-MM-DD.
     let expiry_date = key.expires.as_ref().and_then(|time| time.get(..10));
     let use_date = key.last_used.as_ref().and_then(|time| time.get(..10));
-    let access_key_ids = match (&key.iam, &key.access_key_id) {
-        (Some(user), _) => format!("IAM: {}", iam_access_keys(user)),
-        (None, Some(id)) => id.clone(),
-        (None, None) => "(role)".to_owned(),
+    let row = |access_key_id: &str, state: &str| {
+        [
+            key.name.clone(),
+            access_key_id.to_owned(),
+            state.to_owned(),
+            expiry_date.unwrap_or("never").to_owned(),
+            use_date.unwrap_or("-").to_owned(),
+            permissions(key),
+        ]
     };
 
-    [
-        key.name.clone(),
-        access_key_ids,
-        key.state.clone(),
-        expiry_date.unwrap_or("never").to_owned(),
-        use_date.unwrap_or("-").to_owned(),
-        permissions(key),
-    ]
+    let Some(user) = &key.iam else {
+        return vec![row(
+            key.access_key_id.as_deref().unwrap_or("(role)"),
+            &key.state,
+        )];
+    };
+    if user.access_keys.is_empty() {
+        return vec![row("(none)", &key.state)];
+    }
+    let rows = user.access_keys.iter().map(|access_key| {
+        let state = if access_key.active {
+            &key.state
+        } else {
+            "inactive"
+        };
+        row(&access_key.access_key_id, state)
+    });
+    rows.collect()
 }

@@ -92,7 +92,7 @@ fn read_files(paths: &[PathBuf]) -> Result<Vec<File>> {
 fn options(flags: &Flags, files: &[File]) -> Result<Options> {
     if flags.prune && files.iter().all(|file| file.contents.keys.is_empty()) {
         return Err(Error::failed(
-            "--prune would revoke every key, because the file declares none: check the file, or use `hamster key revoke`",
+            "--prune needs a file that declares the keys to keep: check the file, or use `hamster key revoke`",
         ));
     }
     let is_declared = |name: &str| {

@@ -144,7 +144,7 @@ impl fmt::Display for Need {
                  with it in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or correct those if they \
                  are set; if it is lost, \
                  run `hamster key rotate` or `hamster key revoke` for each key that `hamster key list` \
-                 shows as unusable)"
+                 shows as unusable, but replace the access keys of an IAM user through the IAM API)"
             ),
             Need::Region(region) => {
                 write!(out, "{subject} (restart this node with --region {region})")

@@ -253,7 +253,8 @@ impl Job for KeySecrets {
                 "cannot decrypt the secret of the access key {name} (keys affected: {}), because \
                  the root credential has changed. If `hamster key list` still shows the key as unusable or disabled, \
                  restart a node with the previous credential in HAMSTER_OLD_ACCESS_KEY_ID and \
-                 HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key rotate`",
+                 HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key rotate`. Replace the access keys of an IAM user \
+                 through the IAM API",
                 pass.unusable.len()
             )
             .into());

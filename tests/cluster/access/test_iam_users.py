@@ -2,7 +2,8 @@
 
 import pytest
 
-from support.clients.access import caller, key_command, outcome, policy, statement
+from support.clients.access import caller, key_command, new_key, outcome, policy, statement
+from support.clients.admin import call
 from support.nodes.lab import BUCKET, until
 from support.nodes.server import temp_dir
 
@@ -32,6 +33,9 @@ def test_apply_neither_prunes_nor_exports_nor_takes_over_an_iam_user(lab):
     path.write_text("[keys.user]\n")
     assert "that the IAM API manages (tenant)" in node.does("apply", path, "--prune")
     assert [key["name"] for key in key_command(node, "list")["keys"]] == ["tenant", "user"]
+
+    # This is what the `--prune` of version 0.4 sends.
+    assert call(node, "revoke-key", name="tenant")[0] == 409
 
     path.write_text("[keys.tenant]\nadmin = true\n")
     assert "the IAM API manages a user of this name" in node.refuses("apply", path)
@@ -64,7 +68,7 @@ def test_a_user_keeps_its_policies_when_the_previous_root_credential_is_lost(lab
     node.spawn()
 
     # The operator follows the advice of each message.
-    node.wait_unready("hamster key rotate")
+    node.wait_unready("replace the access keys of an IAM user through the IAM API")
     assert "hamster key disable tenant" in node.refuses("key", "rotate", "tenant")
     node.does("key", "disable", "tenant")
     until(node.is_ready)
@@ -76,3 +80,24 @@ def test_a_user_keeps_its_policies_when_the_previous_root_credential_is_lost(lab
     created = iam.create_access_key(UserName="tenant")["AccessKey"]
     assert lists(caller(node, created["AccessKeyId"], created["SecretAccessKey"])) == "ok"
     assert node.is_ready()
+
+
+def test_a_key_that_has_used_up_its_share_of_the_audit_log_can_still_take_rights_away(lab):
+    node = lab.add()
+    [user] = provision(node, "tenant", 1)
+    node.does("tune", "--audit-limit", "1MiB")
+    iam = new_key(node, "--admin").boto3("iam")
+
+    # Long records use up most of the share, and short ones the rest.
+    for length in (900, 1):
+        documents = (policy(statement("GetObject", f"b/{number}{'x' * length}")) for number in range(1000))
+        outcomes = (
+            outcome(iam.put_user_policy, UserName="tenant", PolicyName="filler", PolicyDocument=document)
+            for document in documents
+        )
+        assert "ServiceUnavailable" in outcomes
+
+    iam.delete_user_policy(UserName="tenant", PolicyName="own")
+    assert lists(user) == "AccessDenied"
+    iam.update_access_key(UserName="tenant", AccessKeyId=user.access_key, Status="Inactive")
+    iam.delete_access_key(UserName="tenant", AccessKeyId=user.access_key)

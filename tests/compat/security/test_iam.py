@@ -40,6 +40,12 @@ def lists(user, bucket):
     return outcome(user.boto3().list_objects_v2, Bucket=bucket)
 
 
+def listed_rows(server, name):
+    """Returns the access key id and the state in each row that `hamster key list` has for a user."""
+    rows = [line.split() for line in server.does("key", "list").splitlines()]
+    return [row[1:3] for row in rows if row[:1] == [name]]
+
+
 def refusal(call, **arguments):
     """Returns the status, the code and the message of a call that must fail."""
     with pytest.raises(ClientError) as raised:
@@ -205,14 +211,33 @@ def test_concurrent_changes_of_one_user_at_several_nodes_all_take_effect(servers
             for client, policy_name in zip(itertools.cycle(clients), names)
         ]
         calls += [pool.submit(client.create_access_key, UserName=name) for client in clients]
-        creations = [pool.submit(outcome, client.create_user, UserName=f"{name}-once") for client in clients * 2]
     for call in calls:
         call.result()
 
     assert iam.list_user_policies(UserName=name)["PolicyNames"] == names
     assert len(json.loads(key_command(servers[0], "show", name)["policy"])["Statement"]) == len(names)
     assert len(iam.list_access_keys(UserName=name)["AccessKeyMetadata"]) == len(clients)
-    assert [creation.result() for creation in creations].count("ok") == 1
+
+
+def test_of_concurrent_creations_of_one_name_in_any_case_only_one_succeeds(servers, name):
+    clients = [node.boto3("iam") for node in servers]
+    with ThreadPoolExecutor(3) as pool:
+        for number in range(10):
+            spellings = [f"{name}-{number}-{end}" for end in ("ab", "Ab", "AB")]
+            calls = [
+                pool.submit(outcome, client.create_user, UserName=spelling)
+                for client, spelling in zip(itertools.cycle(clients), spellings)
+            ]
+            assert sorted(call.result() for call in calls) == ["EntityAlreadyExists", "EntityAlreadyExists", "ok"]
+
+
+def test_each_cure_of_an_admin_key_says_that_its_changes_of_users_remain(server, name):
+    stolen = new_key(server, "--admin")
+    planted = stolen.boto3("iam").create_access_key(UserName=name)["AccessKey"]["AccessKeyId"]
+
+    for cure in ("rotate", "disable", "revoke"):
+        assert f"`hamster audit --key {stolen.key_name}`" in server.does("key", cure, stolen.key_name)
+    assert planted in server.does("audit", "--key", stolen.key_name)
 
 
 def test_only_administrators_may_call_and_no_policy_makes_one(server, iam, name):
@@ -284,13 +309,15 @@ def test_what_a_user_cannot_have_is_an_empty_list_or_is_refused_by_name(iam, nam
 
 
 def test_hamster_key_shows_disables_and_revokes_a_user_but_does_not_edit_it(server, iam, name, bucket):
-    assert "IAM: (none)" in server.does("key", "list")
+    assert listed_rows(server, name) == [["(none)", "active"]]
     allow(iam, name, "own", statement("ListBucket", bucket))
     server.does("key", "check", name, "s3:ListBucket", bucket)
     user, spare = new_access_key(server, name), new_access_key(server, name)
     iam.update_access_key(UserName=name, AccessKeyId=spare.access_key, Status="Inactive")
     shown = server.does("key", "show", name)
-    assert f"{user.access_key}, {spare.access_key} (inactive)" in shown and "IAM policies own" in shown
+    assert f"{user.access_key}, {spare.access_key} (inactive)" in shown and "inline policies    own" in shown
+    assert listed_rows(server, name) == [[user.access_key, "active"], [spare.access_key, "inactive"]]
+    assert "choose another name" in server.refuses("key", "create", name.upper())
 
     for words in (["update", name, "--admin"], ["update", name, "--expires", "1d"], ["rotate", name]):
         assert "the IAM API manages it" in server.refuses("key", *words)

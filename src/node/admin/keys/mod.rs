@@ -18,6 +18,7 @@ use s3::auth::web_identity;
 use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::{ANONYMOUS_NAME, ROOT_NAME, bucket_and_prefix, key_arn, shorthand_policy};
+use s3::iam_users;
 use s3::name::BucketName;
 use sha2::{Digest, Sha256};
 pub use types::{
@@ -189,8 +190,8 @@ fn iam_report(key: &KeyRecord) -> Option<IamReport> {
 /// Returns the refusal to edit an IAM user. Its manager, such as Terraform, would not see the change, or would undo it.
 fn managed_by_iam(key: &KeyRecord) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "cannot change the key {0}, because the IAM API manages it: change its policies and access keys there, or lock \
-         it out with `hamster key disable {0}` or `hamster key revoke {0}`",
+        "cannot change the key {0}, because the IAM API manages it: change its policies and replace its access keys there, \
+         or lock it out with `hamster key disable {0}` or `hamster key revoke {0}`",
         key.name
     ))
 }
@@ -247,6 +248,17 @@ async fn commit_change(
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "cannot put the key {name} back into use, because its secret was encrypted for an earlier root credential: \
              {remedy} first"
+        )));
+    }
+
+    // The IAM API ignores the case of a name.
+    if old.is_none()
+        && new.is_some()
+        && let Ok((user, _)) = iam_users::find(admin.metadata.keys(), name)
+    {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "cannot create the key {name}, because the IAM API manages the user {}: choose another name",
+            user.name
         )));
     }
 
@@ -571,6 +583,7 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     report.warnings.extend(missing);
     if key.is_disabled {
         report.warnings.extend(remaining_accounts(admin, &key));
+        report.warnings.extend(iam_changes_remain(admin, &key));
     }
     report
         .warnings
@@ -655,6 +668,7 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 
     let mut report = report(admin, &key, Some(pair.secret_access_key.to_string()));
     report.warnings.extend(remaining_accounts(admin, &key));
+    report.warnings.extend(iam_changes_remain(admin, &key));
     Ok(report)
 }
 
@@ -665,9 +679,19 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
         name,
         successor,
         keeps_created_accounts,
+        allows_iam_user,
     } = request;
     catch_up(admin).await?;
     let key = find_key(admin, &name)?;
+
+    // The `apply --prune` of version 0.4 takes an IAM user for a key that nobody has declared.
+    if key.iam.is_some() && !allows_iam_user {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "cannot revoke the key {name}, because the IAM API manages it: delete the user there, or run `hamster key \
+             revoke {name}` with the version of the nodes"
+        )));
+    }
+    let iam_warning = iam_changes_remain(admin, &key);
 
     // A key with a successor is only being replaced.
     let keeps_created = keeps_created_accounts || successor.is_some();
@@ -678,7 +702,28 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
         revoked::spare(admin, &mut revoked, successor).await;
     }
     commit_change(&revocation.admin, &name, None, None, revoked).await?;
-    revocation.finish().await
+    let mut report = revocation.finish().await?;
+    report.warnings.extend(iam_warning);
+    Ok(report)
+}
+
+/// Returns the warning that ends the cure of an admin key, if a thief could have hidden an access key in an IAM user.
+fn iam_changes_remain(admin: &Admin, key: &KeyRecord) -> Option<String> {
+    let has_iam_users = || {
+        admin
+            .metadata
+            .keys()
+            .all()
+            .iter()
+            .any(|key| key.iam.is_some())
+    };
+    (key.is_admin && has_iam_users()).then(|| {
+        format!(
+            "the access keys and policies that {0} has given to IAM users still work: if {0} was stolen, find them with \
+             `hamster audit --key {0}`",
+            key.name
+        )
+    })
 }
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {

@@ -123,6 +123,10 @@ pub struct RevokeRequest {
     #[prost(bool, tag = "10")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_created_accounts: bool,
+    /// Revokes the key even if it is an IAM user.
+    #[prost(bool, tag = "11")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allows_iam_user: bool,
 }
 
 /// The response of [`RevokeKey`](crate::admin::api::RevokeKey). Field numbers are frozen.
@@ -137,6 +141,9 @@ pub struct RevokeReport {
     /// The keys of the service accounts that it has created, and that were kept.
     #[prost(string, repeated, tag = "3")]
     pub remaining_accounts: Vec<String>,
+    /// What else a thief of the key may have left behind, one sentence each.
+    #[prost(string, repeated, tag = "10")]
+    pub warnings: Vec<String>,
 }
 
 impl RevokeRequest {

@@ -63,6 +63,7 @@ impl Revocation {
             name: self.key.name.clone(),
             remaining_accounts: remaining.iter().map(|key| key.name.clone()).collect(),
             revoked_accounts: self.ended.into_keys().collect(),
+            warnings: Vec::new(),
         })
     }
 

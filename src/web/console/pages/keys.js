@@ -147,7 +147,7 @@ async function change(listed, reload) {
 async function revoke(key, reload) {
   const effect =
     "The key stops working immediately on every node, and so do its shared links, its sessions and the service accounts that it has or created. This cannot be undone.";
-  const submit = () => admin("revoke-key", { name: key.name });
+  const submit = () => admin("revoke-key", { name: key.name, allows_iam_user: Boolean(key.iam) });
   const report = await dialog(`Revoke ${key.name}?`, h("p", effect), {
     action: "Revoke",
     danger: true,
@@ -156,6 +156,7 @@ async function revoke(key, reload) {
   if (!report) return;
   const accounts = report.revoked_accounts.join(", ");
   toast(`${key.name} was revoked${accounts && `, with the service accounts ${accounts}`}`);
+  for (const warning of report.warnings) toast(`Warning: ${warning}`, "error");
   await reload();
 }
 
