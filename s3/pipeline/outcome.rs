@@ -119,7 +119,8 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
             "The history of the tenant or folder has reached its quota. Deleting objects does not help, because the history \
              keeps them. Wait until some of it expires, or ask an operator to raise `hamster quota NAME --history`.",
         ),
-        HistoryRefusal::HasHistory => Code::BucketNotEmpty.with(
+        // Terraform answers BucketNotEmpty by emptying the bucket again, for an hour and without a message.
+        HistoryRefusal::HasHistory => Code::InvalidBucketState.with(
             "The bucket has a history. Run `hamster history BUCKET --window off` on a node, and \
              wait until the history is gone.",
         ),

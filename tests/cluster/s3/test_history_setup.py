@@ -154,7 +154,7 @@ def test_a_new_bucket_gets_the_window_of_its_command_or_else_the_default(lab):
     s3.put_object(Bucket="by-s3", Key="k", Body=b"good")
     second = moment()
     s3.delete_object(Bucket="by-s3", Key="k")
-    assert outcome(s3.delete_bucket, Bucket="by-s3") == "BucketNotEmpty"
+    assert outcome(s3.delete_bucket, Bucket="by-s3") == "InvalidBucketState"
     assert [change["caller"] for change in node.report("history", "by-s3", "--changes")["changes"]] == ["key user"] * 2
     node.does("rewind", "by-s3", "--to", stamp(second), "--yes")
     assert bodies(s3, "by-s3") == {"k": b"good"}
@@ -225,7 +225,7 @@ def test_the_root_credential_has_no_other_route_to_a_higher_limit(lab):
             assert status != 200 and "on a node" in str(reply), (change, reply)
 
     # The bucket is empty, and so is its history.
-    assert outcome(node.boto3().delete_bucket, Bucket=BUCKET) == "BucketNotEmpty"
+    assert outcome(node.boto3().delete_bucket, Bucket=BUCKET) == "InvalidBucketState"
     assert "has a history" in remote(node, "bucket", "delete", BUCKET)[1]
     assert "exists" in remote(node, "bucket", "create", BUCKET, "--history", "off")[1]
     node.boto3().create_bucket(Bucket=BUCKET)
