@@ -44,7 +44,13 @@ pub fn run(mut arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
 fn parse(arguments: Vec<OsString>) -> ArgMatches {
     let command = arguments.first().cloned().unwrap_or_default();
     let program = std::iter::once(OsString::from("hamster"));
-    let arguments = program.chain(arguments.into_iter().map(two_dashes));
+
+    // What follows `--` is a value, such as the name of a key that begins with a dash.
+    let flags_end = arguments.iter().position(|argument| argument == "--");
+    let (flags, values) = arguments.split_at(flags_end.unwrap_or(arguments.len()));
+    let flags = flags.iter().cloned().map(two_dashes);
+    let arguments = program.chain(flags).chain(values.iter().cloned());
+
     match commands::parser().try_get_matches_from(arguments) {
         Ok(matches) => matches,
         Err(error) => {

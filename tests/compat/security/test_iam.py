@@ -335,6 +335,12 @@ def test_hamster_key_shows_disables_and_revokes_a_user_but_does_not_edit_it(serv
     assert outcome(iam.get_user, UserName=name) == "NoSuchEntity"
 
 
+def test_a_user_whose_name_begins_with_a_dash_can_be_revoked(server, iam):
+    iam.create_user(UserName="-dash")
+    server.cli("key", "revoke", "--data-dir", server.data_dir, "--", "-dash")
+    assert outcome(iam.get_user, UserName="-dash") == "NoSuchEntity"
+
+
 def test_the_audit_log_names_the_caller_and_the_change_but_no_secret(server, name):
     admin = new_key(server, "--admin")
     created = admin.boto3("iam").create_access_key(UserName=name)["AccessKey"]
