@@ -7,6 +7,8 @@
 use std::fmt;
 use std::rc::Rc;
 
+use raft::state::generation::IAM_GENERATION;
+
 use super::action::{Action, ActionSet};
 use super::condition::{self, Condition};
 use super::context::{Context, Key};
@@ -103,7 +105,11 @@ impl<T> NegatableList<T> {
 enum Grantee {
     Everyone,
     Account,
-    Key(String),
+    Key {
+        name: String,
+        /// Whether the key's ARN was written with a path, as that of an IAM user may be.
+        has_path: bool,
+    },
 }
 
 impl Policy {
@@ -255,16 +261,33 @@ impl Policy {
         self.statements.iter().any(Statement::allows_everyone)
     }
 
-    /// The names of the keys that the policy lists as principals.
-    pub fn key_names(&self) -> impl Iterator<Item = &str> {
+    /// Checks that all nodes of a cluster of this generation would enforce the policy.
+    ///
+    /// # Errors
+    /// A principal has a path, which earlier versions take for a part of the name.
+    pub fn check_generation(&self, generation: u32) -> Result<(), PolicyError> {
+        let has_path = |grantee| matches!(grantee, &Grantee::Key { has_path: true, .. });
+        if generation < IAM_GENERATION && self.grantees().any(has_path) {
+            return Err(PolicyError::new(
+                "a principal cannot have a path before all nodes are upgraded: write user/NAME",
+            ));
+        }
+        Ok(())
+    }
+
+    fn grantees(&self) -> impl Iterator<Item = &Grantee> {
         self.statements
             .iter()
             .flat_map(|statement| &statement.principals)
             .flat_map(|principals| &principals.items)
-            .filter_map(|grantee| match grantee {
-                Grantee::Key(name) => Some(name.as_str()),
-                Grantee::Everyone | Grantee::Account => None,
-            })
+    }
+
+    /// The names of the keys that the policy lists as principals.
+    pub fn key_names(&self) -> impl Iterator<Item = &str> {
+        self.grantees().filter_map(|grantee| match grantee {
+            Grantee::Key { name, .. } => Some(name.as_str()),
+            Grantee::Everyone | Grantee::Account => None,
+        })
     }
 }
 
@@ -495,7 +518,7 @@ impl Statement {
             (Grantee::Everyone, _) => true,
             (_, None) => false,
             (Grantee::Account, Some(name)) => name == ROOT_NAME || account_covers_keys,
-            (Grantee::Key(key), Some(name)) => key == name,
+            (Grantee::Key { name: key, .. }, Some(name)) => key == name,
         })
     }
 }
@@ -608,9 +631,13 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
     }
 
     // The ARN of an IAM user has a path before its name. The name alone is unique.
-    match rest.strip_prefix("user/") {
-        Some(path_and_name) => path_and_name.rsplit('/').next(),
-        None => rest.strip_prefix("role/"),
+    let Some(path_and_name) = rest.strip_prefix("user/") else {
+        return rest.strip_prefix("role/");
+    };
+    match path_and_name.rsplit_once('/') {
+        Some((_, ROOT_NAME)) => None,
+        Some((_, name)) => Some(name),
+        None => Some(path_and_name),
     }
 }
 
@@ -631,7 +658,10 @@ fn parse_principals(
                 ("AWS", ACCOUNT_ID, _)
                 | ("AWS", _, Some(ROOT_NAME))
                 | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
-                ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),
+                ("AWS", _, Some(name)) => Grantee::Key {
+                    name: name.to_owned(),
+                    has_path: value.matches('/').count() > 1,
+                },
                 _ => {
                     return Err(PolicyError::new(format!(
                         "the principal \"{value}\" is not in this account: name a key as \

@@ -269,6 +269,9 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
     }
 
     let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(malformed_policy)?;
+    policy
+        .check_generation(ex.service.metadata.generation())
+        .map_err(malformed_policy)?;
     for name in policy.key_names() {
         if ex.service.metadata.keys().named(name).is_none() {
             return Err(malformed_policy(format!(

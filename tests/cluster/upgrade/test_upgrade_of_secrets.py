@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from support.clients.access import at, new_key, outcome
+from support.clients.access import ACCOUNT, at, new_key, outcome, policy, statement
 from support.faults.discarded_drives import files_with, legacy_fingerprint, reveals_secret
 from support.faults.mounts import holders, serve
 from support.nodes.lab import BUCKET, until
@@ -56,6 +56,9 @@ def test_the_secrets_of_a_cluster_of_0_4_are_converted_when_its_last_node_is_upg
 
     # A node of 0.4 would drop the fields of an IAM user.
     assert outcome(first.boto3("iam").create_user, UserName="early") == "UnmodifiableEntity"
+    # It would also ignore this Deny.
+    denial = statement("*", BUCKET, effect="Deny", Principal={"AWS": f"{ACCOUNT}:user/team/{users[0].key_name}"})
+    assert outcome(first.boto3().put_bucket_policy, Bucket=BUCKET, Policy=policy(denial)) == "MalformedPolicy"
 
     restart_with(last, binary())
     for node in nodes:

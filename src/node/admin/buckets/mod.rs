@@ -276,6 +276,11 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
             "the public access block of the bucket {name} refuses public policies: remove the block first"
         )));
     }
+    if let Some(policy) = &policy {
+        let checked = policy.check_generation(admin.metadata.generation());
+        checked.map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
+    }
+
     if request.dry_run {
         return Ok(Empty {});
     }
