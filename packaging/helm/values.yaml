@@ -120,7 +120,7 @@ apply:
   file: ""
   # The name of a Secret whose entries become variables, for `secret = { env = "NAME" }`.
   existingSecret: ""
-  # Revokes the keys that the file does not declare.
+  # Revokes the keys that the file does not declare, except those of the IAM API and of `mc admin`.
   prune: false
   # The URL of the admin API. By default it is that of the Service NAME-console, which the certificate of `tls` must then name.
   endpoint: ""

@@ -69,7 +69,7 @@ impl Parameters<'_> {
         }
         Err(invalid(format!(
             "The specified value for {parameter} is invalid. It must contain only alphanumeric characters and/or the \
-             following: +=,.@_- and at most {NAME_BYTES_MAX} of them."
+             following: +=,.@_- and must be neither empty nor too long."
         )))
     }
 

@@ -46,8 +46,8 @@ pub struct Flags {
     #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
     #[allow(rustdoc::bare_urls)]
     default_cors: Vec<String>,
-    /// Behave as MinIO does where its clients depend on that, and serve the `mc admin` commands of
-    /// init containers [default: off]
+    /// Behave as MinIO does where its clients depend on that, and serve the `mc admin` commands for
+    /// users, policies and quotas [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     minio_compat: Option<bool>,
     /// Place objects on SSDs or hard drives by their size and storage class [default: on, unless
