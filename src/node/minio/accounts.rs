@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies, SelfService};
 use s3::iam::pattern::matches_wildcard;
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
-use super::document::{Document, Effect, Statement};
+use super::document::{Document, Effect, Statement, matches_in_any_case};
 use super::rights::{Caller, Rights, denied_part_of_listing};
 use super::{actions, resources};
 use crate::text::quoted;
@@ -64,6 +65,13 @@ pub(crate) fn compact(text: &str) -> Result<Option<String>, String> {
     Ok(Some(value.to_string()))
 }
 
+/// Returns the number of conditions in a policy.
+pub(crate) fn count_conditions(text: &str) -> Result<usize, String> {
+    let document = parse(text)?;
+    let operators = document.statements().flat_map(|it| it.condition.values());
+    Ok(operators.map(BTreeMap::len).sum())
+}
+
 /// Refuses what MinIO refuses too, and what would otherwise allow more than its author means.
 fn check(statement: &Statement) -> Result<(), String> {
     let actions = &statement.action.0;
@@ -79,12 +87,16 @@ fn check(statement: &Statement) -> Result<(), String> {
         Effect::Deny => actions,
     };
     let is_unknown = |pattern: &&String| {
-        !is_of_other_service(pattern)
-            && !actions::all().any(|action| matches_wildcard(pattern, action))
+        if !is_of_other_service(pattern) {
+            return !actions::all().any(|action| matches_wildcard(pattern, action));
+        }
+        // Hamster serves no action of KMS.
+        !pattern.to_ascii_lowercase().starts_with("kms:")
+            && !actions::of_other_services().any(|action| matches_in_any_case(pattern, &action))
     };
     match restricting.iter().find(is_unknown) {
         Some(pattern) => Err(format!(
-            "the policy excludes the unknown action {}: check its spelling",
+            "the policy excludes the action {}, which is unknown or cannot be denied: check its spelling, or leave it out",
             quoted(pattern)
         )),
         None => Ok(()),
@@ -131,6 +143,7 @@ fn check_deny(statement: &Statement) -> Result<(), String> {
 
 fn is_of_other_service(pattern: &str) -> bool {
     let services = ["admin:", "kms:", "sts:"];
+    let pattern = pattern.to_ascii_lowercase();
     services.iter().any(|service| pattern.starts_with(service))
 }
 
@@ -187,6 +200,20 @@ pub(crate) fn grant(
         account.self_service = allowed.into_iter().map(i32::from).collect();
     }
     Ok(Vec::from_iter(rights.differences))
+}
+
+/// Returns a hash of the documents from which [`grant`] derives a key's rights. It is stored, so it is frozen.
+pub(crate) fn sources_hash(key: &KeyRecord, attached: &[String], policies: &Policies) -> u64 {
+    let limit = key.minio.as_ref().and_then(|it| it.limit.as_deref());
+    let mut hasher = Sha256::new();
+    hasher.update(limit.unwrap_or_default());
+    for document in attached.iter().filter_map(|name| policies.get(name)) {
+        hasher.update([0u8]);
+        hasher.update(document);
+    }
+
+    let hash = hasher.finalize();
+    u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
 }
 
 /// Returns what a user with these policies may do with its own service accounts. Conditions are not evaluated, so an

@@ -234,3 +234,31 @@ pub(super) fn all() -> impl Iterator<Item = &'static str> {
     }
     names.into_iter()
 }
+
+/// The actions of MinIO's admin API. A user with any Deny is not an administrator, and so is refused all of them but those
+/// for its own service accounts.
+const ADMIN_ACTIONS: &str = "\
+    AddUserToGroup AttachUserOrGroupPolicy BandwidthMonitor CancelBatchJob ClusterInfo ConfigUpdate ConsoleLog \
+    CreatePolicy CreateServiceAccount CreateUser DataUsageInfo Decommission DeletePolicy DeleteUser DescribeBatchJob \
+    DisableGroup DisableUser DriveInfo DriveList EnableGroup EnableUser ExportBucketMetadata ExportIAM ForceUnlock \
+    GenerateBatchJob GetBucketQuota GetBucketTarget GetGroup GetPolicy GetQOSConfig GetUser Heal \
+    ImportBucketMetadata ImportIAM InspectData KMSCreateKey KMSKeyStatus LicenseInfo ListBatchJobs ListGroups \
+    ListServiceAccounts ListTemporaryAccounts ListTier ListUserPolicies ListUsers NodeInfo NodeList OBDInfo PoolInfo \
+    PoolList Profiling Prometheus Rebalance RemoveServiceAccount RemoveUserFromGroup ReplicationDiff ServerInfo \
+    ServerTrace ServerUpdate ServiceCordon ServiceFreeze ServiceRestart ServiceStop SetBucketQuota SetBucketTarget \
+    SetInfo SetQOSConfig SetTier SiteReplicationAdd SiteReplicationDisable SiteReplicationInfo \
+    SiteReplicationOperation SiteReplicationRemove SiteReplicationResync StartBatchJob StorageInfo TopLocksInfo \
+    UpdatePolicyAssociation UpdateServiceAccount";
+
+/// The actions of STS that a Deny can name. `AssumeRoleWithWebIdentity` is never a request of a user.
+const STS_ACTIONS: &str = "AssumeRole AssumeRoleWithWebIdentity GetSessionToken";
+
+/// Returns the actions of the admin API and of STS that a policy can deny.
+pub(super) fn of_other_services() -> impl Iterator<Item = String> {
+    let services = [("admin", ADMIN_ACTIONS), ("sts", STS_ACTIONS)].into_iter();
+    services.flat_map(|(service, names)| {
+        names
+            .split(' ')
+            .map(move |name| format!("{service}:{name}"))
+    })
+}

@@ -1,6 +1,7 @@
-//! Translates the conditions of a statement, for one action.
+//! Translates the conditions of a statement.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 use s3::iam::action::Action;
 use s3::iam::context::{CallerKey, Key};
@@ -24,46 +25,86 @@ pub(super) struct Translation {
     pub(super) unknown: Vec<String>,
 }
 
-/// What becomes of one condition.
-enum TranslatedCondition {
-    Kept(Vec<String>),
-    /// Whether it holds does not depend on the request.
-    Decided(bool),
+/// A statement whose conditions have been examined for a caller. That is costly, so it is not done for each action.
+pub(super) struct Examined<'a> {
+    statement: &'a Statement,
+    /// The operator, the key and the fate of each condition.
+    conditions: Vec<(&'a String, &'a String, Option<Fate>)>,
 }
 
-/// Translates the conditions of a statement; `None` if they never hold.
-pub(super) fn translate(
-    statement: &Statement,
-    action: Action,
-    caller: Caller<'_>,
-) -> Option<Translation> {
-    let mut translation = Translation::default();
-    for (operator, keys) in &statement.condition {
-        for (key, values) in keys {
-            match fate(operator, key, &values.0, action, caller) {
-                Some(TranslatedCondition::Decided(true)) => {}
-                Some(TranslatedCondition::Decided(false)) => return None,
-                Some(TranslatedCondition::Kept(values)) => {
-                    let keys = translation.kept.entry(operator.clone()).or_default();
-                    keys.insert(key.clone(), values);
-                }
-                None => translation
-                    .unknown
-                    .push(format!("the condition {operator} on {key}")),
+/// What becomes of one condition.
+enum Fate {
+    /// Whether it holds does not depend on the request.
+    Decided(bool),
+    Kept(Vec<String>),
+    /// It is kept for the actions for which MinIO reads the object's tags.
+    KeptWithTags(Vec<String>),
+    /// It is kept for the actions whose requests have the key.
+    KeptWithKey {
+        key: Key,
+        values: Vec<String>,
+        holds_without: bool,
+    },
+}
+
+impl<'a> Examined<'a> {
+    pub(super) fn new(statement: &'a Statement, caller: Caller<'_>) -> Examined<'a> {
+        let mut conditions = Vec::new();
+        for (operator, keys) in &statement.condition {
+            for (key, values) in keys {
+                conditions.push((operator, key, fate(operator, key, &values.0, caller)));
             }
         }
+        Examined {
+            statement,
+            conditions,
+        }
     }
-    Some(translation)
+
+    /// Translates the conditions for an action; `None` if they never hold.
+    pub(super) fn translate(&self, action: Action) -> Option<Translation> {
+        let mut translation = Translation::default();
+        for &(operator, name, ref fate) in &self.conditions {
+            let values = match fate {
+                Some(Fate::Kept(values)) => values,
+                Some(Fate::KeptWithTags(values)) if reads_tags(action) => values,
+                Some(Fate::KeptWithKey { key, values, .. }) if key.applies_to(action) => values,
+                Some(
+                    Fate::Decided(holds)
+                    | Fate::KeptWithKey {
+                        holds_without: holds,
+                        ..
+                    },
+                ) => {
+                    if *holds {
+                        continue;
+                    }
+                    return None;
+                }
+                Some(Fate::KeptWithTags(_)) | None => {
+                    let condition = format!("the condition {operator} on {name}");
+                    translation.unknown.push(condition);
+                    continue;
+                }
+            };
+
+            let keys = translation.kept.entry(operator.clone()).or_default();
+            keys.insert(name.clone(), values.clone());
+        }
+        Some(translation)
+    }
+}
+
+impl Deref for Examined<'_> {
+    type Target = Statement;
+
+    fn deref(&self) -> &Statement {
+        self.statement
+    }
 }
 
 /// Returns `None` if Hamster has no condition that means the same.
-fn fate(
-    operator: &str,
-    name: &str,
-    values: &[String],
-    action: Action,
-    caller: Caller<'_>,
-) -> Option<TranslatedCondition> {
+fn fate(operator: &str, name: &str, values: &[String], caller: Caller<'_>) -> Option<Fate> {
     // MinIO negates the result of these operators, and AWS each comparison.
     let is_negated_otherwise = operator.contains("Not")
         && (operator.contains(':')
@@ -83,12 +124,12 @@ fn fate(
     let holds_for = |value: Option<&str>| {
         let context = Vec::from_iter(value.map(|value| (key.clone(), value.to_owned())));
         policy
-            .evaluate(&Principal::Anonymous, action, "", &context)
+            .evaluate(&Principal::Anonymous, Action::GET_OBJECT, "", &context)
             .is_some()
     };
     match &key {
         Key::Caller(CallerKey::Name | CallerKey::Id) => {
-            Some(TranslatedCondition::Decided(holds_for(Some(caller.name()))))
+            Some(Fate::Decided(holds_for(Some(caller.name()))))
         }
         // MinIO gives a missing header the empty value.
         Key::Header("referer" | "user-agent") if holds_for(None) != holds_for(Some("")) => None,
@@ -98,14 +139,14 @@ fn fate(
         | Key::SecureTransport
         | Key::SourceIp
         | Key::AuthType
-        | Key::SignatureVersion => Some(TranslatedCondition::Kept(values)),
-        Key::ExistingTag(_) => reads_tags(action).then_some(TranslatedCondition::Kept(values)),
+        | Key::SignatureVersion => Some(Fate::Kept(values)),
+        Key::ExistingTag(_) => Some(Fate::KeptWithTags(values)),
         Key::ListParameter(_) | Key::ObjectHeader(_) | Key::RequestTag(_) | Key::RequestTagKeys => {
-            if key.applies_to(action) {
-                Some(TranslatedCondition::Kept(values))
-            } else {
-                Some(TranslatedCondition::Decided(holds_for(None)))
-            }
+            Some(Fate::KeptWithKey {
+                key: key.clone(),
+                values,
+                holds_without: holds_for(None),
+            })
         }
         _ => None,
     }

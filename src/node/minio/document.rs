@@ -137,8 +137,16 @@ impl Document {
 impl Statement {
     /// Whether the statement is about one of MinIO's actions.
     pub(super) fn covers(&self, action: &str) -> bool {
-        let is_named = self.action.0.is_empty() || names(&self.action, action);
-        is_named && !names(&self.not_action, action)
+        // Case is ignored only where that takes rights away. An action of S3 in another case is refused as unknown.
+        let is_named_in = |patterns: &Texts, restricts: bool| {
+            let ignores_case = restricts && !action.starts_with("s3:");
+            names(patterns, action)
+                || (ignores_case && patterns.0.iter().any(|it| matches_in_any_case(it, action)))
+        };
+
+        let is_deny = self.effect == Effect::Deny;
+        let is_named = self.action.0.is_empty() || is_named_in(&self.action, is_deny);
+        is_named && !is_named_in(&self.not_action, !is_deny)
     }
 
     /// Whether the statement's `Action` matches an action. Unlike [`Statement::covers`], a `NotAction` names nothing.
@@ -181,6 +189,10 @@ impl Statement {
         };
         names.0.iter().any(|name| matches_wildcard(name, ""))
     }
+}
+
+pub(super) fn matches_in_any_case(pattern: &str, action: &str) -> bool {
+    matches_wildcard(&pattern.to_ascii_lowercase(), &action.to_ascii_lowercase())
 }
 
 fn names(patterns: &Texts, action: &str) -> bool {

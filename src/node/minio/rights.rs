@@ -7,7 +7,7 @@ use s3::iam::policy::S3_ARN;
 use serde_json::{Value, json};
 
 use super::actions::{self, GATES, Gate, IMPLIED_BY_READING, Target};
-use super::conditions::{self, Conditions};
+use super::conditions::{Conditions, Examined};
 use super::document::{Effect, Statement};
 use super::resources::{self, Resources};
 
@@ -89,11 +89,14 @@ impl Rights {
                 .differ("a statement for named principals has no effect at MinIO, and is left out");
             statements.retain(|statement| statement.names_anonymous());
         }
+        let examined = Vec::from_iter(statements.iter().map(|it| Examined::new(it, caller)));
+        let examined = Vec::from_iter(&examined);
+
         for gate in GATES {
             if !rights.applies(gate) {
                 continue;
             }
-            let allows = rights.scopes(&statements, Effect::Allow, gate, caller);
+            let allows = rights.scopes(&examined, Effect::Allow, gate, caller);
             if !allows.is_empty() {
                 rights.allows.insert(gate.action, allows);
             }
@@ -102,13 +105,13 @@ impl Rights {
         // A Deny also counts without an Allow beside it, because a bucket's policy or an ACL can grant the action.
         for gate in actions::deniable() {
             if rights.applies(gate) {
-                rights.add_denies(&statements, gate, caller);
+                rights.add_denies(&examined, gate, caller);
             }
         }
 
         if rights.allows.contains_key("s3:GetObject") {
             for gate in &IMPLIED_BY_READING {
-                let allows = rights.scopes(&statements, Effect::Allow, gate, caller);
+                let allows = rights.scopes(&examined, Effect::Allow, gate, caller);
                 rights.deny_outside(gate.action, &allows);
             }
         }
@@ -138,7 +141,7 @@ impl Rights {
     }
 
     /// Denies a gate's action where MinIO would, and where a statement denies it by Hamster's name.
-    fn add_denies(&mut self, statements: &[&Statement], gate: &Gate, caller: Caller<'_>) {
+    fn add_denies(&mut self, statements: &[&Examined<'_>], gate: &Gate, caller: Caller<'_>) {
         let mut scopes = self.scopes(statements, Effect::Deny, gate, caller);
 
         if let Some(own_gate) = gate.by_own_name() {
@@ -153,7 +156,7 @@ impl Rights {
     /// Returns the scopes of the statements with this effect that are about a gate.
     fn scopes(
         &mut self,
-        statements: &[&Statement],
+        statements: &[&Examined<'_>],
         effect: Effect,
         gate: &Gate,
         caller: Caller<'_>,
@@ -173,9 +176,13 @@ impl Rights {
         scopes
     }
 
-    fn scope(&mut self, statement: &Statement, gate: &Gate, caller: Caller<'_>) -> Option<Scope> {
-        let mut translation =
-            conditions::translate(statement, Action::named(gate.action)?, caller)?;
+    fn scope(
+        &mut self,
+        statement: &Examined<'_>,
+        gate: &Gate,
+        caller: Caller<'_>,
+    ) -> Option<Scope> {
+        let mut translation = statement.translate(Action::named(gate.action)?)?;
         let resources = match resources::translate(statement, gate.target, caller) {
             Ok(resources) => resources?,
             Err(resource) => {
@@ -267,7 +274,8 @@ impl Rights {
             let actions = &statement.action.0;
             if statement.effect == Effect::Deny {
                 has_deny = true;
-                if statement.covers(ASSUME_ROLE) {
+                // Hamster decides both requests by one action, because they give the same credentials.
+                if statement.covers(ASSUME_ROLE) || statement.names("sts:GetSessionToken") {
                     self.deny_sessions();
                 }
                 continue;
@@ -335,7 +343,11 @@ impl Rights {
                     actions_by_scope.entry(scope).or_default().push(action);
                 }
             }
-            for (scope, actions) in actions_by_scope {
+            for (scope, mut actions) in actions_by_scope {
+                if effect == "Deny" && !self.is_anonymous && has_all_actions(&scope, &actions) {
+                    actions.retain(|action| !action.starts_with("s3:"));
+                    actions.push("s3:*");
+                }
                 statements.push(self.statement(effect, &actions, scope));
             }
         }
@@ -391,6 +403,21 @@ pub(super) fn denied_part_of_listing(statement: &Statement) -> Option<&'static s
     }
     let mut parts = actions::PART_OF_LISTING.into_iter();
     parts.find(|action| statement.names(action))
+}
+
+/// Whether these are all actions that can apply to the resources of a scope, so that the shorter `s3:*` denies the same.
+fn has_all_actions(scope: &Scope, actions: &[&str]) -> bool {
+    let patterns = || scope.resources.patterns.iter();
+    let has_only_objects = patterns().all(|pattern| pattern.contains('/'));
+    let has_only_buckets = patterns().all(|pattern| !pattern.contains(['/', '*', '?']));
+
+    let can_apply = |gate: &&Gate| match gate.target {
+        Target::Service => !has_only_objects && !has_only_buckets,
+        Target::Bucket => !has_only_objects,
+        Target::Object | Target::ObjectsOfBucket => !has_only_buckets,
+    };
+    let mut gates = actions::deniable().filter(can_apply);
+    scope.is_plain() && gates.all(|gate| actions.contains(&gate.action))
 }
 
 /// Merges the scopes that differ only in the resources that they name.
