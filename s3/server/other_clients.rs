@@ -18,9 +18,10 @@ use crate::service::{ConsoleLink, Port, Settings};
 /// The start of the paths of MinIO's admin API, its KMS API and its metrics.
 const MINIO_PATH: &[u8] = b"/minio/";
 /// Words in the names of MinIO's admin operations, each with what to use instead. The first match counts.
-const EQUIVALENTS: [(&[&str], &str); 16] = [
+const EQUIVALENTS: [(&[&str], &str); 17] = [
     (&["-iam"], "`hamster key import-minio`"),
     (&["kms"], "`hamster encrypt` or `hamster rotate-key`"),
+    (&["policy-entities"], "`mc admin user list`"),
     (&["polic"], "`hamster key update NAME --policy FILE`"),
     (
         &["group"],
