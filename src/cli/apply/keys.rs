@@ -353,6 +353,14 @@ impl Planner<'_> {
             return Ok(());
         }
 
+        if stored.mc_admin && stored.parent.is_none() {
+            plan.warnings.push(format!(
+                "{}: `mc admin` manages this key, and no longer does once it has the declared permissions: remove the \
+                 declaration to leave it to `mc admin`",
+                self.place
+            ));
+        }
+
         let reach = self.reach(stored);
         let change = |phase, from: &Permissions, to: &Permissions| {
             let request = KeyRequest {
