@@ -96,7 +96,8 @@ impl Caller {
     pub(crate) fn account(&self) -> String {
         match &self.person {
             Some(person) => format!("person {}", person.subject),
-            None => self.name.clone(),
+            // For a service account that a user has made, this is the user.
+            None => self.actor.key.clone(),
         }
     }
 }
