@@ -159,6 +159,16 @@ impl AuditRecord {
             details.clear();
         }
 
+        // One change of a named policy can give thousands of keys a new translation.
+        if let CommandKind::ChangeKey(change) = command.operation()
+            && let (Some(old), Some(new)) = (&change.old, &change.new)
+            && actor.route() == Route::Cluster
+            && old.policy != new.policy
+        {
+            action = format!("translate the policies of the access key {}", change.name);
+            details.clear();
+        }
+
         let error = match command.operation() {
             CommandKind::RecordOperation(operation) => operation.error.clone(),
             _ => String::new(),

@@ -46,13 +46,13 @@ pub struct MinioAccount {
     /// For a user, its name at MinIO, which `${aws:username}` stands for: its access key id before any rotation.
     #[prost(string, tag = "6")]
     pub user: String,
-    /// For a service account, the name of the key that has created it or last set its secret; empty for the root
-    /// credential and for a command on a node. This field and the following ones exist since generation 10.
-    #[prost(string, tag = "7")]
-    pub creator_key: String,
-    /// When that key was created, milliseconds since 1970.
-    #[prost(uint64, tag = "8")]
-    pub creator_created_ms: u64,
+    /// For a service account, the key that has created it, and then the keys with which that one would be revoked. This
+    /// field and the following ones exist since generation 10.
+    #[prost(message, repeated, tag = "7")]
+    pub creators: Vec<KeyReference>,
+    /// The same for the keys that have set a secret of the account which may still work.
+    #[prost(message, repeated, tag = "8")]
+    pub secret_setters: Vec<KeyReference>,
     /// Whether a user who is not an administrator has made this service account for itself.
     #[prost(bool, tag = "9")]
     pub is_self_made: bool,
@@ -68,6 +68,23 @@ pub struct MinioAccount {
     /// The description of a service account.
     #[prost(string, tag = "13")]
     pub description: String,
+    /// A hash of the policies of MinIO that the key's policy was last derived from; 0 if an earlier version did that.
+    #[prost(fixed64, tag = "14")]
+    pub sources_hash: u64,
+    /// Whether those policies could not be translated, so that the key has an earlier translation, or no rights.
+    #[prost(bool, tag = "15")]
+    pub is_untranslated: bool,
+}
+
+/// Names a key, and no later key of the same name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
+pub struct KeyReference {
+    /// The key's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// When the key was created, milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub created_ms: u64,
 }
 
 impl MinioAccount {

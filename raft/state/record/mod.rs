@@ -31,7 +31,7 @@ pub use super::catalog::lifecycle::{
     ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position, TransitionAction,
 };
 pub use super::catalog::lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
-pub use super::catalog::minio::{Lockout, MinioAccount, MinioPolicies, SelfService};
+pub use super::catalog::minio::{KeyReference, Lockout, MinioAccount, MinioPolicies, SelfService};
 pub use super::catalog::multipart::record::{PartRecord, PolicyHeaders, UploadRecord};
 pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
     CheckKey, CheckRequest, CreateKey, DeclaredKey, IamReport, KeyName, KeyPage, KeyReport,
-    KeyRequest, ListKeys, Pair, Permissions, ReconcileKey, RevokeKey, RevokeRequest,
+    KeyRequest, ListKeys, Pair, Permissions, ReconcileKey, RevokeKey, RevokeReport, RevokeRequest,
     RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
@@ -338,6 +338,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             let request = RevokeRequest {
                 keeps_created_accounts: keep_created_accounts,
                 allows_iam_user: true,
+                may_pause: true,
                 ..RevokeRequest::of(name)
             };
             return revoke(&remote, &request, out);
@@ -447,8 +448,32 @@ fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_
     Ok(())
 }
 
+/// Repeats a revocation that has paused. It does so only after it has ended some service accounts.
+fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport> {
+    const ROUNDS_MAX: usize = 100;
+
+    let mut ended = Vec::new();
+    for _ in 0..ROUNDS_MAX {
+        let mut report = remote.call::<RevokeKey>(request)?;
+        ended.append(&mut report.revoked_accounts);
+        if !report.is_paused {
+            report.revoked_accounts = ended;
+            return Ok(report);
+        }
+        note(format_args!(
+            "revoked {} service accounts so far",
+            ended.len()
+        ));
+    }
+    Err(Error::failed(format!(
+        "the key {} still has service accounts, which may be creating new ones: run `hamster tune --minio-compat off`, and \
+         try again",
+        request.name
+    )))
+}
+
 fn revoke(remote: &Remote, request: &RevokeRequest, out: Out<'_>) -> Result<()> {
-    let report = remote.call::<RevokeKey>(request)?;
+    let report = revoke_fully(remote, request)?;
     let name = &report.name;
 
     let mut text =
@@ -664,7 +689,12 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
         ],
         listing.keys.iter().flat_map(key_rows),
     );
-    remote.print(out, &listing, page.text.trim_start())
+    remote.print(out, &listing, page.text.trim_start())?;
+
+    for warning in listing.keys.iter().flat_map(|key| &key.warnings) {
+        note(format_args!("warning: {warning}"));
+    }
+    Ok(())
 }
 
 /// Returns the row of a key. An IAM user has a row for each access key, so that none is cut off.

@@ -172,7 +172,10 @@ impl Admin {
     /// write of an S3 request. The caller is then checked again.
     async fn commit(&self, mut command: CommandKind) -> RpcResult<Outcome> {
         let Some(authorise) = &self.authorise else {
-            return Ok(self.commit_once(command).await?);
+            return match self.commit_once(command).await? {
+                Outcome::TooManyChanges => Err(too_many_changes()),
+                outcome => Ok(outcome),
+            };
         };
         for _ in 0..ATTEMPTS_MAX {
             self.metadata.read_barrier().await?;

@@ -164,7 +164,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
             .map(|trust| trust.subjects.clone())
             .unwrap_or_default(),
         oidc_claims: trust.map(|trust| trust.claims.clone()).unwrap_or_default(),
-        warnings: Vec::new(),
+        warnings: Vec::from_iter(minio::update::untranslated(key)),
         last_used: None,
         parent: minio::parent_key(key).map(str::to_owned),
         mc_admin: key.minio.is_some(),
@@ -199,7 +199,8 @@ fn managed_by_iam(key: &KeyRecord) -> RpcError {
 fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     let mut report = report(admin, key, secret);
     if let Some(policy) = &report.policy {
-        report.warnings = Policy::stored(policy, Holder::Key).warnings();
+        let warnings = Policy::stored(policy, Holder::Key).warnings();
+        report.warnings.extend(warnings);
     }
     report
 }
@@ -226,12 +227,15 @@ pub(super) async fn change_key(
     old: Option<&KeyRecord>,
     new: Option<&KeyRecord>,
 ) -> RpcResult<()> {
-    let revoked = revoked::ended_by(admin, name, new).await;
-    commit_change(admin, name, old, new, revoked).await
+    let new = new.map(|new| minio::creators::recorded(admin, old, new));
+    let new = new.transpose()?;
+
+    let revoked = revoked::ended_by(admin, name, new.as_ref()).await;
+    commit_change(admin, name, old, new.as_ref(), revoked).await
 }
 
 /// Like [`change_key`], with the fingerprints that the cluster is to remember.
-async fn commit_change(
+pub(super) async fn commit_change(
     admin: &Admin,
     name: &str,
     old: Option<&KeyRecord>,
@@ -675,17 +679,12 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 /// Deletes a key with its service accounts. Every node passes a read barrier before it accepts a key, so the commit is
 /// all that is needed.
 pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<RevokeReport> {
-    let RevokeRequest {
-        name,
-        successor,
-        keeps_created_accounts,
-        allows_iam_user,
-    } = request;
     catch_up(admin).await?;
-    let key = find_key(admin, &name)?;
+    let name = &request.name;
+    let key = find_key(admin, name)?;
 
     // The `apply --prune` of version 0.4 takes an IAM user for a key that nobody has declared.
-    if key.iam.is_some() && !allows_iam_user {
+    if key.iam.is_some() && !request.allows_iam_user {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "cannot revoke the key {name}, because the IAM API manages it: delete the user there, or run `hamster key \
              revoke {name}` with the version of the nodes"
@@ -693,15 +692,19 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
     }
     let iam_warning = iam_changes_remain(admin, &key);
 
-    // A key with a successor is only being replaced.
-    let keeps_created = keeps_created_accounts || successor.is_some();
-    let revocation = Revocation::begin(admin, key, keeps_created).await?;
+    let mut revocation = Revocation::new(admin, key, &request);
+    if let Some(paused) = revocation.begin(request.may_pause).await? {
+        return Ok(paused);
+    }
 
-    let mut revoked = revoked::ended_by(admin, &name, None).await;
-    if let Some(successor) = &successor {
+    let mut revoked = Vec::new();
+    if revocation.is_permanent {
+        revoked = revoked::ended_by(admin, name, None).await;
+    }
+    if let Some(successor) = &request.successor {
         revoked::spare(admin, &mut revoked, successor).await;
     }
-    commit_change(&revocation.admin, &name, None, None, revoked).await?;
+    commit_change(&revocation.admin, name, None, None, revoked).await?;
     let mut report = revocation.finish().await?;
     report.warnings.extend(iam_warning);
     Ok(report)

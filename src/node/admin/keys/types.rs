@@ -127,6 +127,14 @@ pub struct RevokeRequest {
     #[prost(bool, tag = "11")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allows_iam_user: bool,
+    /// Removes the key as `mc admin` does: its credentials can be added again, unless an operator has disabled it.
+    #[prost(bool, tag = "20")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_removal: bool,
+    /// The caller repeats the request for as long as the response has `is_paused`.
+    #[prost(bool, tag = "21")]
+    #[serde(skip_serializing)]
+    pub may_pause: bool,
 }
 
 /// The response of [`RevokeKey`](crate::admin::api::RevokeKey). Field numbers are frozen.
@@ -144,6 +152,10 @@ pub struct RevokeReport {
     /// What else a thief of the key may have left behind, one sentence each.
     #[prost(string, repeated, tag = "10")]
     pub warnings: Vec<String>,
+    /// The key and some of its accounts still exist, so the request must be repeated.
+    #[prost(bool, tag = "20")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
 }
 
 impl RevokeRequest {
@@ -224,7 +236,7 @@ pub struct KeyReport {
     /// Whether the key is a read-only administrator.
     #[prost(bool, tag = "18")]
     pub read_only_admin: bool,
-    /// The likely mistakes in the key's permissions, one sentence each. A list of keys omits them.
+    /// The likely mistakes in the key's permissions, one sentence each. A list of keys omits those about a policy's text.
     #[prost(string, repeated, tag = "19")]
     pub warnings: Vec<String>,
     /// The claims that a role requires.
@@ -246,7 +258,7 @@ pub struct KeyReport {
     #[prost(message, optional, tag = "24")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iam: Option<IamReport>,
-    /// For a service account from `mc admin`, the name of the key that has created it or last set its secret.
+    /// For a service account from `mc admin`, the name of the key that has created it, or else has set its secret.
     #[prost(string, optional, tag = "30")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub creator: Option<String>,

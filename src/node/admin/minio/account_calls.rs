@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use super::session::{Session, empty, failure};
 use super::{
     MinioAccountChange, MinioServiceAccountRequest, accounts_of, find_user, is_account, is_user,
-    lockout, parent_key, policies_of, read_policies, service_accounts, user_of,
+    lockout, parent_key, policies_of, read_policies, revocation, service_accounts, user_of,
 };
 use crate::admin::Admin;
 use crate::admin::api::{AddMinioServiceAccount, EditMinioServiceAccount, RevokeKey};
@@ -138,10 +138,17 @@ pub(super) async fn edit(session: &Session<'_>) -> RpcResult<Response> {
 
 pub(super) async fn remove(session: &Session<'_>) -> RpcResult<Response> {
     let account = named_account(session)?;
+    let is_owner = session.owner().is_some();
+    if is_owner {
+        service_accounts::check_self_made(&account)?;
+    } else {
+        revocation::check_removal(session.admin, &account)?;
+    }
 
     // The account may have been an administrator once, and a user must not end the accounts of others through it.
     let request = RevokeRequest {
-        keeps_created_accounts: session.owner().is_some(),
+        keeps_created_accounts: is_owner,
+        is_removal: true,
         ..RevokeRequest::of(&account.name)
     };
     session.call::<RevokeKey>(request).await?;

@@ -31,8 +31,12 @@ pub(super) fn disable(key: &mut KeyRecord, caller: Lockout) {
 pub(super) fn enable(key: &mut KeyRecord, caller: Lockout) -> RpcResult<()> {
     let name = &key.name;
     match of(key).filter(|present| *present < caller) {
+        Some(Lockout::Operator) if key.minio.is_none() => Err(refused(format!(
+            "`mc admin` does not manage the key {name}, and so cannot enable it: use `hamster key enable {name}`"
+        ))),
         Some(Lockout::Operator) => Err(refused(format!(
-            "`mc admin` has not disabled the key {name}, and so cannot enable it: use `hamster key enable {name}`"
+            "the key {name} was disabled with `hamster` or in the console, or before all nodes were upgraded, so `mc \
+             admin` cannot enable it: use `hamster key enable {name}`"
         ))),
         Some(_) => Err(refused(format!(
             "an administrator has disabled the key {name}: ask an administrator to enable it"

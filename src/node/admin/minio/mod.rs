@@ -6,6 +6,7 @@
 
 mod account_calls;
 mod cipher;
+pub(super) mod creators;
 pub(super) mod lockout;
 mod queues;
 mod quota_calls;
@@ -29,7 +30,7 @@ pub use types::{
     MinioAccountChange, MinioAttachReport, MinioAttachRequest, MinioPolicyRequest,
     MinioServiceAccountRequest, MinioUserRequest, MinioUserStatus,
 };
-use update::{Draft, check_users, fit_generation, update_keys};
+use update::{Draft, Sources, check_users, fit_generation, update_keys};
 
 use super::api::Empty;
 use super::keys::{self, invalid, key_name_for_minio};
@@ -43,11 +44,20 @@ use crate::text::quoted;
 const POLICY_NAME_BYTES_MAX: usize = 128;
 /// The maximum number of policies of one user.
 const ATTACHED_MAX: usize = 32;
-/// How an operator brings revoked credentials back. `mc admin` has no flag for that.
-const REVIVAL: &str = "with `hamster key import --revive`";
 
 fn refused(why: String) -> RpcError {
     ErrorCode::FailedPrecondition.with(why)
+}
+
+/// Fails if the credentials that the key `name` is to get were revoked or replaced.
+async fn refuse_revoked(admin: &Admin, name: &str, credentials: &Credentials) -> RpcResult<()> {
+    // `mc admin` has no flag for a revival, and would not manage a key that the import creates.
+    let revival = format!(
+        "in two steps: repeat this command with a temporary secret, and then give the old one to `hamster key import \
+         {name} --access-key-id {} --revive`",
+        credentials.access_key_id
+    );
+    keys::revoked::refuse(admin, credentials, &revival).await
 }
 
 fn no_such_policy(name: &str) -> RpcError {
@@ -84,6 +94,10 @@ fn is_account(key: &KeyRecord) -> bool {
     key.minio.as_ref().is_some_and(|it| it.parent.is_some())
 }
 
+fn is_self_made(key: &KeyRecord) -> bool {
+    key.minio.as_ref().is_some_and(|it| it.is_self_made)
+}
+
 fn user_of(admin: &Admin, account: &KeyRecord) -> Option<Arc<KeyRecord>> {
     admin.metadata.keys().user_of(account)
 }
@@ -94,16 +108,13 @@ fn caller_key(admin: &Admin) -> Option<Arc<KeyRecord>> {
     admin.metadata.keys().named(&authority.keys.last()?.name)
 }
 
-/// Returns the name of the key that has created a service account, or has last set its secret.
+/// Returns the name of the key that has created a service account, or else has set its secret.
 pub(super) fn creator_key(key: &KeyRecord) -> Option<&str> {
-    let name = key.minio.as_ref()?.creator_key.as_str();
-    (!name.is_empty()).then_some(name)
+    creators::of(key).next().map(|it| it.name.as_str())
 }
 
 fn is_created_by(key: &KeyRecord, creator: &KeyRecord) -> bool {
-    key.minio.as_ref().is_some_and(|account| {
-        account.creator_key == creator.name && account.creator_created_ms == creator.created_ms
-    })
+    creators::of(key).any(|it| it.name == creator.name && it.created_ms == creator.created_ms)
 }
 
 /// Returns the name of the key that a service account belongs to; `None` for any other key, and for an account of root.
@@ -215,7 +226,7 @@ fn has_flags(key: &KeyRecord) -> bool {
 fn managed_elsewhere(key: &KeyRecord) -> RpcError {
     refused(format!(
         "the key {0} has its permissions from `hamster key`, so `mc admin` cannot change or pass them on: use \
-         `hamster key update {0}`, or revoke the key and add the user again",
+         `hamster key update {0}`, or remove the user with `mc admin` and add it again",
         key.name
     ))
 }
@@ -287,7 +298,7 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
                 old.name
             )));
         }
-        keys::revoked::refuse(admin, &pair, REVIVAL).await?;
+        refuse_revoked(admin, &new.name, &pair).await?;
         new.pairs = vec![keys::encrypt_pair(admin, &pair).await?];
     }
     store_user(admin, old.as_deref(), new).await?;
@@ -377,7 +388,7 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
             other => return Err(unexpected(&other)),
         }
     }
-    update_keys(admin, has_policy).await?;
+    update_keys(admin, Sources::new(is_change), has_policy).await?;
     Ok(Empty {})
 }
 
@@ -413,14 +424,15 @@ pub(super) async fn attach(
         }),
         ..KeyRecord::clone(&user)
     };
+    let sources = Sources::new(after != before);
     let draft = Draft::new(admin, Some(user.clone()), new, None);
-    let draft = draft.translated(admin).await?;
+    let draft = draft.translated(admin, sources).await?;
     if user.minio.is_none() && !is_imported_as(&user, &draft.new) {
         return Err(managed_elsewhere(&user));
     }
 
     draft.commit(admin).await?;
-    update_keys(admin, |other| other.name == user.name).await?;
+    update_keys(admin, sources, |other| other.name == user.name).await?;
     Ok(MinioAttachReport {
         attached: after.difference(&before).cloned().collect(),
         detached: before.difference(&after).cloned().collect(),

@@ -4,25 +4,34 @@
 //! The key is disabled first, so that it creates no more. It is deleted last, so that repeating an interrupted command
 //! still finds the accounts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use raft::state::record::{KeyRecord, Lockout};
+use engine::io::{Instant, now};
+use raft::state::record::{KeyRecord, KeyReference, Lockout};
 
-use super::update::completing;
-use super::{belongs_to, is_created_by, lockout};
+use super::update::{COMMITS_AT_ONCE, all_at_once, fit_generation};
+use super::{belongs_to, creators, is_created_by, lockout, refused, user_of};
 use crate::admin::Admin;
-use crate::admin::keys::{self, RevokeReport};
+use crate::admin::keys::{self, RevokeReport, RevokeRequest};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::listed;
 
-/// The maximum number of service accounts that a warning names.
+/// The maximum number of service accounts that a message names.
 const NAMED_MAX: usize = 20;
+/// If more accounts than this end with a key, their credentials are not remembered. Each fingerprint costs a run of
+/// Argon2, and displaces an older one.
+const REMEMBERED_MAX: usize = 32;
+/// A resumable revocation pauses after this time, which is well within the time limit of the operation.
+const PAUSE_AFTER: Duration = Duration::from_secs(7);
 
 /// The revocation of one key.
 pub(in crate::admin) struct Revocation {
     /// Checks the caller until the first command has taken effect.
     pub(in crate::admin) admin: Admin,
+    /// Whether the credentials stay revoked.
+    pub(in crate::admin) is_permanent: bool,
     key: Arc<KeyRecord>,
     /// Whether the accounts that the key has created for others stay.
     keeps_created: bool,
@@ -31,45 +40,70 @@ pub(in crate::admin) struct Revocation {
 }
 
 impl Revocation {
-    /// Ends the accounts. The caller then deletes the key, and calls [`Revocation::finish`].
-    pub(in crate::admin) async fn begin(
+    pub(in crate::admin) fn new(
         admin: &Admin,
         key: Arc<KeyRecord>,
-        keeps_created: bool,
-    ) -> RpcResult<Revocation> {
-        let mut revocation = Revocation {
-            admin: admin.clone(),
-            key,
-            keeps_created,
-            ended: BTreeMap::new(),
-        };
+        request: &RevokeRequest,
+    ) -> Revocation {
+        // Otherwise `mc admin` could end an operator's lockout by removing the key and adding it again.
+        let is_locked_out =
+            is_locked_out(&key) || user_of(admin, &key).is_some_and(|user| is_locked_out(&user));
 
-        revocation.disable_key().await;
-        revocation.end_accounts().await?;
-        Ok(revocation)
+        Revocation {
+            admin: admin.clone(),
+            is_permanent: !request.is_removal || is_locked_out,
+            key,
+            // A key with a successor is only being replaced.
+            keeps_created: request.keeps_created_accounts || request.successor.is_some(),
+            ended: BTreeMap::new(),
+        }
+    }
+
+    /// Ends the accounts. The caller then deletes the key, and calls [`Revocation::finish`]. Returns a report instead if
+    /// the revocation has paused.
+    pub(in crate::admin) async fn begin(
+        &mut self,
+        may_pause: bool,
+    ) -> RpcResult<Option<RevokeReport>> {
+        let began = may_pause.then(now);
+        self.disable_key().await;
+
+        let is_complete = self.end_accounts(began).await?;
+        Ok((!is_complete).then(|| RevokeReport {
+            name: self.key.name.clone(),
+            revoked_accounts: self.ended.keys().cloned().collect(),
+            is_paused: true,
+            ..RevokeReport::default()
+        }))
     }
 
     /// Ends the accounts that were created during the revocation, and reports.
     pub(in crate::admin) async fn finish(mut self) -> RpcResult<RevokeReport> {
-        self.admin = completing(&self.admin);
+        self.stop_checking_caller();
         if self.key.is_admin || self.key.minio.is_some() {
-            keys::catch_up(&self.admin).await?;
-            self.end_accounts().await?;
+            self.end_accounts(None).await?;
         }
 
+        let revoked = BTreeSet::from_iter(self.revoked());
         let mut remaining = self.admin.metadata.keys().all();
-        remaining.retain(|key| self.revoked().any(|creator| is_created_by(key, creator)));
+        remaining.retain(|key| creators::of(key).any(|creator| revoked.contains(creator)));
         Ok(RevokeReport {
             name: self.key.name.clone(),
             remaining_accounts: remaining.iter().map(|key| key.name.clone()).collect(),
             revoked_accounts: self.ended.into_keys().collect(),
-            warnings: Vec::new(),
+            ..RevokeReport::default()
         })
+    }
+
+    /// A command that has taken effect may have locked out the caller. The audit log refuses no revocation, so the
+    /// remaining commands can keep the caller's name.
+    fn stop_checking_caller(&mut self) {
+        self.admin.authorise = None;
     }
 
     /// Disables a key that has accounts or may create its own. This cannot fail, so that nothing prevents a revocation.
     async fn disable_key(&mut self) {
-        let key = &*self.key;
+        let key = self.key.clone();
         let has_self_service = key
             .minio
             .as_ref()
@@ -78,10 +112,17 @@ impl Revocation {
             return;
         }
 
-        let mut disabled = key.clone();
-        lockout::set(&mut disabled, Some(Lockout::Operator));
-        match keys::change_key(&self.admin, &key.name, Some(key), Some(&disabled)).await {
-            Ok(()) => self.admin = completing(&self.admin),
+        let mut disabled = KeyRecord::clone(&key);
+        let caller = if self.is_permanent {
+            Lockout::Operator
+        } else {
+            Lockout::Administrator
+        };
+        lockout::disable(&mut disabled, caller);
+        fit_generation(&self.admin, &mut disabled);
+
+        match keys::change_key(&self.admin, &key.name, Some(&key), Some(&disabled)).await {
+            Ok(()) => self.stop_checking_caller(),
             Err(error) => tracing::warn!(
                 key = key.name,
                 error = error.message,
@@ -90,7 +131,8 @@ impl Revocation {
         }
     }
 
-    async fn end_accounts(&mut self) -> RpcResult<()> {
+    /// Returns false if it has paused, which it does [`PAUSE_AFTER`] after `began`, and only after some progress.
+    async fn end_accounts(&mut self, began: Option<Instant>) -> RpcResult<bool> {
         // This shows the accounts that the key has created just before it was disabled.
         if self.admin.authorise.is_none() {
             keys::catch_up(&self.admin).await?;
@@ -98,47 +140,117 @@ impl Revocation {
 
         // The time limit of the operation bounds this loop.
         loop {
-            let accounts = self.dependent_accounts();
+            let mut accounts = self.dependent_accounts();
             if accounts.is_empty() {
-                return Ok(());
+                return Ok(true);
             }
+            let remembers_all =
+                self.is_permanent && self.ended.len() + accounts.len() <= REMEMBERED_MAX;
 
-            // An account ends before its creator, through which a repeated command finds it.
-            for account in accounts.into_iter().rev() {
-                let deleted = keys::change_key(&self.admin, &account.name, None, None).await;
-                match deleted {
-                    // Another command was faster.
-                    Err(error) if error.code() == ErrorCode::NotFound => {}
-                    Err(error) => return Err(error),
-                    Ok(()) => self.admin = completing(&self.admin),
+            // An account ends before its creator, through which a repeated command finds it. Those that are locked out
+            // can wait.
+            accounts.sort_by_key(|account| !is_locked_out(account));
+            while !accounts.is_empty() {
+                if !self.ended.is_empty() && began.is_some_and(|it| it.elapsed() > PAUSE_AFTER) {
+                    return Ok(false);
                 }
-                self.ended.insert(account.name.clone(), account);
+
+                // The caller may be one of the accounts, so it is checked for one command only.
+                let count = match self.admin.authorise {
+                    Some(_) => 1,
+                    None => COMMITS_AT_ONCE,
+                };
+                let batch = accounts.split_off(accounts.len().saturating_sub(count));
+                self.end_batch(batch, remembers_all).await?;
             }
             keys::catch_up(&self.admin).await?;
         }
     }
 
-    fn revoked(&self) -> impl Iterator<Item = &Arc<KeyRecord>> {
-        self.ended.values().chain([&self.key])
-    }
+    async fn end_batch(
+        &mut self,
+        batch: Vec<Arc<KeyRecord>>,
+        remembers_all: bool,
+    ) -> RpcResult<()> {
+        let admin = &self.admin;
+        let deletions = batch.iter().rev().map(|account| async move {
+            if remembers_all || is_locked_out(account) {
+                keys::change_key(admin, &account.name, None, None).await
+            } else {
+                keys::commit_change(admin, &account.name, None, None, Vec::new()).await
+            }
+        });
 
-    /// Returns the accounts that must end, each after the key on which it depends.
-    fn dependent_accounts(&self) -> Vec<Arc<KeyRecord>> {
-        let mut candidates = self.admin.metadata.keys().all();
-        candidates.retain(|key| key.minio.is_some() && key.name != self.key.name);
-
-        let mut found = Vec::from_iter(self.revoked().cloned());
-        let known = found.len();
-        let mut next = 0;
-        while let Some(source) = found.get(next).cloned() {
-            let depends = |key: &mut Arc<KeyRecord>| {
-                belongs_to(key, &source) || (!self.keeps_created && is_created_by(key, &source))
-            };
-            found.extend(candidates.extract_if(.., depends));
-            next += 1;
+        for deleted in all_at_once(deletions).await {
+            match deleted {
+                // Another command was faster.
+                Err(error) if error.code() == ErrorCode::NotFound => {}
+                Err(error) => return Err(error),
+                Ok(()) => self.stop_checking_caller(),
+            }
         }
-        found.split_off(known)
+        self.ended
+            .extend(batch.into_iter().map(|it| (it.name.clone(), it)));
+        Ok(())
     }
+
+    fn revoked(&self) -> Vec<KeyReference> {
+        let keys = self.ended.values().chain([&self.key]);
+        keys.map(|key| creators::reference(key)).collect()
+    }
+
+    fn dependent_accounts(&self) -> Vec<Arc<KeyRecord>> {
+        dependents(&self.admin, self.revoked(), self.keeps_created)
+    }
+}
+
+/// Whether `hamster` or the console has disabled a key.
+fn is_locked_out(key: &KeyRecord) -> bool {
+    lockout::of(key) == Some(Lockout::Operator)
+}
+
+/// Returns the accounts that end with these keys, each after a key on which it depends.
+fn dependents(
+    admin: &Admin,
+    mut pending: Vec<KeyReference>,
+    keeps_created: bool,
+) -> Vec<Arc<KeyRecord>> {
+    let mut by_source: BTreeMap<KeyReference, Vec<Arc<KeyRecord>>> = BTreeMap::new();
+    for key in admin.metadata.keys().all() {
+        let others = creators::of(&key).filter(|_| !keeps_created).cloned();
+        for source in creators::user(&key).into_iter().chain(others) {
+            by_source.entry(source).or_default().push(key.clone());
+        }
+    }
+
+    let mut seen = BTreeSet::from_iter(pending.clone());
+    let mut found = Vec::new();
+    while let Some(source) = pending.pop() {
+        for key in by_source.remove(&source).unwrap_or_default() {
+            if seen.insert(creators::reference(&key)) {
+                pending.push(creators::reference(&key));
+                found.push(key);
+            }
+        }
+    }
+    found
+}
+
+/// Fails if the removal of a key would end accounts other than its own. mc could neither keep nor name them.
+pub(super) fn check_removal(admin: &Admin, key: &KeyRecord) -> RpcResult<()> {
+    let mut accounts = dependents(admin, vec![creators::reference(key)], false);
+    accounts.retain(|account| !belongs_to(account, key));
+    if accounts.is_empty() {
+        return Ok(());
+    }
+
+    let name = &key.name;
+    Err(refused(format!(
+        "cannot remove the key {name}, because it has created service accounts for others, or set their secrets ({}): \
+         end them too with `hamster key revoke {name}`, or keep them with `hamster key revoke {name} \
+         --keep-created-accounts`",
+        names(&accounts)
+    )))
 }
 
 /// Names the service accounts of a key, and those that it has created, which are not disabled; `None` if there are
@@ -150,12 +262,16 @@ pub(in crate::admin) fn remaining_accounts(admin: &Admin, key: &KeyRecord) -> Op
         return None;
     }
 
+    Some(format!(
+        "these service accounts still work, so revoke them too if the key was stolen: {}",
+        names(&accounts)
+    ))
+}
+
+fn names(accounts: &[Arc<KeyRecord>]) -> String {
     let mut names = Vec::from_iter(accounts.iter().take(NAMED_MAX).map(|it| it.name.clone()));
     if accounts.len() > NAMED_MAX {
         names.push(format!("{} more", accounts.len() - NAMED_MAX));
     }
-    Some(format!(
-        "these service accounts still work, so revoke them too if the key was stolen: {}",
-        listed(&names)
-    ))
+    listed(&names)
 }

@@ -17,7 +17,7 @@ use super::session::{CIPHER_TIMEOUT, Session, empty, failure, plain};
 use super::{
     MinioAttachRequest, MinioPolicyRequest, MinioUserRequest, MinioUserStatus, account_calls,
     begin, check_not_caller, find_user, is_user, no_such_policy, policies_of, quota_calls,
-    read_policies,
+    read_policies, revocation,
 };
 use crate::admin::Admin;
 use crate::admin::api::{
@@ -174,11 +174,15 @@ async fn remove_user(session: &Session<'_>) -> RpcResult<Response> {
         .keys()
         .with_id(&session.request.access_key_id);
     check_not_caller(admin, caller.as_deref(), &user)?;
+    revocation::check_removal(admin, &user)?;
+
+    let request = RevokeRequest {
+        is_removal: true,
+        ..RevokeRequest::of(&user.name)
+    };
+    let report = session.call::<RevokeKey>(request).await?;
 
     // mc shows nothing of the response.
-    let report = session
-        .call::<RevokeKey>(RevokeRequest::of(&user.name))
-        .await?;
     if !report.revoked_accounts.is_empty() {
         let accounts = listed(&report.revoked_accounts);
         tracing::info!(

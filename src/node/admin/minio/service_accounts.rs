@@ -11,24 +11,26 @@ use raft::limits::KEYS_MAX;
 use raft::state::generation::SELF_SERVICE_GENERATION;
 use raft::state::record::{KeyRecord, Lockout, MinioAccount};
 
-use super::update::{Draft, update_keys};
+use super::update::{Draft, Sources, update_keys};
 use super::{
-    MinioAccountChange, MinioServiceAccountRequest, REVIVAL, accounts_of, begin, caller_key,
-    checked_document, find_user, has_flags, has_secret, is_account, lockout, managed_elsewhere,
-    parent_key, refused, user_name, user_of,
+    MinioAccountChange, MinioServiceAccountRequest, accounts_of, begin, checked_document,
+    find_user, has_flags, has_secret, is_account, lockout, managed_elsewhere, parent_key,
+    read_policies, refuse_revoked, refused, user_name, user_of,
 };
 use crate::admin::Admin;
 use crate::admin::api::Empty;
 use crate::admin::keys::{self, KeyRequest, invalid, key_name_for_minio};
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::minio::accounts::count_conditions;
 use crate::text::quoted;
 
 /// The maximum number of service accounts that a user can make for itself.
 const SELF_MADE_MAX: usize = 20;
 /// Users can make no accounts while the cluster has this many keys, so that the rest stay free for administrators.
 const SELF_SERVICE_KEYS_MAX: usize = KEYS_MAX / 4 * 3;
-/// The maximum size of the policy of a self-made account, in bytes. Each change of its user translates it again.
+/// The limits of the policy of a self-made account. Each change of its user translates it again.
 const SELF_MADE_POLICY_BYTES_MAX: usize = 4 << 10;
+const SELF_MADE_CONDITIONS_MAX: usize = 16;
 /// The maximum lengths of an account's name and description, in bytes. MinIO has the same.
 const LABEL_BYTES_MAX: usize = 32;
 const DESCRIPTION_BYTES_MAX: usize = 256;
@@ -63,7 +65,6 @@ pub(in crate::admin) async fn add(
             "the access key {id} is already taken: choose another"
         )));
     }
-    keys::revoked::refuse(admin, &pair, REVIVAL).await?;
 
     let mut account = MinioAccount {
         parent: Some(request.user.clone()),
@@ -80,14 +81,16 @@ pub(in crate::admin) async fn add(
         account.parent_created_ms = user.created_ms;
     }
 
-    record_creator(admin, &mut account);
+    let name = key_name_for_minio(id, account.parent.as_deref());
+    refuse_revoked(admin, &name, &pair).await?;
+
     describe(&mut account, request.name, request.description)?;
     if let Some(text) = &request.policy {
         account.limit = checked_limit(text, request.is_self_made)?;
     }
 
     let mut key = KeyRecord {
-        name: key_name_for_minio(id, account.parent.as_deref()),
+        name,
         created_ms: unix_ms(),
         pairs: vec![keys::encrypt_pair(admin, &pair).await?],
         minio: Some(account),
@@ -106,10 +109,8 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
 
     // A bucket's policy may grant such an account what its user may not do.
     let is_owner = change.owner.is_some();
-    if is_owner && !account.is_self_made {
-        return Err(ErrorCode::Denied.with(
-            "an administrator has created this service account: ask an administrator to edit it",
-        ));
+    if is_owner {
+        check_self_made(&old)?;
     }
     let user = user_of(admin, &old);
     if let Some(name) = parent_key(&old).filter(|_| user.is_none()) {
@@ -131,9 +132,8 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
     if !change.pair.secret_access_key.is_empty() {
         let pair = keys::import_pair(change.pair)?;
         if !has_secret(admin, &old, &pair) {
-            keys::revoked::refuse(admin, &pair, REVIVAL).await?;
+            refuse_revoked(admin, &old.name, &pair).await?;
             key.pairs = vec![keys::encrypt_pair(admin, &pair).await?];
-            record_creator(admin, &mut account);
         }
     }
     key.minio = Some(account);
@@ -153,6 +153,16 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
     store(admin, Some(old), key, user).await
 }
 
+/// Fails unless the user of an account has made it.
+pub(super) fn check_self_made(key: &KeyRecord) -> RpcResult<()> {
+    if super::is_self_made(key) {
+        return Ok(());
+    }
+    Err(ErrorCode::Denied.with(
+        "an administrator has created this service account: ask an administrator to edit or remove it",
+    ))
+}
+
 /// Stores an account with the rights of its user, or of root.
 async fn store(
     admin: &Admin,
@@ -162,6 +172,7 @@ async fn store(
 ) -> RpcResult<Empty> {
     let limit = |key: &KeyRecord| key.minio.as_ref().and_then(|it| it.limit.clone());
     let keeps_limit = old.as_deref().is_some_and(|old| limit(old) == limit(&key));
+    let name = key.name.clone();
     let user_name = user.as_ref().map(|user| user.name.clone());
 
     // An account whose policy cannot be translated any more can still be disabled.
@@ -170,11 +181,28 @@ async fn store(
         draft.commit(admin).await?;
         return Ok(Empty {});
     }
-    draft.translated(admin).await?.commit(admin).await?;
+    let policies = read_policies(admin).await?;
+    let draft = draft.translated(admin, Sources::Changed).await?;
+    draft.commit(admin).await?;
 
     // A named policy may have changed without changing the user's key.
-    if let Some(name) = user_name {
-        update_keys(admin, |user| user.name == name).await?;
+    let follow_policies = async {
+        keys::catch_up(admin).await?;
+        if read_policies(admin).await? == policies {
+            return Ok(());
+        }
+        update_keys(admin, Sources::Same, |user| {
+            Some(&user.name) == user_name.as_ref()
+        })
+        .await
+    };
+    // The account works by now, so its caller must learn the secret.
+    if let Err(error) = follow_policies.await {
+        tracing::warn!(
+            key = name,
+            error = error.message,
+            "a service account may have missed a change of a policy: repeat the latest `mc admin policy create`"
+        );
     }
     Ok(Empty {})
 }
@@ -190,7 +218,7 @@ fn check_room(admin: &Admin, user: &KeyRecord, is_self_made: bool) -> RpcResult<
     }
 
     let mut accounts = accounts_of(admin, user);
-    accounts.retain(|key| key.minio.as_ref().is_some_and(|it| it.is_self_made));
+    accounts.retain(|key| super::is_self_made(key));
     if accounts.len() >= SELF_MADE_MAX {
         return Err(refused(format!(
             "a user can create up to {SELF_MADE_MAX} service accounts: remove one, or ask an administrator"
@@ -203,13 +231,6 @@ fn check_room(admin: &Admin, user: &KeyRecord, is_self_made: bool) -> RpcResult<
         )));
     }
     Ok(())
-}
-
-/// Records the caller as the one who knows the account's secret.
-fn record_creator(admin: &Admin, account: &mut MinioAccount) {
-    let creator = caller_key(admin);
-    account.creator_created_ms = creator.as_ref().map_or(0, |key| key.created_ms);
-    account.creator_key = creator.map(|key| key.name.clone()).unwrap_or_default();
 }
 
 fn describe(
@@ -246,6 +267,11 @@ fn checked_limit(text: &str, is_from_user: bool) -> RpcResult<Option<String>> {
     if is_from_user && text.len() > SELF_MADE_POLICY_BYTES_MAX {
         return Err(invalid(format!(
             "the policy has more than {SELF_MADE_POLICY_BYTES_MAX} bytes: shorten it"
+        )));
+    }
+    if is_from_user && count_conditions(text).map_err(invalid)? > SELF_MADE_CONDITIONS_MAX {
+        return Err(invalid(format!(
+            "the policy has more than {SELF_MADE_CONDITIONS_MAX} conditions: remove some"
         )));
     }
     checked_document(text)

@@ -6,19 +6,24 @@
 //! - After a change of a user, its accounts are updated until none is outdated. Nothing that an account contains can
 //!   prevent the change of its user.
 //! - If an operation is interrupted, repeating it completes it, and so does the next start of a node.
+//! - A key whose policies have not changed keeps its rights, even if this version cannot translate them.
 
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use engine::io::sleep;
+use raft::state::audit::Actor;
 use raft::state::command::{AccessVersion, Authority};
 use raft::state::generation::SELF_SERVICE_GENERATION;
 use raft::state::record::{KeyRecord, MinioAccount, MinioPolicies};
 use s3::iam::policy::{Holder, Policy};
 
 use super::{
-    accounts_of, is_account, is_user, lockout, parent_key, policies_of, read_policies, user_of,
+    accounts_of, is_account, is_self_made, is_user, lockout, parent_key, policies_of,
+    read_policies, user_of,
 };
 use crate::admin::keys::{self, invalid};
 use crate::admin::{ATTEMPTS_MAX, Admin};
@@ -28,12 +33,32 @@ use crate::minio::accounts::{self, CONSOLE_ADMIN, Policies};
 
 /// The time limit of translating the policies of [`BATCH_KEYS`] keys.
 const TRANSLATION_TIMEOUT: Duration = Duration::from_secs(10);
-const BATCH_KEYS: usize = 200;
+const BATCH_KEYS: usize = 20;
+/// The number of keys that are stored or deleted at the same time.
+pub(super) const COMMITS_AT_ONCE: usize = 32;
 /// The pause between the attempts to update all keys after a start.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The policy of a service account whose rights cannot be stated.
 const NO_RIGHTS: &str =
     r#"{"Statement":[{"Effect":"Deny","Action":["s3:*","sts:AssumeRole"],"Resource":"*"}]}"#;
+
+/// Whether the running operation has changed the policies from which keys have their rights. A key from an earlier
+/// version does not record them, and so cannot tell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sources {
+    Changed,
+    Same,
+}
+
+impl Sources {
+    pub(super) fn new(has_changed: bool) -> Sources {
+        if has_changed {
+            Sources::Changed
+        } else {
+            Sources::Same
+        }
+    }
+}
 
 /// A key that is about to be stored.
 pub(super) struct Draft {
@@ -43,7 +68,7 @@ pub(super) struct Draft {
     user: Option<Arc<KeyRecord>>,
     /// How its rights differ from those at MinIO.
     differences: Vec<String>,
-    /// Why its rights cannot be stated in a policy. It then has none.
+    /// Why its new rights cannot be stated in a policy. A user then keeps its rights, and an account has none.
     refusal: Option<RpcError>,
 }
 
@@ -70,9 +95,9 @@ impl Draft {
     }
 
     /// Gives the key its permissions, or fails if they cannot be stated.
-    pub(super) async fn translated(self, admin: &Admin) -> RpcResult<Draft> {
+    pub(super) async fn translated(self, admin: &Admin, sources: Sources) -> RpcResult<Draft> {
         let policies = read_policies(admin).await?;
-        let mut drafts = translate(admin, vec![self], &policies).await?;
+        let mut drafts = translate(admin, vec![self], &policies, sources).await?;
 
         let mut draft = drafts.swap_remove(0);
         draft.refusal.take().map_or(Ok(draft), Err)
@@ -122,46 +147,68 @@ impl Draft {
         for difference in &self.differences {
             tracing::warn!(key, difference, "a key's rights differ from those at MinIO");
         }
-        if let Some(refusal) = &self.refusal {
-            tracing::warn!(
-                key,
-                error = refusal.message,
-                "a service account has lost all rights"
-            );
-        }
         Ok(true)
     }
 
-    fn grant(&mut self, policies: &Policies) {
-        let granted = match &self.user {
-            Some(user) => accounts::grant(&mut self.new, policies_of(user), policies),
+    fn grant(&mut self, policies: &Policies, sources: Sources) {
+        let built_in;
+        let (attached, policies) = match &self.user {
+            Some(user) => (policies_of(user).to_vec(), policies),
             None if is_account(&self.new) => {
                 // No stored policy changes what the root credentials may do.
-                let built_in = accounts::with_built_in(MinioPolicies::default());
-                accounts::grant(&mut self.new, &[CONSOLE_ADMIN.to_owned()], &built_in)
+                built_in = accounts::with_built_in(MinioPolicies::default());
+                (vec![CONSOLE_ADMIN.to_owned()], &built_in)
             }
-            None => {
-                let attached = policies_of(&self.new).to_vec();
-                accounts::grant(&mut self.new, &attached, policies)
-            }
+            None => (policies_of(&self.new).to_vec(), policies),
         };
 
+        let hash = accounts::sources_hash(&self.new, &attached, policies);
+        let stored = self.old.as_ref().and_then(|old| old.minio.as_ref());
+        let is_unchanged = stored.is_some_and(|it| {
+            it.sources_hash == hash || (it.sources_hash == 0 && sources == Sources::Same)
+        });
+        let rights_before = (self.new.is_admin, self.new.policy.clone());
+
+        let granted = accounts::grant(&mut self.new, &attached, policies);
         let checked = granted.and_then(|differences| {
             if !self.new.policy.is_empty() {
                 Policy::parse(&self.new.policy, Holder::Key).map_err(|why| why.to_string())?;
             }
             Ok(differences)
         });
+        if let Some(account) = &mut self.new.minio {
+            account.sources_hash = hash;
+            account.is_untranslated = checked.is_err();
+        }
+
         match checked {
             Ok(differences) => self.differences = differences,
+            Err(_) if is_unchanged => (self.new.is_admin, self.new.policy) = rights_before,
             Err(why) => {
                 let name = &self.new.name;
                 self.refusal = Some(invalid(format!("cannot give {name} these rights: {why}")));
-                self.new.is_admin = false;
-                NO_RIGHTS.clone_into(&mut self.new.policy);
+                (self.new.is_admin, self.new.policy) = if is_account(&self.new) {
+                    (false, NO_RIGHTS.to_owned())
+                } else {
+                    rights_before
+                };
             }
         }
     }
+}
+
+/// Returns a warning if a key does not have the rights that its policies state.
+pub(in crate::admin) fn untranslated(key: &KeyRecord) -> Option<String> {
+    key.minio.as_ref().filter(|it| it.is_untranslated)?;
+    let consequence = if key.policy == NO_RIGHTS {
+        "has lost all rights"
+    } else {
+        "keeps an earlier translation, which may lack a Deny"
+    };
+    Some(format!(
+        "the key {} {consequence}, because its policies from `mc admin` are too long to translate: shorten them",
+        key.name
+    ))
 }
 
 /// Leaves out what the nodes of an earlier version cannot store.
@@ -193,13 +240,39 @@ fn while_unchanged(admin: &Admin, key: Arc<KeyRecord>) -> Admin {
     }
 }
 
-/// Returns an `admin` that does not check its caller again. It completes a change that has taken effect, and that may
-/// have locked out that very caller.
-pub(super) fn completing(admin: &Admin) -> Admin {
+/// Returns an `admin` that completes a recorded change in the name of the cluster. That change may have locked out its
+/// caller, and can concern more keys than the caller's share of the audit log has room for. A caller cannot write to the
+/// log at will through this, because only outdated keys are stored.
+fn completing(admin: &Admin) -> Admin {
     Admin {
         authorise: None,
+        actor: Actor::default(),
+        has_logged_change: Rc::default(),
         ..admin.clone()
     }
+}
+
+/// Runs the futures at the same time, and returns their results in any order. Unlike tasks, they end with the operation.
+pub(super) async fn all_at_once<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let mut running = Vec::from_iter(futures.map(Box::pin));
+    let mut results = Vec::new();
+
+    poll_fn(|context| {
+        running.retain_mut(|future| match future.as_mut().poll(context) {
+            Poll::Ready(result) => {
+                results.push(result);
+                false
+            }
+            Poll::Pending => true,
+        });
+        if running.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
+    results
 }
 
 /// Gives each draft its permissions. That can take long, so it runs off the cores.
@@ -207,6 +280,7 @@ async fn translate(
     admin: &Admin,
     mut drafts: Vec<Draft>,
     policies: &Policies,
+    sources: Sources,
 ) -> RpcResult<Vec<Draft>> {
     let mut translated = Vec::new();
     while !drafts.is_empty() {
@@ -214,7 +288,7 @@ async fn translate(
         let policies = policies.clone();
         let translate_batch = move || {
             for draft in &mut batch {
-                draft.grant(&policies);
+                draft.grant(&policies, sources);
             }
             Ok(batch)
         };
@@ -263,14 +337,19 @@ async fn settle(
     for _ in 0..ATTEMPTS_MAX {
         keys::catch_up(admin).await?;
         let mut drafts = find_drafts().await?;
-        drafts.retain(Draft::is_change);
-        if drafts.is_empty() {
+        if !drafts.iter().any(Draft::is_change) {
+            for warning in drafts.iter().filter_map(|draft| untranslated(&draft.new)) {
+                tracing::warn!("{warning}");
+            }
             return Ok(());
         }
+        drafts.retain(Draft::is_change);
 
         // The next round looks again at a key that another command has changed.
-        for draft in drafts {
-            draft.try_commit(admin).await?;
+        for batch in drafts.chunks(COMMITS_AT_ONCE) {
+            for stored in all_at_once(batch.iter().map(|draft| draft.try_commit(admin))).await {
+                stored?;
+            }
         }
     }
     Err(ErrorCode::Unavailable
@@ -283,7 +362,8 @@ pub(super) async fn check_users(
     policies: &Policies,
     is_selected: impl Fn(&KeyRecord) -> bool,
 ) -> RpcResult<()> {
-    let drafts = translate(admin, user_drafts(admin, &is_selected), policies).await?;
+    let drafts = user_drafts(admin, &is_selected);
+    let drafts = translate(admin, drafts, policies, Sources::Changed).await?;
     let refusal = drafts.into_iter().find_map(|draft| draft.refusal);
     refusal.map_or(Ok(()), Err)
 }
@@ -291,6 +371,7 @@ pub(super) async fn check_users(
 /// Updates the selected users and then their service accounts, after a change that has taken effect.
 pub(super) async fn update_keys(
     admin: &Admin,
+    sources: Sources,
     is_selected: impl Fn(&KeyRecord) -> bool,
 ) -> RpcResult<()> {
     let admin = &completing(admin);
@@ -299,18 +380,24 @@ pub(super) async fn update_keys(
     let mut refusal = None;
     let find_users = async || {
         let drafts = user_drafts(admin, &is_selected);
-        let mut drafts = translate(admin, drafts, &read_policies(admin).await?).await?;
-        refusal = drafts.iter().find_map(|draft| draft.refusal.clone());
-        drafts.retain(|draft| draft.refusal.is_none());
+        let drafts = translate(admin, drafts, &read_policies(admin).await?, sources).await?;
+        if refusal.is_none() {
+            refusal = drafts.iter().find_map(|draft| draft.refusal.clone());
+        }
         Ok(drafts)
     };
     settle(admin, find_users).await?;
 
-    let find_accounts = async || {
-        let drafts = account_drafts(admin, &is_selected);
-        translate(admin, drafts, &read_policies(admin).await?).await
-    };
-    settle(admin, find_accounts).await?;
+    // Hostile users can make their own accounts slow to translate. Those can wait, because their requests are also
+    // authorised as their users.
+    for are_self_made in [false, true] {
+        let find_accounts = async || {
+            let mut drafts = account_drafts(admin, &is_selected);
+            drafts.retain(|draft| is_self_made(&draft.new) == are_self_made);
+            translate(admin, drafts, &read_policies(admin).await?, sources).await
+        };
+        settle(admin, find_accounts).await?;
+    }
 
     refusal.map_or(Ok(()), Err)
 }
@@ -351,7 +438,7 @@ pub(in crate::admin) async fn update_accounts(
     // A lockout needs no translation, so it does not wait for one.
     settle(admin, async || Ok(account_drafts(admin, &is_selected))).await?;
     if old.minio.is_some() && new.minio.is_none() {
-        update_keys(admin, is_selected).await?;
+        update_keys(admin, Sources::Changed, is_selected).await?;
     }
     Ok(())
 }
@@ -373,7 +460,7 @@ pub(super) async fn update_after_start(admin: &Admin) {
             if !has_keys() {
                 return;
             }
-            let Err(error) = update_keys(admin, |_| true).await else {
+            let Err(error) = update_keys(admin, Sources::Same, |_| true).await else {
                 return;
             };
 
