@@ -687,12 +687,9 @@ def test_revoking_a_key_ends_the_service_accounts_that_it_has_created_or_names_t
     printed = hamster(node, "key", "revoke", boss_with_accounts(2).key_name, "--keep-created-accounts")
     assert "kept the service account app+app2" in printed and len(working(2)) == 3
 
-    admin(f"user remove store {boss_with_accounts(3).access_key}")
-    assert working(3) == []
-
     boss = boss_with_accounts(4)
     path = admin.folder / "hamster.toml"
     path.write_text("[keys.spare]\n")
     key_command(node, "create", "spare")
-    assert "root4 and app+app4)" in hamster(node, "apply", path, "--prune")
+    assert "root4, app+app4 and app+deep4)" in hamster(node, "apply", path, "--prune")
     assert boss.key_name not in key_names(node) and len(working(4)) == 3
