@@ -466,8 +466,8 @@ fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport
         ));
     }
     Err(Error::failed(format!(
-        "the key {} still has service accounts, which may be creating new ones: run `hamster tune --minio-compat off`, and \
-         try again",
+        "the key {} still has service accounts, which may be creating new ones: run `hamster tune \
+         --minio-compat off`, and try again",
         request.name
     )))
 }

@@ -96,7 +96,8 @@ fn check(statement: &Statement) -> Result<(), String> {
     };
     match restricting.iter().find(is_unknown) {
         Some(pattern) => Err(format!(
-            "the policy excludes the action {}, which is unknown or cannot be denied: check its spelling, or leave it out",
+            "the policy excludes the action {}, which is unknown or cannot be denied: check its spelling, or \
+             leave it out",
             quoted(pattern)
         )),
         None => Ok(()),

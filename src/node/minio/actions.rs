@@ -235,8 +235,8 @@ pub(super) fn all() -> impl Iterator<Item = &'static str> {
     names.into_iter()
 }
 
-/// The actions of MinIO's admin API. A user with any Deny is not an administrator, and so is refused all of them but those
-/// for its own service accounts.
+/// The actions of MinIO's admin API. A user with any Deny is not an administrator, and so is refused all of them but
+/// those for its own service accounts.
 const ADMIN_ACTIONS: &str = "\
     AddUserToGroup AttachUserOrGroupPolicy BandwidthMonitor CancelBatchJob ClusterInfo ConfigUpdate ConsoleLog \
     CreatePolicy CreateServiceAccount CreateUser DataUsageInfo Decommission DeletePolicy DeleteUser DescribeBatchJob \

@@ -405,7 +405,8 @@ pub(super) fn denied_part_of_listing(statement: &Statement) -> Option<&'static s
     parts.find(|action| statement.names(action))
 }
 
-/// Whether these are all actions that can apply to the resources of a scope, so that the shorter `s3:*` denies the same.
+/// Whether these are all actions that can apply to the resources of a scope, so that the shorter `s3:*` denies the
+/// same.
 fn has_all_actions(scope: &Scope, actions: &[&str]) -> bool {
     let patterns = || scope.resources.patterns.iter();
     let has_only_objects = patterns().all(|pattern| pattern.contains('/'));

@@ -236,7 +236,8 @@ pub struct KeyReport {
     /// Whether the key is a read-only administrator.
     #[prost(bool, tag = "18")]
     pub read_only_admin: bool,
-    /// The likely mistakes in the key's permissions, one sentence each. A list of keys omits those about a policy's text.
+    /// The likely mistakes in the key's permissions, one sentence each. A list of keys omits those about a policy's
+    /// text.
     #[prost(string, repeated, tag = "19")]
     pub warnings: Vec<String>,
     /// The claims that a role requires.

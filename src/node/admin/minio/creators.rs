@@ -70,8 +70,8 @@ pub(in crate::admin) fn recorded(
     }
     if keys.len() > KEYS_MAX {
         return Err(refused(format!(
-            "the service account {} would depend on more than {KEYS_MAX} keys, which have created each other or set its \
-             secret: use the root credentials",
+            "the service account {} would depend on more than {KEYS_MAX} keys, which have created each other or \
+             set its secret: use the root credentials",
             new.name
         )));
     }

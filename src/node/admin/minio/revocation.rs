@@ -59,8 +59,8 @@ impl Revocation {
         }
     }
 
-    /// Ends the accounts. The caller then deletes the key, and calls [`Revocation::finish`]. Returns a report instead if
-    /// the revocation has paused.
+    /// Ends the accounts. The caller then deletes the key, and calls [`Revocation::finish`]. Returns a report instead
+    /// if the revocation has paused.
     pub(in crate::admin) async fn begin(
         &mut self,
         may_pause: bool,

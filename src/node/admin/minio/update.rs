@@ -241,8 +241,8 @@ fn while_unchanged(admin: &Admin, key: Arc<KeyRecord>) -> Admin {
 }
 
 /// Returns an `admin` that completes a recorded change in the name of the cluster. That change may have locked out its
-/// caller, and can concern more keys than the caller's share of the audit log has room for. A caller cannot write to the
-/// log at will through this, because only outdated keys are stored.
+/// caller, and can concern more keys than the caller's share of the audit log has room for. A caller cannot write to
+/// the log at will through this, because only outdated keys are stored.
 fn completing(admin: &Admin) -> Admin {
     Admin {
         authorise: None,
@@ -252,7 +252,8 @@ fn completing(admin: &Admin) -> Admin {
     }
 }
 
-/// Runs the futures at the same time, and returns their results in any order. Unlike tasks, they end with the operation.
+/// Runs the futures at the same time, and returns their results in any order. Unlike tasks, they end with the
+/// operation.
 pub(super) async fn all_at_once<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut running = Vec::from_iter(futures.map(Box::pin));
     let mut results = Vec::new();
