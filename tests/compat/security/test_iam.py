@@ -231,7 +231,7 @@ def test_of_concurrent_creations_of_one_name_in_any_case_only_one_succeeds(serve
             assert sorted(call.result() for call in calls) == ["EntityAlreadyExists", "EntityAlreadyExists", "ok"]
 
 
-def test_each_cure_of_an_admin_key_says_that_its_changes_of_users_remain(server, name):
+def test_each_cure_of_an_admin_key_says_that_its_changes_remain(server, name):
     stolen = new_key(server, "--admin")
     planted = stolen.boto3("iam").create_access_key(UserName=name)["AccessKey"]["AccessKeyId"]
 

@@ -587,7 +587,7 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     report.warnings.extend(missing);
     if key.is_disabled {
         report.warnings.extend(remaining_accounts(admin, &key));
-        report.warnings.extend(iam_changes_remain(admin, &key));
+        report.warnings.extend(changes_remain(&key));
     }
     report
         .warnings
@@ -672,7 +672,7 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 
     let mut report = report(admin, &key, Some(pair.secret_access_key.to_string()));
     report.warnings.extend(remaining_accounts(admin, &key));
-    report.warnings.extend(iam_changes_remain(admin, &key));
+    report.warnings.extend(changes_remain(&key));
     Ok(report)
 }
 
@@ -690,7 +690,7 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
              revoke {name}` with the version of the nodes"
         )));
     }
-    let iam_warning = iam_changes_remain(admin, &key);
+    let warning = changes_remain(&key);
 
     let mut revocation = Revocation::new(admin, key, &request);
     if let Some(paused) = revocation.begin(request.may_pause).await? {
@@ -706,24 +706,17 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
     }
     commit_change(&revocation.admin, name, None, None, revoked).await?;
     let mut report = revocation.finish().await?;
-    report.warnings.extend(iam_warning);
+    report.warnings.extend(warning);
     Ok(report)
 }
 
-/// Returns the warning that ends the cure of an admin key, if a thief could have hidden an access key in an IAM user.
-fn iam_changes_remain(admin: &Admin, key: &KeyRecord) -> Option<String> {
-    let has_iam_users = || {
-        admin
-            .metadata
-            .keys()
-            .all()
-            .iter()
-            .any(|key| key.iam.is_some())
-    };
-    (key.is_admin && has_iam_users()).then(|| {
+/// Returns the warning that ends the cure of an admin key. Its thief can hide behind any key or IAM user that the
+/// operator knows, and only the audit log shows that.
+fn changes_remain(key: &KeyRecord) -> Option<String> {
+    key.is_admin.then(|| {
         format!(
-            "the access keys and policies that {0} has given to IAM users still work: if {0} was stolen, find them with \
-             `hamster audit --key {0}`",
+            "the keys, secrets and policies that {0} has set still work: if {0} was stolen, find them with `hamster audit \
+             --key {0}`",
             key.name
         )
     })
