@@ -241,8 +241,8 @@ fn while_unchanged(admin: &Admin, key: Arc<KeyRecord>) -> Admin {
 }
 
 /// Returns an `admin` that completes a recorded change in the name of the cluster. That change may have locked out its
-/// caller, and can concern more keys than the caller's share of the audit log has room for. A caller cannot write to
-/// the log at will through this, because only outdated keys are stored.
+/// caller, and can concern more keys than the caller's share of the audit log has room for. Only an
+/// administrator's change makes the keys of others outdated.
 fn completing(admin: &Admin) -> Admin {
     Admin {
         authorise: None,
