@@ -13,7 +13,7 @@ use s3::error::Code;
 use s3::minio::admin::{Handler, Request, Response};
 
 use super::server::{WORK_TIME, refusal, run};
-use super::update::update_after_start;
+use super::update::keep_keys_updated;
 use crate::admin::Admin;
 use crate::admin::gateway::Queue;
 
@@ -76,7 +76,7 @@ impl Queues {
                 .serve(for_administrator, |error| refusal(&error)),
             self.users.serve(for_user, |error| refusal(&error)),
         );
-        zip(answer_all, Box::pin(update_after_start(&admin))).await;
+        zip(answer_all, Box::pin(keep_keys_updated(&admin))).await;
     }
 }
 

@@ -5,9 +5,10 @@
 //!   commits.
 //! - After a change of a user, its accounts are updated until none is outdated. Nothing that an account contains can
 //!   prevent the change of its user.
-//! - If an operation is interrupted, repeating it completes it, and so does the next start of a node.
+//! - If an operation is interrupted, repeating it completes it. So does the leader, within [`CHECK_INTERVAL`].
 //! - A key whose policies have not changed keeps its rights, even if this version cannot translate them.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ const TRANSLATION_TIMEOUT: Duration = Duration::from_secs(10);
 const BATCH_KEYS: usize = 20;
 /// The number of keys that are stored or deleted at the same time.
 pub(super) const COMMITS_AT_ONCE: usize = 32;
-/// The pause between the attempts to update all keys after a start.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause between two searches for outdated keys.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The policy of a service account whose rights cannot be stated.
 const NO_RIGHTS: &str =
     r#"{"Statement":[{"Effect":"Deny","Action":["s3:*","sts:AssumeRole"],"Resource":"*"}]}"#;
@@ -206,7 +207,8 @@ pub(in crate::admin) fn untranslated(key: &KeyRecord) -> Option<String> {
         "keeps an earlier translation, which may lack a Deny"
     };
     Some(format!(
-        "the key {} {consequence}, because its policies from `mc admin` are too long to translate: shorten them",
+        "the key {} {consequence}, because its policies from `mc admin` cannot be translated, as when they are \
+         too long: shorten or simplify them",
         key.name
     ))
 }
@@ -330,6 +332,17 @@ fn account_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> V
     drafts
 }
 
+/// Stores the drafts that are changes, except those whose key or user has changed meanwhile.
+async fn try_commit_all(admin: &Admin, mut drafts: Vec<Draft>) -> RpcResult<()> {
+    drafts.retain(Draft::is_change);
+    for batch in drafts.chunks(COMMITS_AT_ONCE) {
+        for stored in all_at_once(batch.iter().map(|draft| draft.try_commit(admin))).await {
+            stored?;
+        }
+    }
+    Ok(())
+}
+
 /// Stores the drafts that `find_drafts` returns, until none of them is a change.
 async fn settle(
     admin: &Admin,
@@ -337,21 +350,16 @@ async fn settle(
 ) -> RpcResult<()> {
     for _ in 0..ATTEMPTS_MAX {
         keys::catch_up(admin).await?;
-        let mut drafts = find_drafts().await?;
+        let drafts = find_drafts().await?;
         if !drafts.iter().any(Draft::is_change) {
             for warning in drafts.iter().filter_map(|draft| untranslated(&draft.new)) {
                 tracing::warn!("{warning}");
             }
             return Ok(());
         }
-        drafts.retain(Draft::is_change);
 
         // The next round looks again at a key that another command has changed.
-        for batch in drafts.chunks(COMMITS_AT_ONCE) {
-            for stored in all_at_once(batch.iter().map(|draft| draft.try_commit(admin))).await {
-                stored?;
-            }
-        }
+        try_commit_all(admin, drafts).await?;
     }
     Err(ErrorCode::Unavailable
         .with("the keys keep changing, so some may have outdated rights: try again"))
@@ -407,6 +415,7 @@ pub(super) async fn update_keys(
 /// command leaves no account that outlives its user.
 pub(in crate::admin) async fn restrict_accounts(admin: &Admin, user: &KeyRecord) -> RpcResult<()> {
     let caller = super::caller_key(admin);
+    let mut drafts = Vec::new();
     for account in accounts_of(admin, user) {
         // The caller must keep its authority until the user is stored.
         if caller.as_ref().is_some_and(|it| it.name == account.name) {
@@ -415,13 +424,11 @@ pub(in crate::admin) async fn restrict_accounts(admin: &Admin, user: &KeyRecord)
 
         let mut new = KeyRecord::clone(&account);
         lockout::restrict_to_user(&mut new, user);
-        let draft = Draft::new(admin, Some(account), new, None);
-        if draft.is_change() {
-            // An account that has changed meanwhile is left to `update_accounts`.
-            draft.try_commit(admin).await?;
-        }
+        drafts.push(Draft::new(admin, Some(account), new, None));
     }
-    Ok(())
+
+    // An account that has changed meanwhile is left to `update_accounts`.
+    try_commit_all(admin, drafts).await
 }
 
 /// Updates the service accounts of a key that has changed from `old` to `new`.
@@ -444,35 +451,108 @@ pub(in crate::admin) async fn update_accounts(
     Ok(())
 }
 
-/// Updates all keys once after the start. That completes an operation that a crash has interrupted, and replaces the
-/// translations of an earlier version as soon as all nodes are upgraded.
-pub(super) async fn update_after_start(admin: &Admin) {
-    let has_keys = || {
-        admin
-            .metadata
-            .keys()
-            .all()
-            .iter()
-            .any(|key| key.minio.is_some())
-    };
+/// Updates the keys that no running operation will, for as long as the core runs.
+pub(super) async fn keep_keys_updated(admin: &Admin) {
+    update_after_start(admin).await;
+
+    let mut checked = None;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if admin.group.is_leader()
+            && has_keys(admin)
+            && let Err(error) = complete_interrupted_changes(admin, &mut checked).await
+        {
+            log_failure(&error);
+        }
+    }
+}
+
+/// Updates all keys once. That replaces the translations of an earlier version as soon as all nodes are upgraded.
+async fn update_after_start(admin: &Admin) {
     loop {
         let has_started = admin.wait_for_start().await.is_ok();
         if has_started && admin.metadata.generation() >= SELF_SERVICE_GENERATION {
-            if !has_keys() {
+            if !has_keys(admin) {
                 return;
             }
             let Err(error) = update_keys(admin, Sources::Same, |_| true).await else {
                 return;
             };
 
-            tracing::warn!(
-                error = error.message,
-                "cannot update the keys of `mc admin`"
-            );
+            log_failure(&error);
             if error.code() != ErrorCode::Unavailable {
                 return;
             }
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Updates the keys that have not followed a change of their user or their policies, as when the node that made the
+/// change has died. `checked` is the version of the keys and the policies at the last search, which need not be repeated.
+async fn complete_interrupted_changes(
+    admin: &Admin,
+    checked: &mut Option<(u64, Policies)>,
+) -> RpcResult<()> {
+    let state = (admin.metadata.keys().version(), read_policies(admin).await?);
+    if checked.as_ref() == Some(&state) {
+        return Ok(());
+    }
+
+    let mut keys_and_users = Vec::new();
+    for key in admin.metadata.keys().all() {
+        if let Some(user) = user_of(admin, &key) {
+            keys_and_users.push((key, user));
+        } else if is_user(&key) {
+            keys_and_users.push((key.clone(), key));
+        }
+    }
+
+    // Hashing the policies of thousands of keys takes too long for a core.
+    let policies = state.1.clone();
+    let find_users = move || {
+        keys_and_users.retain(|(key, user)| is_outdated(key, user, &policies));
+        Ok(BTreeSet::from_iter(
+            keys_and_users.iter().map(|(_, user)| user.name.clone()),
+        ))
+    };
+    let users = blocking(TRANSLATION_TIMEOUT, find_users)
+        .await
+        .map_err(|why| {
+            ErrorCode::Unavailable.with(format!("cannot compare the policies: {why}"))
+        })?;
+
+    if !users.is_empty() {
+        update_keys(admin, Sources::Same, |user| users.contains(&user.name)).await?;
+    }
+    *checked = Some(state);
+    Ok(())
+}
+
+/// Whether a key has the rights of earlier policies, or outlives its user. A user is its own `user`.
+fn is_outdated(key: &KeyRecord, user: &KeyRecord, policies: &Policies) -> bool {
+    let Some(account) = &key.minio else {
+        return false;
+    };
+
+    let mut restricted = key.clone();
+    if is_account(key) {
+        lockout::restrict_to_user(&mut restricted, user);
+    }
+
+    // A user that has never had a policy has no hash.
+    let hash = accounts::sources_hash(key, policies_of(user), policies);
+    restricted != *key || (account.sources_hash != 0 && account.sources_hash != hash)
+}
+
+fn has_keys(admin: &Admin) -> bool {
+    let keys = admin.metadata.keys().all();
+    keys.iter().any(|key| key.minio.is_some())
+}
+
+fn log_failure(error: &RpcError) {
+    tracing::warn!(
+        error = error.message,
+        "cannot update the keys of `mc admin`"
+    );
 }
