@@ -74,6 +74,15 @@ def test_no_account_takes_itself_or_a_sibling_out_of_a_revocation(admin, node):
     assert key_names(node) == {key_name(node, "spared")}
 
 
+def test_a_revocation_names_the_accounts_of_an_earlier_key_of_the_same_name(admin, node):
+    boss = new_key(node, "--admin")
+    backdoor = add_account(boss, node.access_key, "backdoor")
+    assert remote(backdoor, "key", "revoke", boss.key_name, "--keep-created-accounts")[0] == 0
+    assert remote(backdoor, "key", "create", boss.key_name, "--admin")[0] == 0
+
+    assert key_command(node, "revoke", boss.key_name)["remaining_accounts"] == [key_name(node, "backdoor")]
+
+
 def test_an_account_ends_with_a_key_that_has_set_a_secret_which_still_works(admin, node):
     boss = new_key(node, "--admin")
     rotated, graced, declared, cured = names = [key_name(node, name) for name in ("rot", "gra", "dec", "cur")]

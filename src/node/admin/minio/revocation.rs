@@ -86,7 +86,11 @@ impl Revocation {
 
         let revoked = BTreeSet::from_iter(self.revoked());
         let mut remaining = self.admin.metadata.keys().all();
-        remaining.retain(|key| creators::of(key).any(|creator| revoked.contains(creator)));
+        // A thief may have revoked the stolen key itself, kept its accounts, and created another key of that name.
+        let is_suspect =
+            |creator: &KeyReference| revoked.contains(creator) || creator.name == self.key.name;
+        remaining.retain(|key| creators::of(key).any(is_suspect));
+
         Ok(RevokeReport {
             name: self.key.name.clone(),
             remaining_accounts: remaining.iter().map(|key| key.name.clone()).collect(),
