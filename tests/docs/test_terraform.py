@@ -12,6 +12,7 @@ from support.book import Page
 from support.clients.access import outcome
 from support.clients.changes import root, versioned
 from support.clients.replication import key_flags, replica_key
+from support.nodes.lab import until
 from support.nodes.server import Server
 from support.terminal import field
 from support.tools import conda_package, require
@@ -136,7 +137,9 @@ def test_every_listed_setting_is_read_back_and_tags_use_s3_control_by_default(to
     change_tags(terminal, "main.tf")
     terminal.run("tofu apply", typed=YES)
     assert tags_of("site") == {"team": "art", "cost centre": "7"}
-    assert {"ListTagsForResource", "TagResource", "UntagResource"} <= served_operations(terminal)
+    # The cores publish their counters only from time to time.
+    until(lambda: {"ListTagsForResource", "TagResource", "UntagResource"} <= served_operations(terminal))
+    assert "PutBucketTagging" not in served_operations(terminal)
     terminal.follow("Change something")
 
     terminal.run("tofu destroy", typed=YES)
