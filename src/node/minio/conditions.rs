@@ -113,11 +113,14 @@ fn fate(operator: &str, name: &str, values: &[String], caller: Caller<'_>) -> Op
     if is_negated_otherwise {
         return None;
     }
+
     let values: Vec<String> = values
         .iter()
         .map(|value| expand_variables(value, caller))
         .collect::<Option<_>>()?;
     let key = Key::parse(name).ok()?;
+
+    // Hamster's own parser decides whether it has the condition, and evaluates the condition for a given value.
     let statement = json!({"Effect": "Allow", "Action": "s3:*", "Resource": "*", "Condition": {operator: {name: values}}});
     let text = json!({"Version": "2012-10-17", "Statement": statement}).to_string();
     let policy = Policy::parse(&text, Holder::Key).ok()?;
@@ -127,6 +130,7 @@ fn fate(operator: &str, name: &str, values: &[String], caller: Caller<'_>) -> Op
             .evaluate(&Principal::Anonymous, Action::GET_OBJECT, "", &context)
             .is_some()
     };
+
     match &key {
         Key::Caller(CallerKey::Name | CallerKey::Id) => {
             Some(Fate::Decided(holds_for(Some(caller.name()))))

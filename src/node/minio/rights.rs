@@ -200,15 +200,17 @@ impl Rights {
             gate.action
         };
         let is_noticed = is_allow || self.allows.contains_key(allowing_action);
-        for part in translation.unknown.iter().filter(|_| is_noticed) {
+        if is_noticed {
             let consequence = if is_allow {
                 "its Allow is left out"
             } else {
                 "its Deny applies without that limit"
             };
-            self.differ(format!(
-                "{part} cannot be translated for all actions, and for those {consequence}"
-            ));
+            for part in &translation.unknown {
+                self.differ(format!(
+                    "{part} cannot be translated for all actions, and for those {consequence}"
+                ));
+            }
         }
         if is_allow && !translation.unknown.is_empty() {
             return None;

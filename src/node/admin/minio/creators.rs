@@ -7,7 +7,7 @@
 use raft::state::generation::SELF_SERVICE_GENERATION;
 use raft::state::record::{KeyRecord, KeyReference};
 
-use super::{caller_key, is_account, refused};
+use super::{caller_key, refused};
 use crate::admin::{Admin, lost_authority};
 use crate::cluster::RpcResult;
 
@@ -46,7 +46,7 @@ pub(in crate::admin) fn recorded(
     if admin.metadata.generation() < SELF_SERVICE_GENERATION {
         return Ok(key);
     }
-    let Some(account) = key.minio.as_mut().filter(|_| is_account(new)) else {
+    let Some(account) = key.minio.as_mut().filter(|it| it.parent.is_some()) else {
         old.map_or(Ok(()), |old| check_release(admin, old))?;
         return Ok(key);
     };

@@ -304,7 +304,8 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
     store_user(admin, old.as_deref(), new).await?;
 
     // mc shows nothing of the response.
-    if let Some(old) = old.filter(|_| sets_secret)
+    if sets_secret
+        && let Some(old) = old
         && let Some(warning) = revocation::remaining_accounts(admin, &old)
     {
         tracing::warn!(key = old.name, warning, "a user has a new secret");

@@ -221,8 +221,11 @@ fn dependents(
 ) -> Vec<Arc<KeyRecord>> {
     let mut by_source: BTreeMap<KeyReference, Vec<Arc<KeyRecord>>> = BTreeMap::new();
     for key in admin.metadata.keys().all() {
-        let others = creators::of(&key).filter(|_| !keeps_created).cloned();
-        for source in creators::user(&key).into_iter().chain(others) {
+        let mut sources = Vec::from_iter(creators::user(&key));
+        if !keeps_created {
+            sources.extend(creators::of(&key).cloned());
+        }
+        for source in sources {
             by_source.entry(source).or_default().push(key.clone());
         }
     }

@@ -113,7 +113,9 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
         check_self_made(&old)?;
     }
     let user = user_of(admin, &old);
-    if let Some(name) = parent_key(&old).filter(|_| user.is_none()) {
+    if user.is_none()
+        && let Some(name) = parent_key(&old)
+    {
         return Err(refused(format!(
             "the user {name} of this service account was revoked: remove the account"
         )));
