@@ -197,7 +197,7 @@ def test_a_bad_file_gets_its_line_and_changes_nothing(lab):
     for text, line, reason in BAD_FILES:
         said = node.refuses("apply", save(f"[buckets.a-good-one]\n{text}\n"))
         assert f"hamster.toml:{line + 1}: " in said and reason in said and "hidden" not in said, (text, said)
-    assert "declares none" in node.refuses("apply", "--prune", save(""))
+    assert "declares the keys to keep" in node.refuses("apply", "--prune", save(""))
     assert node.does("apply", "--export") == before
 
 
