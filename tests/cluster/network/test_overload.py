@@ -124,7 +124,9 @@ def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_s
         until(lambda: len(refused) == len(clients))
         follower.process.send_signal(signal.SIGCONT)
         assert all(reply.result()["ResponseMetadata"]["RetryAttempts"] for reply in replies)
-    assert shed(leader) == shed(leader, **{"class": "delete"})
+
+    # The counters may still rise between the two readings.
+    until(lambda: shed(leader) == shed(leader, **{"class": "delete"}))
 
 
 def test_a_flood_from_one_key_is_shed_and_another_key_is_served(lab):
