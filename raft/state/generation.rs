@@ -18,6 +18,9 @@ pub use crate::limits::GENERATION;
 use crate::{Error, Result};
 
 /// The oldest generation of a cluster in which this binary runs: that of version 0.3.
+///
+/// This binary does not run beside nodes of 0.3. A cluster can still have this generation, after all nodes were upgraded
+/// together or after a recovery, for as long as a member that is down holds it there.
 pub const OLDEST_GENERATION: u32 = 8;
 /// The generation that added the consistency check, and retired the metadata store of version 0.3.
 pub const CHECK_GENERATION: u32 = 9;

@@ -14,7 +14,6 @@ use crate::consensus::types::{
     AppendResult, LeaderId, LogId, Membership, Payload, TypeConfig, Vote,
 };
 use crate::state::command::CommandKind;
-use crate::state::generation::OLDEST_GENERATION;
 
 /// Terms and indexes stay below this bound, so that incrementing them cannot overflow.
 const COUNTER_MAX: u64 = 1 << 62;
@@ -225,9 +224,8 @@ pub fn forwarded(from: u64, proposal: &Proposal) -> io::Result<()> {
 
 fn forwarded_commands(from: u64, entry: &Commands) -> io::Result<()> {
     require(entry.stamp.is_none(), "a forwarded entry has a stamp")?;
-    // Version 0.3 names the earliest generation that has the commands.
     require(
-        entry.generation.max(OLDEST_GENERATION) >= generation_of(entry.commands.iter()),
+        entry.generation >= generation_of(entry.commands.iter()),
         "a forwarded entry understates its generation",
     )?;
     for command in &entry.commands {

@@ -9,7 +9,6 @@ use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
 use engine::placement::plan::{Reason, Topology, reencode_reason};
 use raft::state::command::{ChangeSettings, TopologyChange};
-use raft::state::generation::CHECK_GENERATION;
 use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -423,7 +422,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
                 node.rebuilds = metadata.rebuilds;
                 node.damaged_copies = metadata.damaged_copies;
             }
-            None => node.finished &= member.generation < CHECK_GENERATION,
+            None => node.finished = false,
         }
         if node.reachable {
             let unread_fraction = 1.0 - node.fraction;

@@ -9,6 +9,7 @@ use engine::ids::NodeId;
 use engine::io::{Stream, resolve, timeout};
 use engine::transport::wire;
 use futures_lite::future;
+use raft::state::generation::GENERATION;
 use raft::state::record::MemberRecord;
 
 use super::address_book::AddressBook;
@@ -101,6 +102,7 @@ impl Dialler {
             cores: cores as u32,
             number: record.number().into(),
             core: core as u32,
+            generation: GENERATION,
             ..Hello::default()
         };
         Dialler {

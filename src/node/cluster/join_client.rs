@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{now, unix_ms};
-use raft::error::NEWER_GENERATION;
-use raft::state::generation::{GENERATION, OLDEST_GENERATION, require_recent};
+use raft::state::generation::{GENERATION, OLDEST_GENERATION};
 use raft::state::record::Member;
 
 use super::client::{Connection, Socket, dial};
@@ -71,7 +70,7 @@ pub fn join(
     )?;
     // The first request is never forced, so that a loss is stated before it happens.
     let mut call = request(&applicant, token_text)?;
-    check_generation(&token, &call, record)?;
+    check_generation(&token)?;
     let mut reported_loss = None;
     if let Replaces::Member { node, .. } = replaces {
         call.replaces = Some(node.to_owned());
@@ -158,7 +157,7 @@ pub fn readmit(
         recoveries,
     } = position.unwrap_or_default();
     let call = request(&applicant, token_text)?;
-    check_generation(&token, &call, record)?;
+    check_generation(&token)?;
     let call = Join {
         readmit: true,
         log_term: end.term,
@@ -194,32 +193,15 @@ fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
     })
 }
 
-/// Refuses a cluster that is too old, before it admits this node or gives up a member for it.
-///
-/// Versions up to 0.3 tell an applicant their cluster's generation only when they refuse it as too
-/// old. So this sends the request with generation 0, which leaves the token unused.
-fn check_generation(token: &Token, call: &Join, record: &NodeRecord) -> Result<()> {
+/// Refuses a token of version 0.3 or earlier, before its cluster admits this node or gives up a member for it.
+fn check_generation(token: &Token) -> Result<()> {
     if token.generation_min >= OLDEST_GENERATION {
         return Ok(());
     }
-    let probe = Join {
-        generation: 0,
-        ..call.clone()
-    };
-    let Err(refusal) = send(token, &probe, record)? else {
-        return Err(refused(token, &"the cluster has no generation"));
-    };
-    match generation_in(&refusal.to_string()) {
-        Some(generation) => require_recent(generation).map_err(|error| refused(token, &error)),
-        None => Err(refused(token, &refusal)),
-    }
-}
 
-/// Returns the cluster's generation from its refusal of a binary that is too old.
-fn generation_in(refusal: &str) -> Option<u32> {
-    let (_, rest) = refusal.split_once(NEWER_GENERATION)?;
-    let (number, _) = rest.split_once(',')?;
-    number.trim().parse().ok()
+    let cause = "the token was made by Hamster 0.3 or earlier, beside which this version cannot run: \
+                 upgrade the cluster first, and then make a new token";
+    Err(refused(token, &cause))
 }
 
 /// Sends a join request. The outer error is a failure to connect or a lost response; the inner error

@@ -100,6 +100,10 @@ pub struct Hello {
     /// From a CLI command: its user and its process, for the log. The receiver cannot verify it.
     #[prost(string, tag = "11")]
     pub user: String,
+    /// The latest generation that the sending node's binary supports. It is 0 from a CLI command, and from versions
+    /// 0.3 and 0.4.
+    #[prost(uint32, tag = "12")]
+    pub generation: u32,
 }
 
 /// The purpose of connections that carry status and metrics calls.

@@ -13,6 +13,7 @@ use engine::transport::wire;
 use futures_lite::future;
 use prost::Message;
 use raft::state::audit::{Actor, Route};
+use raft::state::generation::GENERATION;
 use s3::accept::{Connections, Slot};
 
 use super::discovery::{self, ClusterSecret};
@@ -151,6 +152,7 @@ impl<H: Handler> Server<H> {
             timeline: self.record.timeline,
             cores: self.cores.into(),
             number: self.record.number().into(),
+            generation: GENERATION,
             ..reply
         };
         if own_hello.duplicate {

@@ -308,20 +308,6 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns the findings. Version 0.3 reports none, so each of its checks becomes one.
-    pub fn all_findings(&self) -> Vec<Finding> {
-        if !self.findings.is_empty() {
-            return self.findings.clone();
-        }
-        let alone = |(position, check): (u32, &Check)| Finding {
-            status: check.status,
-            causes: vec![position],
-            consequences: Vec::new(),
-            next_step: check.next_step.clone(),
-        };
-        (0..).zip(&self.checks).map(alone).collect()
-    }
-
     /// Returns the checks at these positions.
     pub fn checks_at(&self, positions: &[u32]) -> Vec<&Check> {
         let check = |position: &u32| self.checks.get(*position as usize);

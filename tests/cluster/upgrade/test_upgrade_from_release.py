@@ -19,7 +19,7 @@ from support.clients.replication import BOX, connect, contents, replicate, verif
 from support.clients.traffic import DataSet, Load
 from support.clients.values import value
 from support.faults import disk
-from support.nodes.lab import MIB, Lab, Member, until
+from support.nodes.lab import MIB, Lab, Member, start_together, until
 from support.nodes.previous_release import PREVIOUS, RELEASE_0_3, RELEASE_0_4
 from support.nodes.server import ROOT, binary, temp_dir
 from support.services.receiver import Receiver, notify
@@ -440,17 +440,60 @@ def test_a_scrub_and_a_drain_work_among_mixed_versions_and_across_a_rollback(lab
     node.check(objects)
 
 
-@pytest.mark.parametrize(
-    ("release", "create_features"), [(RELEASE_0_3, Features), (RELEASE_0_4, FeaturesOf04)], ids=["0.3", "0.4"]
-)
-def test_a_cluster_of_an_earlier_release_is_upgraded_under_load_with_a_rollback(lab, release, create_features):
+def test_a_cluster_of_0_3_is_not_upgraded_node_by_node_but_all_at_once(lab):
+    old = RELEASE_0_3.build()
+    kept = form_cluster(lab, old)
+    leader = lab.leader()
+    features = Features(leader)
+
+    # A single upgraded node stays out of the cluster and says why. Version 0.3 then works on it again.
+    early = lab.follower()
+    assert early.stop() == 0
+    early.binary = binary()
+    early.spawn()
+    early.wait_logged("upgrade every node to 0.4 first")
+    kept.add(leader, "without the upgraded node")
+    assert not early.is_ready()
+    restart_all([early], old)
+    lab.healed()
+
+    assert "made by Hamster 0.3" in add_new_node(lab, leader).refusal()
+    lab.nodes.pop()
+    assert len(leader.status()["members"]) == len(lab.nodes)
+
+    # A member that is still down keeps the cluster at the old generation, and the others serve meanwhile.
+    *first, last = lab.nodes
+    assert last.stop() == 0
+    restart_all(first, binary())
+    assert first[0].status()["generation"] == RELEASE_0_3.generation
+    features.check(first[0])
+
+    last.binary = last.cli_binary = binary()
+    last.start()
+    until(lambda: last.status()["generation"] > RELEASE_0_4.generation, what="the generation")
+    lab.healed()
+    assert "the scrub found no damage" in last.does("scrub")
+    kept.finish(last)
+    features.finish(last)
+
+
+def restart_all(nodes, program):
+    """Stops all nodes before it starts any with another binary."""
+    for node in nodes:
+        assert node.stop() == 0
+        node.binary = node.cli_binary = program
+    start_together(nodes)
+
+
+def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollback(lab):
+    release = PREVIOUS
     old = release.build()
     new = binary()
     kept = form_cluster(lab, old)
     leader = lab.leader()
     second = lab.follower()
     last = lab.follower(second)
-    features = create_features(leader)
+    features = FeaturesOf04(leader)
     receiver = Receiver()
     notify(root(leader), "settings", receiver.add_to(leader, "hook"), prefix="private")
     generation = leader.status()["generation"]
@@ -584,7 +627,7 @@ def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouche
     old.start()
     assert old.status()["generation"] == 7
     new = add_new_node(lab, old)
-    assert advice in new.refusal()
+    assert "made by Hamster 0.3 or earlier" in new.refusal()
     assert len(old.status()["members"]) == 2
 
     assert old.stop() == 0
@@ -595,9 +638,9 @@ def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouche
     (old.data_dir / "generation").unlink()
     assert advice in old.refusal()
 
-    # The advice works, and the token is still unused.
+    # The advice works.
     old.binary = old.cli_binary = RELEASE_0_3.build()
     old.start()
     old.does("remove", "--node", "absent", "--force", "--yes")
     until(lambda: old.status()["generation"] == 8)
-    new.start()
+    restart_all([old], binary())

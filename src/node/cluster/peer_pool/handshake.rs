@@ -16,7 +16,8 @@ use std::time::Duration;
 use engine::ids::NodeId;
 use engine::io::{Instant, Stream, now, sleep, spawn};
 use raft::error::STALE_DIRECTORY;
-use raft::state::record::MemberState;
+use raft::state::generation::OLDEST_GENERATION;
+use raft::state::record::{MemberState, SettingsRecord};
 use raft::{LastSeen, RpcHandler};
 
 use super::PeerPool;
@@ -43,6 +44,9 @@ const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const OTHER_KEY: &str = "the certificate's key is not the key that this member joined with. If the \
     member was readmitted with another data directory, run `hamster join --readmit` on it again";
 const UNKNOWN: &str = "the cluster has no member with this id";
+const OLD_PEER: &str = "the cluster still has the formats of Hamster 0.3, and a later version than \
+    0.4 cannot run beside 0.3: upgrade every node to 0.4 first, or stop all nodes and then \
+    upgrade them together";
 
 /// The error of a dial whose peer is connected to another process of this node.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +72,27 @@ pub struct Handshakes {
     failures: RefCell<BTreeMap<u16, DialFailure>>,
     /// Whether this process has committed its incarnation.
     has_started: Cell<bool>,
+    /// Whether the cluster's generation is that of version 0.3, so that a member may still run that version.
+    may_have_old_peers: Cell<bool>,
+}
+
+impl Handshakes {
+    /// Notes the cluster's generation, which decides whether peers of earlier versions are accepted.
+    pub fn follow_generation(&self, settings: &SettingsRecord) {
+        let is_oldest = settings.raised_generation == OLDEST_GENERATION;
+        self.may_have_old_peers.set(is_oldest);
+    }
+
+    /// Refuses a peer that may run version 0.3.
+    ///
+    /// The hellos of versions 0.3 and 0.4 are alike, so both are refused until the cluster has left the generation of
+    /// 0.3. From then on, version 0.3 refuses to start.
+    fn check_version(&self, hello: &Hello) -> io::Result<()> {
+        if hello.generation == 0 && self.may_have_old_peers.get() {
+            return Err(io::Error::other(OLD_PEER));
+        }
+        Ok(())
+    }
 }
 
 impl PeerPool {
@@ -128,6 +153,8 @@ impl PeerPool {
     }
 
     async fn accept_raft(&self, peer: &PeerId, hello: &Hello) -> io::Result<Hello> {
+        self.handshakes.check_version(hello)?;
+
         let raft = self.raft()?;
         let verdict = self.verdict(peer);
         let is_guest = verdict != Verdict::Member;
@@ -295,6 +322,7 @@ impl PeerPool {
             let connect = self.connect_to(member, address, purpose, Some(last_seen));
             let (stream, hello) = with_timeout(DIAL_TIMEOUT, connect).await?;
 
+            self.handshakes.check_version(&hello)?;
             if self.is_duplicate(member, hello.nonce, &last_seen) {
                 return Err(io::Error::other(
                     "a duplicate process of that member listens at this address",

@@ -220,6 +220,7 @@ impl PeerPool {
         {
             fatal::exit(&self.removal_error);
         }
+        self.handshakes.follow_generation(settings);
         self.evict_guests();
         self.sync_links();
         self.cluster.set_layout(layout(members, settings));

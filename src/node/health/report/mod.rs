@@ -74,7 +74,7 @@ pub enum DiskFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Wait {
-    /// The end of a problem of its own. Version 0.3 reports no other kind.
+    /// The end of a problem of its own.
     Fault = 0,
     /// Contact with a quorum.
     Quorum = 1,
@@ -206,7 +206,7 @@ pub struct Status {
     /// The rules of notifications and replication, by bucket. If there are more than 100, those that are furthest behind.
     #[prost(message, repeated, tag = "31")]
     pub rules: Vec<Rule>,
-    /// The copies and the checks of this node's metadata; absent while it starts, and in version 0.3.
+    /// The copies and the checks of this node's metadata; absent while it starts.
     #[prost(message, optional, tag = "32")]
     pub metadata: Option<MetadataStatus>,
     /// `hamster can-stop --reserve` has recently been run at this node, whatever its answer was.

@@ -14,7 +14,7 @@ pub(super) fn write_health(page: &mut Page, health: &Health) {
     let start = page.text.len();
     page.paragraph("health", &verdict);
     page.highlight(start, &verdict, health.status());
-    for finding in health.all_findings() {
+    for finding in &health.findings {
         let severity = finding.status();
         let name = match severity {
             Severity::Ok => "note".to_owned(),

@@ -331,17 +331,3 @@ health    ERROR
 ";
     assert_shows(&status, expected);
 }
-
-#[test]
-fn the_checks_of_a_node_of_version_0_3_are_all_shown() {
-    let mut status = filled(3);
-    take_down(&mut status, 2);
-    status.data.critical = ALL;
-    let mut health = verdict(&status);
-    health.findings.clear();
-    let shown = text(&health);
-    assert!(
-        shown.contains("  WARN    n3 is down") && shown.contains("  ERROR   critical"),
-        "{shown}"
-    );
-}
