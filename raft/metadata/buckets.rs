@@ -14,7 +14,7 @@ use crate::state::key::{self, RowKey};
 use crate::state::kv::ScanBudget;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, Quota, Record, RewindRecord, UsageRecord,
+    BucketRecord, Bytes16, LifecycleProgress, Quota, Record, RewindRecord, UsageRecord,
 };
 
 /// A bucket with the rows that jobs keep for it.
@@ -112,19 +112,6 @@ impl Metadata {
         Ok(pending.finish(index, record.map(Arc::new)))
     }
 
-    /// Returns a bucket's usage and quota, after a read barrier. If the bucket does not exist, the
-    /// record's `is_counted` is false.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
-    pub async fn usage(&self, bucket: &str) -> Result<UsageRecord> {
-        let row = key::usage(bucket);
-        let (_, usage) = self
-            .read_store(move |view| read::record(view, &row))
-            .await?;
-        Ok(usage.unwrap_or_default())
-    }
-
     /// Returns the bucket names that have a quota but no counted usage, such as names without a
     /// bucket. Scans from `after` (exclusive) to `last` (inclusive), and stops at `max` names.
     /// Passes no read barrier.
@@ -150,17 +137,6 @@ impl Metadata {
         }
         quotas.truncate(max);
         Ok(quotas)
-    }
-
-    /// Returns the clock that the lifecycle job last saved.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn saved_clock(&self) -> Result<ClockRecord> {
-        let (_, clock) = self
-            .read_local(|view| read::record(view, key::CLOCK))
-            .await?;
-        Ok(clock.unwrap_or_default())
     }
 
     /// A number that increases whenever a bucket is created, changed or deleted.

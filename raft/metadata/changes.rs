@@ -15,12 +15,12 @@ use crate::Result;
 use crate::consensus::log_signals::LogSignal;
 use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
-use crate::state::changes::read::{self, Chunk, ReplicationStatus};
+use crate::state::changes::read::{self, ReplicationStatus};
 use crate::state::key::{self, Name};
 use crate::state::kv::ScanBudget;
 use crate::state::record::{
     BucketRecord, Bytes16, ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventRecord,
-    Record, ReplicationRule, Sequencer, TargetOutage, TargetRecord, VersionRecord,
+    Record, ReplicationRule, Sequencer, TargetOutage, VersionRecord,
 };
 
 /// A bucket's change log with its consumers.
@@ -169,15 +169,6 @@ impl Metadata {
         self.0.progress.log_signals.subscribe(bucket)
     }
 
-    /// Returns all targets, by name.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn targets(&self) -> Result<Vec<TargetRecord>> {
-        let (_, targets) = self.0.readers.read(|view| read::targets(view)).await?;
-        Ok(targets)
-    }
-
     /// Returns all change logs with their consumers, by bucket.
     ///
     /// # Errors
@@ -227,19 +218,6 @@ impl Metadata {
         let bucket = bucket.to_owned();
         let read = move |view: &View<'_>| event_page(view, &bucket, after, max).map(Some);
         self.0.readers.scan(read).await
-    }
-
-    /// Returns the sequence number of a bucket's last event before a time; see [`read::last_event_before`].
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn last_event_before(&self, bucket: &str, time_ms: u64) -> Result<u64> {
-        let bucket = bucket.to_owned();
-        let read = move |view: &View<'_>| match read::change_log(view, &bucket)? {
-            Some(log) => read::last_event_before(view, &bucket, &log, time_ms),
-            None => Ok(0),
-        };
-        self.0.readers.background(read).await
     }
 
     /// Returns a consumer with at most `max` events after a sequence number; `None` if it was removed.
@@ -293,22 +271,6 @@ impl Metadata {
         self.0.readers.background(read).await
     }
 
-    /// Returns the row of the version with an id, even if clients know it by another. Passes the read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
-    pub async fn version_by_id(
-        &self,
-        name: Name<'_>,
-        id: Bytes16,
-    ) -> Result<Option<VersionRecord>> {
-        let bucket = name.bucket().to_owned();
-        let key = name.key().to_owned();
-        let read = move |view: &View<'_>| read::version_by_id(view, Name::new(&bucket, &key)?, id);
-        let (_, version) = self.read_store(read).await?;
-        Ok(version)
-    }
-
     /// Returns for each key the row of its newest version that a rule covers. Passes the read barrier.
     ///
     /// # Errors
@@ -359,40 +321,6 @@ impl Metadata {
             Ok(None)
         })
         .await
-    }
-
-    /// Returns some of the versions that a consumer has set aside; see [`read::deferred`].
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn deferred_versions(
-        &self,
-        consumer: u64,
-        state: DeferredState,
-        start: Option<Vec<u8>>,
-        max: usize,
-    ) -> Result<Chunk<DeferredRecord>> {
-        let read =
-            move |view: &View<'_>| read::deferred(view, consumer, state, start.as_deref(), max);
-        self.0.readers.background(read).await
-    }
-
-    /// Returns for each key the first notifications that a consumer has set aside; see [`read::deferred_events`].
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn deferred_events(
-        &self,
-        consumer: u64,
-        keys: &[String],
-        max: usize,
-    ) -> Result<Vec<Vec<DeferredRecord>>> {
-        let keys = keys.to_vec();
-        let read = move |view: &View<'_>| {
-            let rows = |key: &String| read::deferred_events(view, consumer, key, max);
-            keys.iter().map(rows).collect()
-        };
-        self.0.readers.background(read).await
     }
 
     /// Returns whether a version has reached its replicas; `None` if no rule covers it. The answer may be a second old.

@@ -10,7 +10,6 @@ use super::{ListQuery, Metadata};
 use crate::Result;
 use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
-use crate::state::catalog::copy::{BlobSource, OwnedBlob};
 use crate::state::catalog::history::changes::{KeyChange, SnapshotFields};
 use crate::state::catalog::history::difference::Difference;
 use crate::state::catalog::history::view::{self, BucketView};
@@ -290,15 +289,6 @@ impl Metadata {
             Difference::find(rows, &record, Name::new(&bucket, &key)?, &rewind)
         };
         self.0.readers.background(compare).await
-    }
-
-    /// Reads the blobs that still exist of each source, as this node has applied the log.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn blobs_of_sources(&self, sources: Vec<BlobSource>) -> Result<Vec<Vec<OwnedBlob>>> {
-        let read = move |rows: &View<'_>| sources.iter().map(|source| source.read(rows)).collect();
-        self.0.readers.background(read).await
     }
 
     /// Reads the next changes in a bucket's history, by key and then by time, from the row `start` on. Also returns the next

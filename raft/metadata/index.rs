@@ -1,7 +1,6 @@
 //! The reads of background jobs: the placement index, and all blob records. They run on a thread of their own, in bounded
 //! chunks, so that they never queue in front of a client's read. None has a read barrier unless it says so.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use engine::ids::DataId;
@@ -18,9 +17,7 @@ use crate::state::key::{
 };
 use crate::state::kv::{Reader, ScanBudget, Snapshot};
 use crate::state::read;
-use crate::state::record::{
-    BlobRecord, PartRecord, Record, RetainedBlob, ScrubRecord, VersionRecord,
-};
+use crate::state::record::{BlobRecord, PartRecord, Record, RetainedBlob, VersionRecord};
 use crate::{Error, Result};
 
 /// An entry of the index with its blob's record, or with an [`Error::Corrupt`] if that record is
@@ -174,15 +171,6 @@ impl Metadata {
                 },
             )
             .await
-    }
-
-    /// Reads the saved progress of each node's scrub, by node number.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn scrubs(&self) -> Result<BTreeMap<u16, ScrubRecord>> {
-        let (_, scrubs) = self.0.readers.read(|view| read::scrubs(view)).await?;
-        Ok(scrubs)
     }
 
     /// Reads some of the blobs that parts, versions and histories reference, from the row `start` on, or from the beginning if that is

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::Metadata;
 use crate::Result;
-use crate::state::record::{KeyRecord, KeyUseRecord, MinioPolicies, RevokedPairs};
+use crate::state::record::{KeyRecord, KeyUseRecord};
 use crate::state::{key, read};
 
 /// All access keys and roles. Clones share them. After a read barrier they include every acknowledged change.
@@ -98,28 +98,6 @@ impl KeyTable {
 }
 
 impl Metadata {
-    /// Returns the named policies of `mc admin`. Passes no read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn minio_policies(&self) -> Result<MinioPolicies> {
-        let (_, policies) = self
-            .read_store(|view| read::record(view, key::MINIO_POLICIES))
-            .await?;
-        Ok(policies.unwrap_or_default())
-    }
-
-    /// Returns the fingerprints of the revoked credentials. Passes no read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn revoked_pairs(&self) -> Result<RevokedPairs> {
-        let (_, pairs) = self
-            .read_store(|view| read::record(view, key::REVOKED_PAIRS))
-            .await?;
-        Ok(pairs.unwrap_or_default())
-    }
-
     /// Returns the last recorded use of each of these keys, in milliseconds since 1970. Passes no read barrier.
     ///
     /// # Errors

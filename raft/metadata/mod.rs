@@ -71,8 +71,8 @@ use crate::state::key::Name;
 use crate::state::kv::Kv;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, CaRecord, EncryptionRecord, Member, MemberState, SettingsRecord,
-    UploadRecord, VersionRecord,
+    BucketRecord, Bytes16, EncryptionRecord, Member, MemberState, SettingsRecord, UploadRecord,
+    VersionRecord,
 };
 use crate::{Error, Result};
 
@@ -504,15 +504,6 @@ impl Metadata {
         Ok(outcome)
     }
 
-    /// Returns the latest recoveries, oldest first, after a read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
-    pub async fn recoveries(&self) -> Result<Vec<crate::state::record::RecoveryRecord>> {
-        let (_, recoveries) = self.read_store(|view| read::recoveries(view)).await?;
-        Ok(recoveries)
-    }
-
     /// Returns what the access keys owe for their expensive commands.
     pub fn debts(&self) -> &Arc<Debts> {
         &self.0.progress.debts
@@ -531,16 +522,6 @@ impl Metadata {
     /// Returns the cluster's [generation](crate::state::generation), as far as this core knows it. It never falls.
     pub fn generation(&self) -> u32 {
         self.0.settings.borrow().generation()
-    }
-
-    /// Reads the state of the CA's rotation from this node's rows, which may lag behind the
-    /// leader's. Call [`Metadata::read_barrier`] first to get the current state.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn local_ca(&self) -> Result<CaRecord> {
-        let (_, ca) = self.0.readers.read(|view| read::ca(view)).await?;
-        Ok(ca)
     }
 
     fn set_settings(&self, settings: SettingsRecord) {
@@ -595,7 +576,39 @@ impl Metadata {
         }
     }
 
-    /// Reads the store after a read barrier, so the read sees every write acknowledged before this call.
+    /// Runs `read` on a reader thread after a read barrier, so that `read` sees every write that was acknowledged
+    /// before this call. `read` is normally a function of [`crate::state::read`], and must read only a few rows.
+    ///
+    /// # Errors
+    /// Fails if no leader responds, or if `read` fails.
+    pub async fn read_latest<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (_, output) = self.read_store(read).await?;
+        Ok(output)
+    }
+
+    /// Like [`Metadata::read_latest`], but without the read barrier. It needs no quorum, and `read` sees only the
+    /// entries that this node has applied.
+    pub async fn read_applied<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (_, output) = self.0.readers.read(read).await?;
+        Ok(output)
+    }
+
+    /// Like [`Metadata::read_applied`], but on the threads for background jobs, so that no client waits for `read`.
+    /// `read` may scan as many rows as one [`crate::state::kv::ScanBudget`] allows.
+    pub async fn read_in_background<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.0.readers.background(read).await
+    }
+
+    /// Like [`Metadata::read_latest`], but also returns the last log index that was applied to the rows.
     pub(crate) async fn read_store<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,

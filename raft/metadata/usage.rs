@@ -26,18 +26,6 @@ pub struct KeyQuota {
 }
 
 impl Metadata {
-    /// Returns the record of a tenant or a folder, after a read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
-    pub async fn prefix(&self, prefix: &QuotaPrefix) -> Result<Option<PrefixRecord>> {
-        let row = prefix.row();
-        let (_, record) = self
-            .read_store(move |view| read::record(view, &row))
-            .await?;
-        Ok(record)
-    }
-
     /// Returns the next page of prefixes, tenants first; empty if none is left. Passes no read barrier.
     ///
     /// # Errors

@@ -7,9 +7,10 @@ use super::command::Selector;
 use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
-    MemberRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord,
-    VersionIdentity, VersionPointer, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, ClockRecord, EncryptionRecord, IncarnationRecord, KeyRecord,
+    Member, MemberRecord, MinioPolicies, PrefixRecord, QuotaPrefix, ReclaimEntry, ReclaimRecord,
+    Record, RevokedPairs, ScrubRecord, SettingsRecord, UploadRecord, UsageRecord, VersionIdentity,
+    VersionPointer, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -268,6 +269,31 @@ pub fn keys(reader: &impl Reader) -> Result<Vec<KeyRecord>> {
 /// Reads the cluster's settings.
 pub fn settings(reader: &impl Reader) -> Result<SettingsRecord> {
     Ok(record(reader, key::SETTINGS)?.unwrap_or_default())
+}
+
+/// Reads a bucket's usage and quota. Returns the default record if the bucket does not exist.
+pub fn usage(reader: &impl Reader, bucket: &str) -> Result<UsageRecord> {
+    Ok(record(reader, &key::usage(bucket))?.unwrap_or_default())
+}
+
+/// Reads the usage and quota of a tenant or a folder; `None` if that prefix is not tracked.
+pub fn prefix_usage(reader: &impl Reader, prefix: &QuotaPrefix) -> Result<Option<PrefixRecord>> {
+    record(reader, &prefix.row())
+}
+
+/// Reads the clock that the lifecycle job last saved.
+pub fn saved_clock(reader: &impl Reader) -> Result<ClockRecord> {
+    Ok(record(reader, key::CLOCK)?.unwrap_or_default())
+}
+
+/// Reads the named policies of `mc admin`.
+pub fn minio_policies(reader: &impl Reader) -> Result<MinioPolicies> {
+    Ok(record(reader, key::MINIO_POLICIES)?.unwrap_or_default())
+}
+
+/// Reads the fingerprints of the revoked credentials.
+pub fn revoked_pairs(reader: &impl Reader) -> Result<RevokedPairs> {
+    Ok(record(reader, key::REVOKED_PAIRS)?.unwrap_or_default())
 }
 
 /// Reads the latest recoveries, oldest first.

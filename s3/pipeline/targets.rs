@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use engine::io::timeout;
 use raft::Metadata;
+use raft::state::changes::read;
 use raft::state::record::{BucketRecord, NotificationRule, Replication, TargetRecord, Versioning};
 
 use super::authorise::Check;
@@ -37,7 +38,11 @@ pub(crate) async fn authorise_notifications(
     rules: &[NotificationRule],
 ) -> S3Result<()> {
     let bucket = ex.bucket_record().await?;
-    let targets = ex.service.metadata.targets().await?;
+    let targets = ex
+        .service
+        .metadata
+        .read_applied(|rows| read::targets(rows))
+        .await?;
     let is_administrator = ex.access.principal.is_administrator();
     let is_usable = |target: &TargetRecord| {
         let is_open = target
@@ -121,7 +126,7 @@ async fn check_new_rules(
     if bucket.versioning() != Versioning::Enabled {
         return Err(outcome::replication_needs_versioning());
     }
-    let targets = metadata.targets().await?;
+    let targets = metadata.read_applied(|rows| read::targets(rows)).await?;
     for rule in replication.rules.iter().filter(|rule| rule.is_enabled) {
         let mut in_effect = bucket
             .replication_rules()

@@ -122,7 +122,7 @@ impl BlobSource {
 
     /// Reads the blobs from their version's rows, or else from the history. Returns fewer than `count` blobs if the others
     /// do not exist.
-    pub(crate) fn read(&self, rows: &impl Reader) -> Result<Vec<OwnedBlob>> {
+    pub fn read(&self, rows: &impl Reader) -> Result<Vec<OwnedBlob>> {
         let Ok(name) = Name::new(&self.bucket, &self.key) else {
             return Ok(Vec::new());
         };

@@ -78,13 +78,14 @@ pub fn events(
     Ok(events)
 }
 
-/// Returns the last event that happened before a time, or the start of the log. Clock skew makes this approximate.
-pub fn last_event_before(
-    reader: &impl Reader,
-    bucket: &str,
-    log: &ChangeLog,
-    time_ms: u64,
-) -> Result<u64> {
+/// Returns the sequence number of a bucket's last event before a time. Clock skew makes this approximate.
+///
+/// Returns the start of the log if every event is later, and 0 if the bucket has no change log.
+pub fn last_event_before(reader: &impl Reader, bucket: &str, time_ms: u64) -> Result<u64> {
+    let Some(log) = change_log(reader, bucket)? else {
+        return Ok(0);
+    };
+
     let mut low = log.trimmed;
     let mut high = log.last;
     while low < high {

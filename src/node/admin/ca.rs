@@ -2,6 +2,7 @@
 //! every node.
 
 use raft::state::command::{CaStep, ChangeCa, CommandKind, Outcome};
+use raft::state::read;
 use raft::state::record::{CaPhase, CaRecord};
 
 use super::api::{JobAction, JobRequest, Progress, ProgressState};
@@ -59,7 +60,7 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
             other => return Err(unexpected(&other)),
         }
     }
-    let ca = admin.metadata.local_ca().await?;
+    let ca = admin.metadata.read_applied(|rows| read::ca(rows)).await?;
     let mut progress = Progress::default();
     if ca.is_requested {
         progress.obstacle = describe_wait(admin, &ca);

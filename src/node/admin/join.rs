@@ -4,6 +4,7 @@
 use engine::ids::NodeId;
 use raft::error::NEWER_GENERATION;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
+use raft::state::read;
 use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
 
 use super::dependents::{self, Dependents, is_dependable};
@@ -164,7 +165,10 @@ async fn check_readmission(
     let Some(position) = position else {
         return Ok(());
     };
-    let recoveries = admin.metadata.recoveries().await?;
+    let recoveries = admin
+        .metadata
+        .read_latest(|rows| read::recoveries(rows))
+        .await?;
     let settings = admin.metadata.settings();
     let fork = LogEntry {
         term: settings.recovered_term,

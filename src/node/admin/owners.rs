@@ -2,6 +2,7 @@
 
 use engine::io::spawn;
 use raft::Metadata;
+use raft::state::changes::read;
 use raft::state::key::{self, RowKey};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -47,7 +48,13 @@ async fn describe(metadata: Metadata, row: Vec<u8>) -> RpcResult<BlobOwner> {
     let (name, version, upload_id) = match key::decode(&row)? {
         RowKey::Part(name, upload, _) => (name, None, Some(upload.to_hex())),
         RowKey::Version(name, id) | RowKey::VersionPart(name, id, _) => {
-            let version = metadata.version_by_id(name, id).await?;
+            let bucket = name.bucket().to_owned();
+            let key = name.key().to_owned();
+            let version = metadata
+                .read_latest(move |rows| {
+                    read::version_by_id(rows, key::Name::new(&bucket, &key)?, id)
+                })
+                .await?;
             let public_id = version.map_or_else(|| id.to_hex(), |version| version.public_id());
             (name, Some(public_id), None)
         }

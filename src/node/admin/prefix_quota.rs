@@ -5,6 +5,7 @@ use std::time::Duration;
 use engine::io::timeout;
 use raft::limits::QUOTA_PREFIXES_MAX;
 use raft::state::command::{ChangePrefix, CommandKind, Outcome, PrefixRefusal};
+use raft::state::read;
 use raft::state::record::{PrefixRecord, QuotaPrefix};
 use s3::name::BucketName;
 use schemars::JsonSchema;
@@ -231,7 +232,11 @@ fn can_begin_bucket_name(start: &str) -> bool {
 }
 
 async fn existing(admin: &Admin, prefix: &QuotaPrefix) -> RpcResult<PrefixRecord> {
-    let record = admin.metadata.prefix(prefix).await?;
+    let wanted = prefix.clone();
+    let record = admin
+        .metadata
+        .read_latest(move |rows| read::prefix_usage(rows, &wanted))
+        .await?;
     record.ok_or_else(|| {
         ErrorCode::NotFound.with(format!(
             "the usage of {} is not tracked: `hamster quota` lists the tenants and folders that are",

@@ -9,6 +9,7 @@ use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
 use engine::placement::plan::{Reason, Topology, reencode_reason};
 use raft::state::command::{ChangeSettings, TopologyChange};
+use raft::state::read;
 use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -402,7 +403,10 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     }
     admin.metadata.read_barrier().await?;
     let settings = admin.metadata.settings();
-    let records = admin.metadata.scrubs().await?;
+    let records = admin
+        .metadata
+        .read_applied(|rows| read::scrubs(rows))
+        .await?;
     let status = status::with_peers(admin).await;
     let mut nodes = Vec::new();
     let mut unread_shards = BlobCount::default();

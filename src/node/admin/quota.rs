@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::state::command::{ChangeUsage, CommandKind, Outcome};
 use raft::state::key;
+use raft::state::read;
 use raft::state::record::{BucketRecord, Quota, UsageRecord};
 use s3::name::BucketName;
 use schemars::JsonSchema;
@@ -178,7 +179,11 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
     // An overlong name cannot be looked up in the store.
     let is_name = key::check_bucket(&bucket).is_ok();
     let usage = if is_name {
-        admin.metadata.usage(&bucket).await?
+        let name = bucket.clone();
+        admin
+            .metadata
+            .read_latest(move |rows| read::usage(rows, &name))
+            .await?
     } else {
         UsageRecord::default()
     };

@@ -13,6 +13,7 @@ use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::command::{
     ChangeLabels, ChangeSettings, CommandKind, Outcome, SaveLifecycle, TopologyRefusal,
 };
+use raft::state::read;
 use raft::state::record::{ClockRecord, Member, ProfileRecord, SettingsRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -382,7 +383,10 @@ fn labels_of(Member { record, .. }: Member) -> Labels {
 
 /// Accepts this node's clock as correct, which ends a pause of lifecycle.
 async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
-    let saved = admin.metadata.saved_clock().await?;
+    let saved = admin
+        .metadata
+        .read_applied(|rows| read::saved_clock(rows))
+        .await?;
     let now_ms = engine::io::unix_ms();
     let clock = ClockRecord {
         seen_ms: now_ms,

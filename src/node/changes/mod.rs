@@ -27,6 +27,7 @@ use engine::io::{Instant, now, random_u64, spawn, yield_if_needed};
 use futures_lite::future;
 use raft::Metadata;
 use raft::metadata::{ConsumerState, LogState};
+use raft::state::changes::read;
 use raft::state::record::{
     BucketRecord, MemberState, Owner, ReplicationRule, TargetRecord, TargetServer,
 };
@@ -284,7 +285,11 @@ impl Job for Consumers {
             logs.into_iter().flat_map(|log| log.consumers).collect();
         let mut records = Vec::new();
         if !consumers.is_empty() {
-            records = self.context.metadata.targets().await?;
+            records = self
+                .context
+                .metadata
+                .read_applied(|rows| read::targets(rows))
+                .await?;
         }
         self.connect(records, &consumers);
         let members = self.reachable_members();

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use engine::io::{sleep, yield_if_needed};
 use futures_lite::future;
+use raft::state::changes::read;
 use raft::state::generation::DEFERRED_EVENTS_GENERATION;
 use raft::state::record::{
     ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventRecord, Sequencer, TargetServer,
@@ -205,7 +206,17 @@ impl Notifier {
         let worker = &self.worker;
         let metadata = worker.metadata();
         let max = rows_per_key(keys);
-        let read = async || metadata.deferred_events(worker.id, keys, max).await;
+        let consumer = worker.id;
+        let read = async || {
+            let keys = keys.to_vec();
+            metadata
+                .read_in_background(move |rows| {
+                    let events_of = |key: &String| read::deferred_events(rows, consumer, key, max);
+                    keys.iter().map(events_of).collect::<raft::Result<Vec<_>>>()
+                })
+                .await
+        };
+
         let unsaved: Vec<bool> = keys.iter().map(|key| worker.is_unsaved(key)).collect();
         let rows = persist(read).await?;
         let mut by_key = rows.iter().zip(unsaved);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use raft::Metadata;
+use raft::state::changes::read;
 use raft::state::command::{ChangeTarget, CommandKind, EraseOldSecrets};
 use raft::state::record::{Member, TargetRecord};
 
@@ -92,7 +93,10 @@ impl Job for TargetSecretsUpdater {
         {
             return Ok(Next::Idle);
         }
-        let targets = self.metadata.targets().await?;
+        let targets = self
+            .metadata
+            .read_applied(|rows| read::targets(rows))
+            .await?;
         if !targets.is_empty()
             && let Some(name) = self.update(targets).await?.first()
         {

@@ -6,6 +6,7 @@ use engine::io::unix_ms;
 use raft::Metadata;
 use raft::limits::TRIM_EVENTS;
 use raft::metadata::LogState;
+use raft::state::changes::read;
 use raft::state::command::{CommandKind, TrimLog};
 
 use super::LogReader;
@@ -49,7 +50,11 @@ impl Trim {
                 LISTEN_WINDOW
             };
             let oldest_ms = now_ms.saturating_sub(window.as_millis() as u64);
-            through = self.metadata.last_event_before(bucket, oldest_ms).await?;
+            let name = bucket.to_owned();
+            through = self
+                .metadata
+                .read_in_background(move |rows| read::last_event_before(rows, &name, oldest_ms))
+                .await?;
         }
         let epoch = self.metadata.settings().epoch;
         let mut records = consumers.iter().map(|state| &state.record);

@@ -11,6 +11,7 @@ use engine::drives::{DiskFault, FaultCounts};
 use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use raft::Metadata;
+use raft::state::read;
 
 use super::report::{Class, Drive, Status, Wait, json_name};
 use super::{Health, Severity};
@@ -74,7 +75,8 @@ impl ClusterMonitor {
         loop {
             self.last_contacts.update(&self.peers);
             // If the read fails, the previous value stays.
-            if let Ok(Ok(scrubs)) = timeout(READ_TIMEOUT, self.metadata.scrubs()).await {
+            let read_scrubs = self.metadata.read_applied(|rows| read::scrubs(rows));
+            if let Ok(Ok(scrubs)) = timeout(READ_TIMEOUT, read_scrubs).await {
                 scrub_finished_ms = scrubs
                     .get(&cluster.number())
                     .map(|scrub| scrub.last_finished_ms)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use engine::io::{Instant, now, unix_ms, yield_if_needed};
 use raft::Metadata;
+use raft::state::changes::read;
 use raft::state::command::{
     ChangeKey, CommandKind, ConvertFingerprint, EraseOldSecrets, RecordKeyUse,
 };
@@ -180,7 +181,10 @@ impl KeySecrets {
             return Ok(false);
         }
 
-        let targets = self.metadata.targets().await?;
+        let targets = self
+            .metadata
+            .read_applied(|rows| read::targets(rows))
+            .await?;
         Ok(targets
             .iter()
             .all(|target| TargetSecrets::is_up_to_date(writer, target)))
@@ -198,7 +202,10 @@ impl KeySecrets {
         }
 
         let table = self.roots.table();
-        let targets = self.metadata.targets().await?;
+        let targets = self
+            .metadata
+            .read_applied(|rows| read::targets(rows))
+            .await?;
         Ok(targets.iter().any(|target| {
             !TargetSecrets::is_up_to_date(writer, target)
                 && TargetSecrets::decrypt(table.root_keys(), target).is_some()

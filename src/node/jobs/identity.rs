@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::state::command::{CaStep, ChangeCa, CommandKind};
+use raft::state::read;
 use raft::state::record::{CaPhase, CaRecord};
 use zeroize::Zeroizing;
 
@@ -124,7 +125,7 @@ impl Job for IdentityUpdater {
             })
             .await?;
         }
-        let mut state = metadata.local_ca().await?;
+        let mut state = metadata.read_applied(|rows| read::ca(rows)).await?;
         self.seen.replace(state.clone());
         if !state.is_requested {
             return Ok(Next::Idle);
@@ -133,7 +134,7 @@ impl Job for IdentityUpdater {
         if metadata.read_barrier().await.is_err() {
             return Ok(Next::Wait);
         }
-        state = metadata.local_ca().await?;
+        state = metadata.read_applied(|rows| read::ca(rows)).await?;
         let phase = state.phase();
         if phase == CaPhase::Idle && state.is_requested && self.group.is_leader() {
             return self.introduce_ca(&state).await;

@@ -3,6 +3,7 @@
 use raft::state::catalog::history::difference::{Difference, DifferenceKind};
 use raft::state::catalog::history::rewind::Hazard;
 use raft::state::generation::SHARING_GENERATION;
+use raft::state::read;
 use raft::state::record::{
     BucketRecord, HistoryRecord, LockMode, RewindRecord, SettingChange, SettingKind, UsageRecord,
     Versioning,
@@ -120,7 +121,11 @@ pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
         return Ok(preview);
     }
 
-    let usage = admin.metadata.usage(&bucket.name).await?;
+    let name = bucket.name.clone();
+    let usage = admin
+        .metadata
+        .read_latest(move |rows| read::usage(rows, &name))
+        .await?;
     preview.list_settings(&bucket, &rewind, &totals);
     preview.check_quota(&bucket, &usage, &totals);
     preview.check_limit(

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use raft::state::generation::REVOKED_PAIRS_GENERATION;
+use raft::state::read;
 use raft::state::record::{KeyRecord, RevokedPair};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
@@ -111,7 +112,11 @@ pub(in crate::admin) async fn refuse(
 ) -> RpcResult<()> {
     let id = &credentials.access_key_id;
     let id_hash = hash_id(id);
-    let mut revoked = admin.metadata.revoked_pairs().await?.pairs;
+    let stored = admin
+        .metadata
+        .read_latest(|rows| read::revoked_pairs(rows))
+        .await?;
+    let mut revoked = stored.pairs;
     revoked.retain(|pair| pair.id_hash == id_hash);
     if revoked.is_empty() {
         return Ok(());

@@ -24,6 +24,7 @@ use engine::io::unix_ms;
 pub(crate) use queues::Queues;
 use raft::limits::MINIO_POLICIES_BYTES_MAX;
 use raft::state::command::{ChangeMinioPolicy, CommandKind, KeyRefusal, Outcome};
+use raft::state::read;
 use raft::state::record::{KeyRecord, Lockout, MinioAccount};
 use s3::iam::policy::POLICY_BYTES_MAX;
 pub use types::{
@@ -81,7 +82,10 @@ async fn begin(admin: &Admin) -> RpcResult<()> {
 
 async fn read_policies(admin: &Admin) -> RpcResult<Policies> {
     Ok(accounts::with_built_in(
-        admin.metadata.minio_policies().await?,
+        admin
+            .metadata
+            .read_latest(|rows| read::minio_policies(rows))
+            .await?,
     ))
 }
 
@@ -352,7 +356,10 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
         )));
     }
     let has_policy = |user: &KeyRecord| policies_of(user).contains(&name);
-    let mut stored = admin.metadata.minio_policies().await?;
+    let mut stored = admin
+        .metadata
+        .read_latest(|rows| read::minio_policies(rows))
+        .await?;
     let mut document = None;
     let is_change = if let Some(text) = &request.document {
         let new = checked_document(text)?.ok_or_else(|| invalid("the policy is empty"))?;

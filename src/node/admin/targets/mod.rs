@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use engine::io::{timeout, unix_ms};
 use raft::limits::TARGETS_MAX;
+use raft::state::changes::read;
 use raft::state::command::{ChangeTarget, CommandKind, Outcome, TargetRefusal};
 use raft::state::record::{TargetRecord, is_valid_target_name};
 use s3::auth::secrets::SecretWriter;
@@ -54,7 +55,10 @@ fn not_found(name: &str) -> RpcError {
 async fn current_targets(admin: &Admin) -> RpcResult<Vec<TargetRecord>> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
-    Ok(admin.metadata.targets().await?)
+    Ok(admin
+        .metadata
+        .read_applied(|rows| read::targets(rows))
+        .await?)
 }
 
 async fn find(admin: &Admin, name: &str) -> RpcResult<TargetRecord> {

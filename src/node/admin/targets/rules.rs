@@ -1,6 +1,7 @@
 //! Reports the rules of notifications and replication, and changes their progress for an operator.
 
 use raft::metadata::ConsumerState;
+use raft::state::changes::read;
 use raft::state::command::{CommandKind, Outcome, SteerConsumer, Steering};
 use raft::state::key;
 use raft::state::record::DeferredState;
@@ -269,8 +270,17 @@ pub(in crate::admin) async fn list_failed(
     let Some((consumer, _)) = metadata.consumer_events(request.rule, 0, 0).await? else {
         return Ok(FailedCopyPage::default());
     };
+    let rule = request.rule;
     let (records, next) = metadata
-        .deferred_versions(request.rule, DeferredState::Failed, start, COPIES_PER_PAGE)
+        .read_in_background(move |rows| {
+            read::deferred(
+                rows,
+                rule,
+                DeferredState::Failed,
+                start.as_deref(),
+                COPIES_PER_PAGE,
+            )
+        })
         .await?;
     Ok(FailedCopyPage {
         copies: records

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::io::{Semaphore, now, sleep};
 use raft::limits::JOB_BATCH;
-use raft::state::changes::read::Chunk;
+use raft::state::changes::read::{self, Chunk};
 use raft::state::key;
 use raft::state::record::{ConsumerRecord, DeferredRecord, DeferredState};
 
@@ -75,9 +75,13 @@ pub(in crate::changes) async fn read_chunk(
     start: Option<Vec<u8>>,
 ) -> Result<Chunk<DeferredRecord>, Stop> {
     let metadata = worker.metadata();
+    let consumer = worker.id;
     persist(async || {
+        let start = start.clone();
         metadata
-            .deferred_versions(worker.id, state, start.clone(), JOB_BATCH)
+            .read_in_background(move |rows| {
+                read::deferred(rows, consumer, state, start.as_deref(), JOB_BATCH)
+            })
             .await
     })
     .await

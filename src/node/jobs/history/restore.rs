@@ -58,8 +58,13 @@ impl Restorer {
             Some(earlier) => BlobSource::all_of(bucket, &difference.key, earlier),
             None => BlobSource::default(),
         };
-        let sources = differences.iter().map(source_of).collect();
-        let blobs = context.metadata.blobs_of_sources(sources).await?;
+        let sources: Vec<_> = differences.iter().map(source_of).collect();
+        let blobs: Vec<_> = context
+            .metadata
+            .read_in_background(move |rows| {
+                sources.iter().map(|source| source.read(rows)).collect()
+            })
+            .await?;
 
         // Only reading a blob that counts as unreadable shows whether it is. Sharing it would report a success.
         let topology = context.cluster.topology();

@@ -20,6 +20,7 @@ use pass::{Action, Candidate, Pass};
 use raft::Metadata;
 use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::command::{CommandKind, Outcome, SaveLifecycle};
+use raft::state::read;
 use raft::state::record::{ClockRecord, LifecycleProgress};
 
 use super::{Job, JobError, Next};
@@ -135,7 +136,10 @@ impl Lifecycle {
         now_ms: u64,
         read_at: Instant,
     ) -> Result<ClockRecord, JobError> {
-        let saved = self.metadata.saved_clock().await?;
+        let saved = self
+            .metadata
+            .read_applied(|rows| read::saved_clock(rows))
+            .await?;
         let is_only_voter = self.group.stats().voters.len() == 1;
         let last = if saved.seen_ms == 0 {
             None

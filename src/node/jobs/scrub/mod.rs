@@ -23,6 +23,7 @@ use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::rate::RateLimiter;
 use engine::shard::LocalDrive;
 use raft::state::command::{CommandKind, SaveScrub};
+use raft::state::read;
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};
 use reader::{DriveReader, Plan, Step, add};
 
@@ -366,7 +367,7 @@ impl Job for Scrub {
                 let saved = self
                     .context
                     .metadata
-                    .scrubs()
+                    .read_applied(|rows| read::scrubs(rows))
                     .await?
                     .remove(&self.context.cluster.number());
                 let record = saved.unwrap_or_default();
