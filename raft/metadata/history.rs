@@ -10,7 +10,7 @@ use super::{ListQuery, Metadata};
 use crate::Result;
 use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
-use crate::state::catalog::history::changes::{KeyChange, SnapshotFields};
+use crate::state::catalog::history::changes::{KeyChange, UndoRecordFields};
 use crate::state::catalog::history::difference::Difference;
 use crate::state::catalog::history::view::{self, BucketView};
 use crate::state::catalog::list::{self, Cursor, ListedObject, Page};
@@ -302,7 +302,7 @@ impl Metadata {
         start: Vec<u8>,
     ) -> Result<(Vec<KeyChange>, Option<Vec<u8>>)> {
         key::check_bucket(&filter.bucket)?;
-        let mut prefix = key::in_bucket(key::TAG_SNAPSHOT, &filter.bucket);
+        let mut prefix = key::in_bucket(key::TAG_UNDO_RECORD, &filter.bucket);
         prefix.extend_from_slice(filter.prefix.as_bytes());
         if filter.is_whole_key {
             prefix.push(0);
@@ -318,10 +318,10 @@ impl Metadata {
                     next = Some(row.to_vec());
                     return Ok(ControlFlow::Break(()));
                 }
-                if let RowKey::Snapshot(name, second) = key::decode(row)?
+                if let RowKey::UndoRecord(name, second) = key::decode(row)?
                     && filter.seconds.contains(&second)
                 {
-                    changes.extend(KeyChange::of_snapshot(name.key(), second, value)?);
+                    changes.extend(KeyChange::of_undo_record(name.key(), second, value)?);
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -331,7 +331,7 @@ impl Metadata {
     }
 
     /// Reads the next rows of a bucket's history from `start` on, and returns those whose second is wanted. The second of a
-    /// retained blob is that of its version's last snapshot.
+    /// retained blob is that of its version's last undo record.
     ///
     /// # Errors
     /// The store can't be read.
@@ -341,11 +341,11 @@ impl Metadata {
         start: Option<Vec<u8>>,
         is_wanted: impl Fn(u64) -> bool + Send + 'static,
     ) -> Result<HistoryRows> {
-        let snapshots = key::in_bucket(key::TAG_SNAPSHOT, bucket);
+        let undo_records = key::in_bucket(key::TAG_UNDO_RECORD, bucket);
         let blobs = key::in_bucket(key::TAG_RETAINED_BLOB, bucket);
-        self.history_rows([snapshots, blobs], start, move |row, value| {
+        self.history_rows([undo_records, blobs], start, move |row, value| {
             Ok(is_wanted(match key::decode(row)? {
-                RowKey::Snapshot(_, second) => second,
+                RowKey::UndoRecord(_, second) => second,
                 _ => RetainedBlob::from_row(value)?.until_s,
             }))
         })
@@ -361,12 +361,12 @@ impl Metadata {
         name: Name<'_>,
         start: Option<Vec<u8>>,
     ) -> Result<HistoryRows> {
-        let prefixes = [name.snapshots(), name.all_retained_blobs()];
+        let prefixes = [name.undo_records(), name.all_retained_blobs()];
         self.history_rows(prefixes, start, |row, value| {
-            if row[0] != key::TAG_SNAPSHOT {
+            if row[0] != key::TAG_UNDO_RECORD {
                 return Ok(true);
             }
-            let fields = SnapshotFields::from_row(value)?;
+            let fields = UndoRecordFields::from_row(value)?;
             Ok(fields.had_object() || fields.change.is_some())
         })
         .await
@@ -375,16 +375,16 @@ impl Metadata {
     /// Scans the rows with the first prefix, and then those with the second.
     async fn history_rows(
         &self,
-        [snapshots, blobs]: [Vec<u8>; 2],
+        [undo_records, blobs]: [Vec<u8>; 2],
         start: Option<Vec<u8>>,
         is_wanted: impl Fn(&[u8], &[u8]) -> Result<bool> + Send + 'static,
     ) -> Result<HistoryRows> {
         // A cursor that a caller has sent may be that of another bucket or key.
         let start =
-            start.filter(|start| start.starts_with(&snapshots) || start.starts_with(&blobs));
-        let start = start.unwrap_or_else(|| snapshots.clone());
-        let (end, next_table) = if start.starts_with(&snapshots) {
-            (key::prefix_end(&snapshots), Some(blobs))
+            start.filter(|start| start.starts_with(&undo_records) || start.starts_with(&blobs));
+        let start = start.unwrap_or_else(|| undo_records.clone());
+        let (end, next_table) = if start.starts_with(&undo_records) {
+            (key::prefix_end(&undo_records), Some(blobs))
         } else {
             (key::prefix_end(&blobs), None)
         };

@@ -104,7 +104,7 @@ pub struct OwnedBlob {
 }
 
 impl BlobSource {
-    /// Names all blobs of an object. The object may be given without its blobs, as in a snapshot.
+    /// Names all blobs of an object. The object may be given without its blobs, as in an undo record.
     pub fn all_of(bucket: &str, key: &str, object: &VersionRecord) -> BlobSource {
         let identity = object.identity();
         BlobSource {

@@ -12,7 +12,7 @@
 //! | alias of a version | `n` bucket NUL key NUL alias (16) |
 //! | upload | `u` bucket NUL key NUL upload id (16) |
 //! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
-//! | snapshot in a key's history | `h` bucket NUL key NUL second (8, big-endian) |
+//! | undo record in a key's history | `h` bucket NUL key NUL second (8, big-endian) |
 //! | blob that a history retains | `x` bucket NUL key NUL id, arrival (8, big-endian), position (2, big-endian) |
 //! | placement index | `p` placement group, data id (16) |
 //! | census | `c` number (4, big-endian) |
@@ -70,8 +70,8 @@ pub const TAG_RECLAIM: u8 = b'g';
 pub const TAG_EVENT: u8 = b'l';
 /// Tag of the rows of versions that replication has set aside.
 pub const TAG_DEFERRED: u8 = b'r';
-/// Tag of the snapshots in a bucket's history.
-pub const TAG_SNAPSHOT: u8 = b'h';
+/// Tag of the undo records in a bucket's history.
+pub const TAG_UNDO_RECORD: u8 = b'h';
 /// Tag of the rows that hold a blob of a bucket's history.
 pub const TAG_RETAINED_BLOB: u8 = b'x';
 
@@ -191,13 +191,13 @@ impl<'a> Name<'a> {
     }
 
     /// The prefix of the key's `h/` rows.
-    pub fn snapshots(self) -> Vec<u8> {
-        self.prefix(TAG_SNAPSHOT, 8)
+    pub fn undo_records(self) -> Vec<u8> {
+        self.prefix(TAG_UNDO_RECORD, 8)
     }
 
     /// The `h/` row of a second.
-    pub fn snapshot(self, second: u64) -> Vec<u8> {
-        let mut row = self.snapshots();
+    pub fn undo_record(self, second: u64) -> Vec<u8> {
+        let mut row = self.undo_records();
         row.extend_from_slice(&second.to_be_bytes());
         row
     }
@@ -517,7 +517,7 @@ pub enum RowKey<'a> {
     /// `r/`: a version that a consumer has set aside, with its key and its id.
     Deferred(u64, DeferredState, &'a str, Bytes16),
     /// `h/`: the state of a key at the start of a second.
-    Snapshot(Name<'a>, u64),
+    UndoRecord(Name<'a>, u64),
     /// `x/`: the blob at a position in a version that has ended.
     RetainedBlob(Name<'a>, VersionIdentity, u16),
 }
@@ -533,7 +533,7 @@ impl<'a> RowKey<'a> {
             | RowKey::Alias(name, _)
             | RowKey::Upload(name, _)
             | RowKey::Part(name, ..)
-            | RowKey::Snapshot(name, _)
+            | RowKey::UndoRecord(name, _)
             | RowKey::RetainedBlob(name, ..) => Some(name),
             _ => None,
         }
@@ -592,7 +592,7 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
             let (bucket, tail) = component(rest)?;
             (tail.is_empty() && check_bucket(bucket).is_ok()).then_some(RowKey::Bucket(bucket))
         }
-        TAG_NULL | TAG_VERSION | TAG_VERSION_PART | TAG_UPLOAD | TAG_SNAPSHOT
+        TAG_NULL | TAG_VERSION | TAG_VERSION_PART | TAG_UPLOAD | TAG_UNDO_RECORD
         | TAG_RETAINED_BLOB => {
             let (bucket, tail) = component(rest)?;
             let (key, tail) = component(tail)?;
@@ -613,7 +613,7 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
                     name,
                     Bytes16::from_slice(tail)?.complement(),
                 )),
-                (TAG_SNAPSHOT, 8) => Some(RowKey::Snapshot(
+                (TAG_UNDO_RECORD, 8) => Some(RowKey::UndoRecord(
                     name,
                     u64::from_be_bytes(tail.try_into().ok()?),
                 )),

@@ -310,7 +310,7 @@ fn history_rows(kv: &MemoryKv, skipped: usize) -> Vec<Vec<u8>> {
     let is_history = |row: &Vec<u8>| {
         matches!(
             key::decode(row),
-            Ok(RowKey::Snapshot(..) | RowKey::RetainedBlob(..))
+            Ok(RowKey::UndoRecord(..) | RowKey::RetainedBlob(..))
         )
     };
     let keys = rows(kv).into_iter().map(|(row, _)| row);
@@ -458,7 +458,7 @@ fn check_histories(rows: &Rows) {
     let mut found: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for (row, value) in rows {
         let (bucket, size) = match key::decode(row).expect("a row of a known kind") {
-            RowKey::Snapshot(name, _) => (name.bucket(), (row.len() + value.len()) as u64),
+            RowKey::UndoRecord(name, _) => (name.bucket(), (row.len() + value.len()) as u64),
             RowKey::RetainedBlob(name, ..) => {
                 let retained = RetainedBlob::from_row(value).expect("a retained blob");
                 (name.bucket(), retained.blob.size)
@@ -555,7 +555,7 @@ fn check(rows: &Rows) {
             RowKey::Event(..) => {
                 EventRecord::from_row(value).expect("an event");
             }
-            RowKey::Snapshot(..) => {
+            RowKey::UndoRecord(..) => {
                 VersionRecord::from_row(value).expect("a snapshot");
             }
             RowKey::RetainedBlob(..) => {

@@ -70,7 +70,7 @@ fn row_key(row: &[u8]) {
         RowKey::Upload(name, id) => name.upload(id),
         RowKey::Part(name, id, number) => name.part(id, number),
         RowKey::Credential(name) => [&[key::TAG_CREDENTIAL], name].concat(),
-        RowKey::Snapshot(name, second) => name.snapshot(second),
+        RowKey::UndoRecord(name, second) => name.undo_record(second),
         RowKey::RetainedBlob(name, version, position) => name.retained_blob(version, position),
         RowKey::Reclaim(id) => key::reclaim(id),
         RowKey::Event(bucket, sequence) => key::event(bucket, sequence),

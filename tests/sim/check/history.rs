@@ -41,7 +41,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let mut scanned = BTreeMap::<String, (u64, u64)>::new();
     each_row(kv, |row, value| {
         let (name, bytes) = match decode(row)? {
-            RowKey::Snapshot(name, _) => (name, (row.len() + value.len()) as u64),
+            RowKey::UndoRecord(name, _) => (name, (row.len() + value.len()) as u64),
             RowKey::RetainedBlob(name, ..) => (name, RetainedBlob::from_row(value)?.blob.size),
             _ => return Ok(()),
         };

@@ -113,13 +113,13 @@ fn expiration_rule() -> CommandKind {
 }
 
 fn changes(world: &World) -> Vec<(Effect, String)> {
-    let snapshots = world.all_rows().into_iter().filter_map(|(row, value)| {
-        let RowKey::Snapshot(name, second) = key::decode(&row).unwrap() else {
+    let undo_records = world.all_rows().into_iter().filter_map(|(row, value)| {
+        let RowKey::UndoRecord(name, second) = key::decode(&row).unwrap() else {
             return None;
         };
-        KeyChange::of_snapshot(name.key(), second, &value).unwrap()
+        KeyChange::of_undo_record(name.key(), second, &value).unwrap()
     });
-    Vec::from_iter(snapshots.map(|change| (change.effect, change.caller.to_string())))
+    Vec::from_iter(undo_records.map(|change| (change.effect, change.caller.to_string())))
 }
 
 #[test]

@@ -52,10 +52,10 @@ pub(super) fn next_second(world: &mut World) -> u64 {
     world.at_ms / 1000
 }
 
-/// Returns the keys of all rows of the history, snapshots first.
+/// Returns the keys of all rows of the history, undo records first.
 pub(super) fn history_rows(world: &World) -> Vec<Vec<u8>> {
     let is_of_history =
-        |row: &Vec<u8>| [key::TAG_SNAPSHOT, key::TAG_RETAINED_BLOB].contains(&row[0]);
+        |row: &Vec<u8>| [key::TAG_UNDO_RECORD, key::TAG_RETAINED_BLOB].contains(&row[0]);
     world.all_rows().into_keys().filter(is_of_history).collect()
 }
 
@@ -296,7 +296,7 @@ fn a_purged_key_is_absent_from_earlier_views() {
     assert_eq!(
         purge(&mut world, &rows[rows.len() - 1..]),
         [],
-        "a snapshot shows the blob"
+        "an undo record shows the blob"
     );
     assert_eq!(purge(&mut world, &rows), [id(1)]);
     assert_eq!(viewed(&world, second), Objects::new());

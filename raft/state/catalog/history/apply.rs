@@ -1,10 +1,10 @@
 //! Writes a bucket's history as its keys change, and applies the commands that configure and trim it.
 
-use super::changes::{Effect, RecordedChange, SnapshotFields};
+use super::changes::{Effect, RecordedChange, UndoRecordFields};
 use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SealHistory};
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
-use crate::state::catalog::usage::charge::snapshot_bytes;
+use crate::state::catalog::usage::charge::undo_record_bytes;
 use crate::state::catalog::version::apply::owner_of_blob;
 use crate::state::command::{HistoryRefusal, Outcome};
 use crate::state::generation::{CALLER_GENERATION, REWIND_GENERATION};
@@ -15,9 +15,9 @@ use crate::state::record::{
     Usage, VersionKind, VersionRecord,
 };
 
-/// Returns the value of the snapshot of a key with this newest version.
-pub(super) fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
-    let snapshot = match newest {
+/// Returns the value of the undo record of a key with this newest version.
+pub(super) fn undo_record_of(newest: Option<&VersionRecord>) -> Vec<u8> {
+    let undo_record = match newest {
         Some(object) if !object.is_delete_marker() => VersionRecord {
             blobs: Vec::new(),
             has_blob_list: true,
@@ -30,7 +30,7 @@ pub(super) fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
             ..VersionRecord::default()
         },
     };
-    snapshot.to_row()
+    undo_record.to_row()
 }
 
 pub(super) const fn refused(why: HistoryRefusal) -> Result<Outcome> {
@@ -51,9 +51,9 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     /// Call this before a key's newest version is replaced, removed or changed. Returns that version's new
-    /// [`VersionRecord::snapshot_s`].
+    /// [`VersionRecord::undo_s`].
     #[inline]
-    pub(crate) fn take_snapshot(
+    pub(crate) fn record_undo(
         &mut self,
         name: Name<'_>,
         bucket: &BucketRecord,
@@ -61,15 +61,15 @@ impl<R: Reader> Transaction<'_, R> {
         kind: EventKind,
     ) -> Result<u64> {
         if bucket.keeps_history()
-            && let Some(second) = self.write_snapshot(name, newest, kind)?
+            && let Some(second) = self.write_undo_record(name, newest, kind)?
         {
             return Ok(second);
         }
-        Ok(newest.map_or(0, |version| version.snapshot_s))
+        Ok(newest.map_or(0, |version| version.undo_s))
     }
 
-    /// Writes a snapshot unless the key has one for this second. Returns the second if it has written one.
-    fn write_snapshot(
+    /// Writes an undo record unless the key has one for this second. Returns the second if it has written one.
+    fn write_undo_record(
         &mut self,
         name: Name<'_>,
         newest: Option<&VersionRecord>,
@@ -79,16 +79,16 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(None);
         };
         history.advance(self.now_ms / 1000);
-        let row = name.snapshot(history.clock_s);
+        let row = name.undo_record(history.clock_s);
         let existing = self.rows.get(&row)?;
 
         let value = match &existing {
-            None => Some(snapshot_of(newest)),
+            None => Some(undo_record_of(newest)),
             Some(existing) if self.outranks_change_in(existing, kind)? => {
                 self.count_history(
                     name,
                     &mut history,
-                    snapshot_bytes(&row, existing),
+                    undo_record_bytes(&row, existing),
                     u64::wrapping_sub,
                 );
                 Some(VersionRecord::from_row(existing)?.to_row())
@@ -104,7 +104,7 @@ impl<R: Reader> Transaction<'_, R> {
             self.count_history(
                 name,
                 &mut history,
-                snapshot_bytes(&row, &value),
+                undo_record_bytes(&row, &value),
                 u64::wrapping_add,
             );
             self.rows.put(row, value);
@@ -114,14 +114,14 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(existing.is_none().then_some(history.clock_s))
     }
 
-    /// Whether the current change, of this `kind`, must replace the one that a snapshot of the same second records.
-    fn outranks_change_in(&self, snapshot: &[u8], kind: EventKind) -> Result<bool> {
+    /// Whether the current change, of this `kind`, must replace the one that an undo record of the same second records.
+    fn outranks_change_in(&self, undo_record: &[u8], kind: EventKind) -> Result<bool> {
         if !self.caller.as_deref().is_none_or(Caller::is_client) {
             return Ok(false);
         }
 
         // A rewind would overlook a client's change that follows the change of a lifecycle rule.
-        let recorded = SnapshotFields::from_row(snapshot)?;
+        let recorded = UndoRecordFields::from_row(undo_record)?;
         if !recorded.is_by_client() {
             return Ok(true);
         }
@@ -140,15 +140,15 @@ impl<R: Reader> Transaction<'_, R> {
         &mut self,
         name: Name<'_>,
         version: &VersionRecord,
-        snapshot_s: u64,
+        undo_s: u64,
         blobs: &[BlobRecord],
     ) -> Result<bool> {
         let history = self.history(name.bucket());
-        let Some(mut history) = history.filter(|history| history.has_view(snapshot_s)) else {
+        let Some(mut history) = history.filter(|history| history.has_view(undo_s)) else {
             return Ok(false);
         };
-        let is_new_snapshot = snapshot_s != version.snapshot_s;
-        if !is_new_snapshot && self.is_purged(name, snapshot_s)? {
+        let is_new_undo_record = undo_s != version.undo_s;
+        if !is_new_undo_record && self.is_purged(name, undo_s)? {
             return Ok(false);
         }
         engine::reach!("version-retained");
@@ -156,7 +156,7 @@ impl<R: Reader> Transaction<'_, R> {
             let row = name.retained_blob(version.identity(), position);
             let retained = RetainedBlob {
                 blob: blob.clone(),
-                until_s: snapshot_s,
+                until_s: undo_s,
             };
             self.move_owner(|| owner_of_blob(name, version, position), row.clone(), blob)?;
             self.rows.put(row, retained.to_row());
@@ -178,10 +178,10 @@ impl<R: Reader> Transaction<'_, R> {
         self.count_in_prefixes(name, Usage::of_history(change(0, bytes)));
     }
 
-    /// Whether a key's snapshot of a second shows no object.
+    /// Whether a key's undo record of a second shows no object.
     pub(super) fn is_purged(&self, name: Name<'_>, second: u64) -> Result<bool> {
-        let snapshot = self.record::<VersionRecord>(&name.snapshot(second))?;
-        Ok(snapshot.is_none_or(|snapshot| snapshot.is_delete_marker()))
+        let undo_record = self.record::<VersionRecord>(&name.undo_record(second))?;
+        Ok(undo_record.is_none_or(|undo_record| undo_record.is_delete_marker()))
     }
 
     pub(crate) fn change_history(
@@ -273,14 +273,14 @@ impl<R: Reader> Transaction<'_, R> {
         }
         for row in &command.rows {
             match key::decode(row) {
-                Ok(RowKey::Snapshot(name, second))
+                Ok(RowKey::UndoRecord(name, second))
                     if name.bucket() == bucket.name && second < history.oldest_s =>
                 {
                     if let Some(value) = self.rows.get(row)? {
                         self.count_history(
                             name,
                             &mut history,
-                            snapshot_bytes(row, &value),
+                            undo_record_bytes(row, &value),
                             u64::wrapping_sub,
                         );
                         self.rows.delete(row.clone());
@@ -301,7 +301,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// A purged snapshot says that its key had no object. If it were deleted, the views before it would show a later object.
+    /// A purged undo record says that its key had no object. If it were deleted, the views before it would show a later object.
     pub(crate) fn purge_history(
         &mut self,
         command: &PurgeHistory,
@@ -313,21 +313,21 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(mut history) = self.history(&bucket.name) else {
             return refused(HistoryRefusal::NoWindow);
         };
-        let blank = snapshot_of(None);
+        let blank = undo_record_of(None);
         for row in &command.rows {
             match key::decode(row) {
-                Ok(RowKey::Snapshot(name, _)) if name.bucket() == bucket.name => {
+                Ok(RowKey::UndoRecord(name, _)) if name.bucket() == bucket.name => {
                     if let Some(value) = self.rows.get(row)? {
                         self.count_history(
                             name,
                             &mut history,
-                            snapshot_bytes(row, &value),
+                            undo_record_bytes(row, &value),
                             u64::wrapping_sub,
                         );
                         self.count_history(
                             name,
                             &mut history,
-                            snapshot_bytes(row, &blank),
+                            undo_record_bytes(row, &blank),
                             u64::wrapping_add,
                         );
                         self.rows.put(row.clone(), blank.clone());
@@ -337,7 +337,7 @@ impl<R: Reader> Transaction<'_, R> {
                     let Some(retained) = self.record::<RetainedBlob>(row)? else {
                         continue;
                     };
-                    // The version may have ended after the key's snapshots were purged.
+                    // The version may have ended after the key's undo records were purged.
                     if self.is_purged(name, retained.until_s)? {
                         self.release_retained(name, row, &retained, &mut history, changes)?;
                     }

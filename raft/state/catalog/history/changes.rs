@@ -1,6 +1,6 @@
-//! Says who has changed a key, and how. Apply stores that in the key's snapshot, so it is part of the commit.
+//! Says who has changed a key, and how. Apply stores that in the key's undo record, so it is part of the commit.
 //!
-//! A key has one snapshot for each second in which it has changed. The snapshot records the first change of that second,
+//! A key has one undo record for each second in which it has changed. The undo record records the first change of that second,
 //! except that a client's change takes the place of one by a lifecycle rule or a rewind, and that a delete or an overwrite takes the
 //! place of a change of tags or of an ACL.
 
@@ -9,7 +9,7 @@ use prost::Message;
 use crate::Result;
 use crate::state::record::{Caller, EventKind, Record, VersionKind};
 
-/// The change that has caused a snapshot.
+/// The change that has caused an undo record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RecordedChange {
     /// Read it with `kind()`.
@@ -23,7 +23,7 @@ pub struct RecordedChange {
 /// The fields of an `h/` row that describe its change. The row is a [`VersionRecord`](crate::state::record::VersionRecord)
 /// with one more field, so that the rows of versions need not decode that field.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct SnapshotFields {
+pub struct UndoRecordFields {
     /// The [`VersionKind`] of the key's state before the change.
     #[prost(enumeration = "VersionKind", tag = "3")]
     pub kind: i32,
@@ -35,8 +35,8 @@ pub struct SnapshotFields {
     pub change: Option<RecordedChange>,
 }
 
-impl Record for SnapshotFields {
-    const NAME: &'static str = "snapshot";
+impl Record for UndoRecordFields {
+    const NAME: &'static str = "undo record";
 }
 
 /// What a change has done to the object of a key.
@@ -76,17 +76,17 @@ pub struct KeyChange {
 }
 
 impl RecordedChange {
-    /// Adds the change to the value of a snapshot.
-    pub(super) fn append_to(self, snapshot: &mut Vec<u8>) {
-        let fields = SnapshotFields {
+    /// Adds the change to the value of an undo record.
+    pub(super) fn append_to(self, undo_record: &mut Vec<u8>) {
+        let fields = UndoRecordFields {
             change: Some(self),
-            ..SnapshotFields::default()
+            ..UndoRecordFields::default()
         };
-        fields.encode_raw(snapshot);
+        fields.encode_raw(undo_record);
     }
 }
 
-impl SnapshotFields {
+impl UndoRecordFields {
     /// Whether the key had an object before the change.
     pub fn had_object(&self) -> bool {
         self.kind() == VersionKind::Object
@@ -124,9 +124,13 @@ impl Effect {
 }
 
 impl KeyChange {
-    /// Reads the change from the value of a key's snapshot; `None` if the snapshot was purged.
-    pub(crate) fn of_snapshot(key: &str, second: u64, value: &[u8]) -> Result<Option<KeyChange>> {
-        let fields = SnapshotFields::from_row(value)?;
+    /// Reads the change from the value of a key's undo record; `None` if the undo record was purged.
+    pub(crate) fn of_undo_record(
+        key: &str,
+        second: u64,
+        value: &[u8],
+    ) -> Result<Option<KeyChange>> {
+        let fields = UndoRecordFields::from_row(value)?;
         if fields.change.is_none() && !fields.had_object() {
             return Ok(None);
         }

@@ -49,7 +49,7 @@ pub struct ExpireHistory {
     pub rows: Vec<Vec<u8>>,
 }
 
-/// Erases rows of a key's history, whatever their age. Its snapshots must be purged before its blobs.
+/// Erases rows of a key's history, whatever their age. Its undo records must be purged before its blobs.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct PurgeHistory {
     /// The bucket.
@@ -66,7 +66,7 @@ impl PurgeHistory {
     }
 }
 
-/// Gives up the views of a span of time, and deletes those of the given rows that no other view needs. A key's snapshots must
+/// Gives up the views of a span of time, and deletes those of the given rows that no other view needs. A key's undo records must
 /// be given in order, and before its blobs.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DropHistory {

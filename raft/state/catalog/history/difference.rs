@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use super::apply::snapshot_of;
-use super::changes::{Effect, KeyChange, SnapshotFields};
+use super::apply::undo_record_of;
+use super::changes::{Effect, KeyChange, UndoRecordFields};
 use crate::Result;
 use crate::error::corrupt;
-use crate::state::catalog::usage::charge::snapshot_bytes;
+use crate::state::catalog::usage::charge::undo_record_bytes;
 use crate::state::catalog::version::apply::target_of;
 use crate::state::command::Precondition;
 use crate::state::key::{self, Name, RowKey};
@@ -14,7 +14,7 @@ use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{BucketRecord, Bytes16, Record, RewindRecord, VersionRecord};
 
-/// About the size of the change in a snapshot, bytes.
+/// About the size of the change in an undo record, bytes.
 const CHANGE_BYTES: u64 = 32;
 
 /// What has happened to a key since a view.
@@ -41,8 +41,8 @@ pub struct Difference {
     pub present_size: u64,
     /// The number of parts of its present object.
     pub present_parts: u32,
-    /// About what the snapshot of its present state would add to the history, bytes.
-    pub snapshot_bytes: u64,
+    /// About what the undo record of its present state would add to the history, bytes.
+    pub undo_record_bytes: u64,
     /// The [`Precondition::base_version`] of its present state.
     pub base_version: Bytes16,
     /// Whether a client has written an object to the key within the view's second. The view does not have that object yet.
@@ -72,7 +72,7 @@ impl Difference {
         name: Name<'_>,
         rewind: &RewindRecord,
     ) -> Result<Option<Difference>> {
-        let Some((second, value)) = first_snapshot(rows, name, rewind.to_s)? else {
+        let Some((second, value)) = first_undo_record(rows, name, rewind.to_s)? else {
             return Ok(None);
         };
         let mut earlier =
@@ -103,7 +103,7 @@ impl Difference {
         }
 
         // An operator who undoes a rewind does not want to keep that rewind's own writes.
-        let first_change = SnapshotFields::from_row(&value)?;
+        let first_change = UndoRecordFields::from_row(&value)?;
         let is_write = matches!(first_change.effect(), Effect::Created | Effect::Overwritten);
         let is_written = is_write && first_change.is_by_client();
         Ok(Some(Difference {
@@ -112,7 +112,8 @@ impl Difference {
             earlier,
             present_size: present.map_or(0, |present| present.size),
             present_parts: present.map_or(0, |present| present.part_count),
-            snapshot_bytes: snapshot_bytes(&name.snapshot(0), &snapshot_of(present)) + CHANGE_BYTES,
+            undo_record_bytes: undo_record_bytes(&name.undo_record(0), &undo_record_of(present))
+                + CHANGE_BYTES,
             base_version: Precondition::base_version_of(present),
             is_written_in_second: is_written && second == rewind.to_s,
             overtaken_by: since_preview.by_client,
@@ -130,14 +131,14 @@ struct ChangesSince {
 }
 
 impl ChangesSince {
-    /// Reads a key's snapshots up to the first one of a client. Lifecycle rules and rewinds add only a few before that.
+    /// Reads a key's undo records up to the first one of a client. Lifecycle rules and rewinds add only a few before that.
     fn read(rows: &impl Reader, name: Name<'_>, since_s: u64) -> Result<ChangesSince> {
         let mut changes = ChangesSince::default();
         let mut is_first = true;
 
-        let end = key::prefix_end(&name.snapshots());
-        rows.scan(&name.snapshot(since_s), &end, &mut |row, value| {
-            let fields = SnapshotFields::from_row(value)?;
+        let end = key::prefix_end(&name.undo_records());
+        rows.scan(&name.undo_record(since_s), &end, &mut |row, value| {
+            let fields = UndoRecordFields::from_row(value)?;
             if std::mem::take(&mut is_first) {
                 changes.was_unused = !fields.had_object();
             }
@@ -158,26 +159,26 @@ impl ChangesSince {
     }
 }
 
-/// Returns the second and the value of a key's first snapshot from `second` on; `None` if the key has not changed since the
+/// Returns the second and the value of a key's first undo record from `second` on; `None` if the key has not changed since the
 /// start of that second.
-pub(super) fn first_snapshot(
+pub(super) fn first_undo_record(
     rows: &impl Reader,
     name: Name<'_>,
     second: u64,
 ) -> Result<Option<(u64, Vec<u8>)>> {
-    let mut snapshot = None;
-    let end = key::prefix_end(&name.snapshots());
-    rows.scan(&name.snapshot(second), &end, &mut |row, value| {
-        snapshot = Some((second_of(row)?, value.to_vec()));
+    let mut undo_record = None;
+    let end = key::prefix_end(&name.undo_records());
+    rows.scan(&name.undo_record(second), &end, &mut |row, value| {
+        undo_record = Some((second_of(row)?, value.to_vec()));
         Ok(ControlFlow::Break(()))
     })?;
-    Ok(snapshot)
+    Ok(undo_record)
 }
 
 fn second_of(row: &[u8]) -> Result<u64> {
     match key::decode(row)? {
-        RowKey::Snapshot(_, second) => Ok(second),
-        _ => Err(corrupt("row key", "not the key of a snapshot")),
+        RowKey::UndoRecord(_, second) => Ok(second),
+        _ => Err(corrupt("row key", "not the key of an undo record")),
     }
 }
 

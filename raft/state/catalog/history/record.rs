@@ -1,4 +1,4 @@
-//! The records of a bucket's history: its state, the blobs that it retains (`x/` rows), and its latest rewind. A snapshot (`h/`
+//! The records of a bucket's history: its state, the blobs that it retains (`x/` rows), and its latest rewind. An undo record (`h/`
 //! row) is a [`VersionRecord`](crate::state::record::VersionRecord), or a delete marker if the key had no object.
 
 use crate::limits::HISTORY_LEAD_MAX_S;
@@ -23,7 +23,7 @@ pub struct HistoryRecord {
     /// The number of `h/` and `x/` rows.
     #[prost(uint64, tag = "4")]
     pub rows: u64,
-    /// The size of the snapshots and of the retained blobs, bytes.
+    /// The size of the undo records and of the retained blobs, bytes.
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
     /// From this size on, changes that would add to the history are refused; 0 for no limit.
@@ -108,7 +108,7 @@ pub struct RetainedBlob {
     /// The blob.
     #[prost(message, required, tag = "1")]
     pub blob: BlobRecord,
-    /// The second of the version's last snapshot. No later view shows the blob.
+    /// The second of the version's last undo record. No later view shows the blob.
     #[prost(uint64, tag = "2")]
     pub until_s: u64,
 }

@@ -1,16 +1,16 @@
 //! Drops the history of a span of time, such as the junk with which an attacker has filled it.
 //!
 //! The views before and after the span stay exact, and those within it are refused from then on. Two rules keep them exact:
-//! - A key's first snapshot from the start of the span on stays, because the earlier views show it.
-//! - A snapshot stays while an earlier snapshot of the same version exists. A version's retained blobs are released with
-//!   its last snapshot, so that snapshot must not be deleted before the earlier ones.
+//! - A key's first undo record from the start of the span on stays, because the earlier views show it.
+//! - An undo record stays while an earlier undo record of the same version exists. A version's retained blobs are released with
+//!   its last undo record, so that undo record must not be deleted before the earlier ones.
 
 use super::apply::refused;
 use super::command::DropHistory;
-use super::difference::first_snapshot;
+use super::difference::first_undo_record;
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
-use crate::state::catalog::usage::charge::snapshot_bytes;
+use crate::state::catalog::usage::charge::undo_record_bytes;
 use crate::state::command::{HistoryRefusal, Outcome};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
@@ -37,7 +37,7 @@ impl<R: Reader> Transaction<'_, R> {
             return refused(HistoryRefusal::NoView);
         }
 
-        // A running rewind finds the changes of clients in the snapshots, so it needs them all.
+        // A running rewind finds the changes of clients in the undo records, so it needs them all.
         let rewind = self.latest_rewind(&bucket.name)?;
         if rewind.as_ref().is_some_and(|rewind| rewind.is_running()) {
             return refused(HistoryRefusal::RewindRunning);
@@ -61,14 +61,14 @@ impl<R: Reader> Transaction<'_, R> {
 
         for row in &command.rows {
             match key::decode(row) {
-                Ok(RowKey::Snapshot(name, second)) if name.bucket() == bucket.name => {
+                Ok(RowKey::UndoRecord(name, second)) if name.bucket() == bucket.name => {
                     if let Some(value) = self.rows.get(row)?
                         && self.serves_only(span, name, second, &value)?
                     {
                         self.count_history(
                             name,
                             &mut history,
-                            snapshot_bytes(row, &value),
+                            undo_record_bytes(row, &value),
                             u64::wrapping_sub,
                         );
                         self.rows.delete(row.clone());
@@ -90,20 +90,20 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Whether only the views in `span` need a key's snapshot of this second.
+    /// Whether only the views in `span` need a key's undo record of this second.
     fn serves_only(
         &self,
         span: DroppedSpan,
         name: Name<'_>,
         second: u64,
-        snapshot: &[u8],
+        undo_record: &[u8],
     ) -> Result<bool> {
-        let first = first_snapshot(&self.rows, name, span.after_s)?;
+        let first = first_undo_record(&self.rows, name, span.after_s)?;
         if !span.contains(second) || first.is_none_or(|(first_s, _)| first_s == second) {
             return Ok(false);
         }
 
-        let previous_s = VersionRecord::from_row(snapshot)?.snapshot_s;
+        let previous_s = VersionRecord::from_row(undo_record)?.undo_s;
         Ok(previous_s == 0 || self.is_purged(name, previous_s)?)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use super::difference::{Difference, first_snapshot};
+use super::difference::{Difference, first_undo_record};
 use crate::error::corrupt;
 use crate::limits::{JOB_BATCH, STEPS_BEFORE_SEEK};
 use crate::state::key::{self, Name, RowKey};
@@ -42,10 +42,10 @@ pub(crate) struct BucketView<'a, R> {
     second: u64,
 }
 
-/// A key that has rows in the history, and the snapshot that a view shows; `None` if it shows the present state.
+/// A key that has rows in the history, and the undo record that a view shows; `None` if it shows the present state.
 struct KeyHistory {
     key: String,
-    snapshot: Option<Slice>,
+    undo_record: Option<Slice>,
 }
 
 impl<'a, R: Reader> BucketView<'a, R> {
@@ -69,10 +69,10 @@ impl<'a, R: Reader> BucketView<'a, R> {
     /// Returns a key's object, with its blobs.
     pub(crate) fn object(&self, key: &str) -> Result<Option<VersionRecord>> {
         let name = Name::new(self.bucket, key)?;
-        let Some((_, snapshot)) = first_snapshot(self.rows, name, self.second)? else {
+        let Some((_, undo_record)) = first_undo_record(self.rows, name, self.second)? else {
             return read::current(self.rows, name);
         };
-        let mut object = VersionRecord::from_row(&snapshot)?;
+        let mut object = VersionRecord::from_row(&undo_record)?;
         if object.is_delete_marker() {
             return Ok(None);
         }
@@ -89,7 +89,7 @@ impl<'a, R: Reader> BucketView<'a, R> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        object.check().map_err(|why| corrupt("snapshot", why))?;
+        object.check().map_err(|why| corrupt("undo record", why))?;
         Ok(Some(object))
     }
 
@@ -101,8 +101,8 @@ impl<'a, R: Reader> BucketView<'a, R> {
             let mut steps = 0;
             self.rows
                 .scan_with_tombstones(&start, end, &mut |row, value| {
-                    let RowKey::Snapshot(name, second) = key::decode(row)? else {
-                        return Err(corrupt("row key", "not the key of a snapshot"));
+                    let RowKey::UndoRecord(name, second) = key::decode(row)? else {
+                        return Err(corrupt("row key", "not the key of an undo record"));
                     };
                     if keys.last().is_none_or(|last| last.key != name.key()) {
                         if keys.len() == max {
@@ -110,23 +110,23 @@ impl<'a, R: Reader> BucketView<'a, R> {
                         }
                         keys.push(KeyHistory {
                             key: name.key().to_owned(),
-                            snapshot: None,
+                            undo_record: None,
                         });
                         steps = 0;
                     }
                     let last = keys.len() - 1;
-                    let snapshot = &mut keys[last].snapshot;
-                    if snapshot.is_none() && second >= self.second && !value.is_empty() {
-                        *snapshot = Some(value.into());
+                    let undo_record = &mut keys[last].undo_record;
+                    if undo_record.is_none() && second >= self.second && !value.is_empty() {
+                        *undo_record = Some(value.into());
                     }
                     steps += 1;
                     if steps <= STEPS_BEFORE_SEEK {
                         return Ok(ControlFlow::Continue(()));
                     }
                     engine::reach!("view-seeks-in-a-key");
-                    next = Some(match snapshot {
-                        Some(_) => key::prefix_end(&name.snapshots()),
-                        None => name.snapshot(self.second.max(second + 1)),
+                    next = Some(match undo_record {
+                        Some(_) => key::prefix_end(&name.undo_records()),
+                        None => name.undo_record(self.second.max(second + 1)),
                     });
                     Ok(ControlFlow::Break(()))
                 })?;
@@ -140,18 +140,18 @@ impl<'a, R: Reader> BucketView<'a, R> {
         &self,
         rewind: &RewindRecord,
     ) -> Result<(Vec<Difference>, Option<String>)> {
-        let mut start = key::in_bucket(key::TAG_SNAPSHOT, self.bucket);
+        let mut start = key::in_bucket(key::TAG_UNDO_RECORD, self.bucket);
         start.extend_from_slice(rewind.prefix.as_bytes());
         let end = key::prefix_end(&start);
         if let Ok(name) = Name::new(self.bucket, &rewind.after) {
-            start = start.max(key::prefix_end(&name.snapshots()));
+            start = start.max(key::prefix_end(&name.undo_records()));
         }
         let keys = self.key_histories(&start, &end, JOB_BATCH)?;
         let next = keys.get(JOB_BATCH - 1).map(|last| last.key.clone());
 
         let bucket = read::bucket(self.rows, self.bucket)?.ok_or(Error::NoView)?;
         let mut differences = Vec::new();
-        for changed in keys.iter().filter(|history| history.snapshot.is_some()) {
+        for changed in keys.iter().filter(|history| history.undo_record.is_some()) {
             let name = Name::new(self.bucket, &changed.key)?;
             differences.extend(Difference::find(self.rows, &bucket, name, rewind)?);
         }
@@ -169,29 +169,29 @@ impl<R: Reader> Reader for BucketView<'_, R> {
         Err(Error::InvalidName("a view can only be scanned"))
     }
 
-    /// Scans `v/` rows, with each key's snapshot in the place of its newest version.
+    /// Scans `v/` rows, with each key's undo record in the place of its newest version.
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
-        let history_end = with_tag(key::TAG_SNAPSHOT, end);
+        let history_end = with_tag(key::TAG_UNDO_RECORD, end);
         let mut start = start.to_vec();
         let mut max_keys = FIRST_CHUNK_KEYS;
         let mut flow = ControlFlow::Continue(());
         while flow.is_continue() && &start[..] < end {
-            let history_start = with_tag(key::TAG_SNAPSHOT, &start);
+            let history_start = with_tag(key::TAG_UNDO_RECORD, &start);
             let keys = self.key_histories(&history_start, &history_end, max_keys)?;
             let chunk_end = match keys.get(max_keys - 1) {
                 Some(last) => key::prefix_end(&Name::new(self.bucket, &last.key)?.newest()),
                 None => end.to_vec(),
             };
             let mut changes: Vec<(Slice, Option<Slice>)> = Vec::new();
-            for KeyHistory { key, snapshot } in keys {
+            for KeyHistory { key, undo_record } in keys {
                 let mut row = Name::new(self.bucket, &key)?.newest();
-                if snapshot.is_none() {
+                if undo_record.is_none() {
                     // A tombstone where no row can be, so that the key counts against the budget of the scan.
                     row.push(0);
                 }
                 // A scan may continue in the middle of a key.
                 if row >= start {
-                    changes.push((row.into(), snapshot));
+                    changes.push((row.into(), undo_record));
                 }
             }
             let changes = changes.iter().map(|(row, value)| (row, value));

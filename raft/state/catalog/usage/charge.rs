@@ -92,15 +92,15 @@ impl Usage {
             }
             RowKey::Upload(name, _) => Usage::of_upload(name, &UploadRecord::from_row(value)?),
             RowKey::Part(name, ..) => Usage::of_part(name, PartRecord::from_row(value)?.size),
-            RowKey::Snapshot(..) => Usage::of_history(snapshot_bytes(row, value)),
+            RowKey::UndoRecord(..) => Usage::of_history(undo_record_bytes(row, value)),
             RowKey::RetainedBlob(..) => Usage::of_history(RetainedBlob::from_row(value)?.blob.size),
             _ => Usage::default(),
         })
     }
 }
 
-/// Returns what a snapshot counts towards the size of its history.
-pub(crate) fn snapshot_bytes(row: &[u8], value: &[u8]) -> u64 {
+/// Returns what an undo record counts towards the size of its history.
+pub(crate) fn undo_record_bytes(row: &[u8], value: &[u8]) -> u64 {
     (row.len() + value.len()) as u64
 }
 

@@ -61,7 +61,7 @@ impl QuotaPrefix {
         let mut tables: Vec<&[u8]> = vec![
             &[key::TAG_VERSION],
             &[key::TAG_UPLOAD],
-            &[key::TAG_SNAPSHOT],
+            &[key::TAG_UNDO_RECORD],
             &[key::TAG_RETAINED_BLOB],
         ];
         let suffix = match self {

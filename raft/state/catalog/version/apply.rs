@@ -205,7 +205,7 @@ impl<R: Reader> Transaction<'_, R> {
         }
         self.clear_delete_fence(bucket, changes)?;
         version.sequence = 0;
-        version.snapshot_s = 0;
+        version.undo_s = 0;
         version.arrived_ms = None;
         if let Some(replica) = state.replica.take() {
             version.version_id = replica.id;
@@ -223,20 +223,20 @@ impl<R: Reader> Transaction<'_, R> {
         }
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
-        let snapshot_s = self.take_snapshot(name, bucket, state.newest.as_deref(), kind)?;
+        let undo_s = self.record_undo(name, bucket, state.newest.as_deref(), kind)?;
         if let Some(newest) = state.newest.as_deref() {
             if versioning != Versioning::Unversioned {
                 version.version_id = version.version_id.or_after(newest.version_id);
             }
             if newest.null_version && version.null_version {
-                self.release_blobs(name, newest, snapshot_s, changes)?;
+                self.release_blobs(name, newest, undo_s, changes)?;
                 version.older = newest.older;
                 self.link_older(name, newest, version.version_id)?;
             } else {
                 version.older = Some(newest.version_id);
                 let superseded_version = VersionRecord {
                     newer: Some(version.version_id),
-                    snapshot_s,
+                    undo_s,
                     ..newest.clone()
                 };
                 self.rows
@@ -287,7 +287,7 @@ impl<R: Reader> Transaction<'_, R> {
         let newest = newest.filter(|newest| newest.version_id == version.version_id);
         let is_newest = newest.is_some();
         if is_newest && kind.changes_views() {
-            version.snapshot_s = self.take_snapshot(name, bucket, newest.as_ref(), kind)?;
+            version.undo_s = self.record_undo(name, bucket, newest.as_ref(), kind)?;
         }
         let (row, standing) = if is_newest {
             (name.newest(), Standing::Current)
@@ -356,8 +356,8 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.log_event(bucket, name, kind, version, Standing::Current)?;
-        let snapshot_s = self.take_snapshot(name, bucket, Some(version), kind)?;
-        self.release_blobs(name, version, snapshot_s, changes)?;
+        let undo_s = self.record_undo(name, bucket, Some(version), kind)?;
+        self.release_blobs(name, version, undo_s, changes)?;
         self.rows.delete(name.newest());
         announce(name, None, changes);
         Ok(())
@@ -377,8 +377,8 @@ impl<R: Reader> Transaction<'_, R> {
             .as_ref()
             .is_some_and(|newest| newest.version_id == version.version_id)
         {
-            let snapshot_s = self.take_snapshot(name, bucket, Some(version), kind)?;
-            self.release_blobs(name, version, snapshot_s, changes)?;
+            let undo_s = self.record_undo(name, bucket, Some(version), kind)?;
+            self.release_blobs(name, version, undo_s, changes)?;
             newest = self.promote_older(name, version)?;
             let standing = newest
                 .as_ref()
@@ -424,7 +424,7 @@ impl<R: Reader> Transaction<'_, R> {
         version: &VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        self.release_blobs(name, version, version.snapshot_s, changes)?;
+        self.release_blobs(name, version, version.undo_s, changes)?;
         self.rows.delete(name.version(version.version_id));
         if version.null_version {
             self.rows.delete(name.null());
@@ -489,13 +489,13 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Releases a version's alias, and its blobs unless the history needs them for a snapshot of the second `snapshot_s`.
+    /// Releases a version's alias, and its blobs unless the history needs them for an undo record of the second `undo_s`.
     /// `version` must be the record as stored in its row.
     fn release_blobs(
         &mut self,
         name: Name<'_>,
         version: &VersionRecord,
-        snapshot_s: u64,
+        undo_s: u64,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.count_version(name, -Usage::of_version(name, version));
@@ -513,7 +513,7 @@ impl<R: Reader> Transaction<'_, R> {
         } else {
             &version.blobs
         };
-        if snapshot_s != 0 && self.retain_blobs(name, version, snapshot_s, blobs)? {
+        if undo_s != 0 && self.retain_blobs(name, version, undo_s, blobs)? {
             return Ok(());
         }
         for (position, blob) in (0..).zip(blobs) {

@@ -102,9 +102,9 @@ pub struct VersionRecord {
     /// The same for its legal hold.
     #[prost(uint64, tag = "27")]
     pub hold_changed_ms: u64,
-    /// The second of its last snapshot in its bucket's history; 0 if it has had none. Set by apply.
+    /// The second of its last undo record in its bucket's history; 0 if it has had none. Set by apply.
     #[prost(uint64, tag = "28")]
-    pub snapshot_s: u64,
+    pub undo_s: u64,
 }
 
 /// Tells a version from all others that its key has ever had. The id alone does not: a deleted replica can arrive again.

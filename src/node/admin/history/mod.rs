@@ -419,7 +419,7 @@ pub(super) async fn drop_span(admin: &Admin, request: DropRequest) -> RpcResult<
     let bucket = request.bucket;
     buckets::find(admin, &bucket).await?;
 
-    // The span must be sealed, because a later change within it would have no snapshot.
+    // The span must be sealed, because a later change within it would have no undo record.
     let clock_s = admin.metadata.local_history(&bucket).await?.record;
     let clock_s = clock_s.ok_or_else(|| no_window(&bucket))?.clock_s;
     let until_s = match request.until_s {

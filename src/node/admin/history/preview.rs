@@ -175,7 +175,7 @@ impl RewindPreview {
         totals.oldest_written_ms = totals.oldest_written_ms.into_iter().chain(written_ms).min();
 
         // In a versioned bucket, the replaced objects stay as versions.
-        self.history_bytes += difference.snapshot_bytes;
+        self.history_bytes += difference.undo_record_bytes;
         if versioning == Versioning::Unversioned {
             self.history_bytes += difference.present_size;
         }
