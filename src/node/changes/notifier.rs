@@ -318,7 +318,7 @@ impl Notifier {
             } else if entry.is_new {
                 engine::reach!("notification-held");
                 let sequence = entry.record.sequence;
-                self.queues.set_aside(entry.record);
+                self.queues.defer(entry.record);
                 self.queues.finish([sequence]);
             }
         }

@@ -271,7 +271,7 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
     };
     write_metadata(&data, "first");
     replaced::request_resync(dir.path(), IncarnationLogFate::Keep).unwrap();
-    data.set_aside(METADATA_DIR).unwrap();
+    data.move_to_replaced(METADATA_DIR).unwrap();
     assert_eq!(
         data.prepare_start(),
         Ok(Phase::Resyncing),
@@ -291,7 +291,7 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
     write_metadata(&data, "partial");
     data.begin_recovery(Phase::Recovering).unwrap();
     assert_eq!(holds(""), ["first"; 2], "R3: the other members are lost");
-    data.set_aside(LOG_DIR).unwrap();
+    data.move_to_replaced(LOG_DIR).unwrap();
     assert!(
         data.prepare_start()
             .unwrap_err()

@@ -498,7 +498,7 @@ impl<'a> Recovery<'a> {
         } else {
             Phase::Recovering
         })?;
-        data.set_aside_both()?;
+        data.move_both_to_replaced()?;
 
         // Begin a new timeline, on which this node is the only member.
         let timeline = random_u64().max(1);

@@ -64,8 +64,8 @@ impl DataDir {
                 Err(Cure::RepeatRecovery.refusal(&Reason::InterruptedRecovery))
             }
             Phase::ResyncRequested(incarnations) => {
-                self.set_aside(METADATA_DIR)?;
-                self.set_aside(LOG_DIR)?;
+                self.move_to_replaced(METADATA_DIR)?;
+                self.move_to_replaced(LOG_DIR)?;
                 self.create_private_dirs()?;
                 if incarnations == IncarnationLogFate::Keep {
                     self.copy_incarnations_back()?;
@@ -113,7 +113,7 @@ impl DataDir {
 
     /// Moves the log's or the store's directory to `replaced/`. If `replaced/` already has a directory of that name,
     /// the current one was created after the move, and is deleted instead.
-    pub fn set_aside(&self, name: &str) -> Result<()> {
+    pub fn move_to_replaced(&self, name: &str) -> Result<()> {
         let current = self.path().join(name);
         let aside = self.path().join(REPLACED_DIR).join(name);
         if aside.exists() || !current.exists() {
@@ -126,12 +126,12 @@ impl DataDir {
 
     /// Moves the log and the store to `replaced/` for a recovery. If one is missing, an empty placeholder goes there,
     /// so that a repeated recovery does not mistake the new files for the old ones.
-    pub fn set_aside_both(&self) -> Result<()> {
+    pub fn move_both_to_replaced(&self) -> Result<()> {
         let replaced = self.path().join(REPLACED_DIR);
         files::make_private_dir(&replaced)?;
 
         for name in [METADATA_DIR, LOG_DIR] {
-            self.set_aside(name)?;
+            self.move_to_replaced(name)?;
             files::make_private_dir(&replaced.join(name))?;
         }
 
@@ -196,7 +196,7 @@ impl DataDir {
     pub fn end_recovery(&self) -> Result<()> {
         Phase::Normal.write(self.path())?;
 
-        // Remove the empty placeholders that `set_aside_both` has created.
+        // Remove the empty placeholders that `move_both_to_replaced` has created.
         let replaced = self.path().join(REPLACED_DIR);
         for path in [
             replaced.join(METADATA_DIR),

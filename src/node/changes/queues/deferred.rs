@@ -114,7 +114,7 @@ impl Queues {
     }
 
     /// Gives an entry a row in its record's state.
-    pub(in crate::changes) fn set_aside(&self, record: DeferredRecord) {
+    pub(in crate::changes) fn defer(&self, record: DeferredRecord) {
         self.deferred.rows[record.state() as usize].note(record.since_ms);
         self.publish_age();
         self.worker.defer(record);
@@ -147,7 +147,7 @@ impl Queues {
             error,
             "a target has not accepted a change, which will be retried"
         );
-        self.set_aside(DeferredRecord {
+        self.defer(DeferredRecord {
             state: DeferredState::Failed.into(),
             error: error.to_owned(),
             ..record.clone()
@@ -159,7 +159,7 @@ impl Queues {
         match (effect, record.state()) {
             (Effect::Failed(error), DeferredState::Failed) if error == record.error => {}
             (Effect::Failed(error), DeferredState::Failed) => {
-                self.set_aside(DeferredRecord { error, ..record })
+                self.defer(DeferredRecord { error, ..record })
             }
             (Effect::Failed(error), DeferredState::Waiting) => {
                 self.record_failure(&record, &error);

@@ -80,7 +80,7 @@ impl Queues {
             if self.reserved.borrow().contains(&key) {
                 for Entry { record, .. } in queue {
                     deferred.push(record.sequence);
-                    self.set_aside(record);
+                    self.defer(record);
                 }
             } else if !queue.is_empty() {
                 entries.extend(queue);

@@ -79,7 +79,7 @@ impl Courier for Replicator {
         if entries.iter().any(is_large) || !self.unscanned_entries(key).await?.is_empty() {
             engine::reach!("copy-set-aside");
             for entry in entries {
-                self.queues.set_aside(entry.record);
+                self.queues.defer(entry.record);
             }
             return Ok(());
         }

@@ -72,12 +72,12 @@ pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
         scans: scan::State::default(),
         worker,
     });
-    let set_aside = future::or(
+    let deferred = future::or(
         work_off(&replicator, DeferredState::Waiting),
         work_off(&replicator, DeferredState::Failed),
     );
     let scans = future::or(replicator.keep_estimating(), replicator.keep_scanning());
-    let sources = future::or(future::or(follow_log(&replicator), scans), set_aside);
+    let sources = future::or(future::or(follow_log(&replicator), scans), deferred);
     let work = future::or(replicator.keep_probing(), sources);
     replicator.queues.run(work).await
 }
