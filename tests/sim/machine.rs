@@ -221,7 +221,7 @@ impl Machine {
             ..
         } = issuer.identity();
         let timeline = issuer.timeline;
-        let members = NodeRecord::roster(members);
+        let members = NodeRecord::known_members(members);
         let enrolled = ca.expect("a key").enrol(NodeRecord {
             timeline,
             members,

@@ -240,7 +240,7 @@ fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
     record.number = joined.number;
     record.timeline = joined.timeline;
     record.cluster_name = joined.cluster_name;
-    record.members = NodeRecord::roster(&members);
+    record.members = NodeRecord::known_members(&members);
     applicant.finish(
         joined.certificate,
         joined.ca_certificate,

@@ -15,8 +15,8 @@ pub mod discovery;
 pub mod forming;
 pub mod join_client;
 pub mod join_server;
+mod known_members;
 pub mod peer_pool;
-mod roster;
 mod rpc_error;
 pub mod server;
 pub mod tls;
@@ -26,8 +26,8 @@ use std::io;
 use std::sync::Arc;
 
 use engine::transport::wire::{self, Fault};
+pub use known_members::REMOVED;
 use raft::state::record::MemberRecord;
-pub use roster::REMOVED;
 pub use rpc_error::{ErrorCode, RpcError, RpcResult};
 use tls::ClusterKeys;
 

@@ -154,10 +154,10 @@ impl NodeRecord {
     }
 
     /// Returns the value of [`NodeRecord::members`] for these members: only the fields that a connection needs.
-    pub fn roster<'a>(
+    pub fn known_members<'a>(
         members: impl IntoIterator<Item = &'a Member>,
     ) -> BTreeMap<u32, MemberRecord> {
-        let mut roster = BTreeMap::new();
+        let mut known = BTreeMap::new();
         for Member { number, record } in members {
             let entry = MemberRecord {
                 node_id: record.node_id,
@@ -168,9 +168,9 @@ impl NodeRecord {
                 is_detached: record.is_detached,
                 ..MemberRecord::default()
             };
-            roster.insert(u32::from(*number), entry);
+            known.insert(u32::from(*number), entry);
         }
-        roster
+        known
     }
 
     /// Whether another member has a copy of the metadata.

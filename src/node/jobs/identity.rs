@@ -111,7 +111,7 @@ impl Job for IdentityUpdater {
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let metadata = &self.context.metadata;
         let own_number = u32::from(self.context.cluster.number());
-        let members = NodeRecord::roster(metadata.members().iter());
+        let members = NodeRecord::known_members(metadata.members().iter());
         if members != self.keys.identity().record.members {
             self.update(move |old| {
                 let record = NodeRecord {

@@ -478,7 +478,7 @@ impl<'a> Recovery<'a> {
     /// The other members, as the metadata or the identity knows them.
     pub fn others(&self) -> Vec<MemberRecord> {
         let mut others: BTreeMap<u32, MemberRecord> = self.node.members.clone();
-        others.extend(NodeRecord::roster(&self.summary.members));
+        others.extend(NodeRecord::known_members(&self.summary.members));
         others.remove(&self.node.number().into());
         others
             .into_values()

@@ -49,7 +49,7 @@ impl PeerPool {
 
     /// Records the IP address at the other end of a member's new Raft link.
     pub(super) fn record_address(&self, member: u16, stream: &Stream) {
-        if let Some(record) = self.roster.borrow().members().get(&member)
+        if let Some(record) = self.known_members.borrow().members().get(&member)
             && let Ok(address) = stream.peer_addr()
         {
             self.address_book.record(record, address.ip());
@@ -59,7 +59,7 @@ impl PeerPool {
     /// Returns the value of [`MemberList::ip_addresses`].
     pub(super) fn addresses_of_connected_members(&self) -> BTreeMap<u32, String> {
         let mut addresses = BTreeMap::new();
-        for (number, record) in self.roster.borrow().members() {
+        for (number, record) in self.known_members.borrow().members() {
             if self.raft_links.link(*number).is_some()
                 && let Some(address) = self.address_book.last_seen_at(record)
             {
@@ -71,8 +71,8 @@ impl PeerPool {
 
     /// Returns the members that advertise a host name, and to which this node has no Raft link.
     fn missing_named_members(&self) -> Vec<u16> {
-        let roster = self.roster.borrow();
-        let missing = roster.members().iter().filter(|(number, record)| {
+        let known_members = self.known_members.borrow();
+        let missing = known_members.members().iter().filter(|(number, record)| {
             **number != self.number
                 && record.state() != MemberState::Removed
                 && advertises_host_name(record)
@@ -83,8 +83,8 @@ impl PeerPool {
 
     /// Returns one of the members that have a Raft link. Consecutive turns give each of them.
     fn connected_member(&self, turn: usize) -> Option<MemberRecord> {
-        let roster = self.roster.borrow();
-        let connected = roster
+        let known_members = self.known_members.borrow();
+        let connected = known_members
             .members()
             .iter()
             .filter(|(number, _)| self.raft_links.link(**number).is_some());

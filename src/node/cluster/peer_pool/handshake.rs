@@ -21,7 +21,7 @@ use raft::state::record::{MemberState, SettingsRecord};
 use raft::{LastSeen, RpcHandler};
 
 use super::PeerPool;
-use crate::cluster::roster::{PeerId, REMOVED, Verdict};
+use crate::cluster::known_members::{PeerId, REMOVED, Verdict};
 use crate::cluster::server::with_timeout;
 use crate::cluster::{
     ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcError, RpcKind, RpcResult,
@@ -118,7 +118,7 @@ impl PeerPool {
     }
 
     pub(super) fn verdict(&self, peer: &PeerId) -> Verdict {
-        self.roster.borrow().verdict(peer)
+        self.known_members.borrow().verdict(peer)
     }
 
     /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to this node's hello.
@@ -159,7 +159,8 @@ impl PeerPool {
         let verdict = self.verdict(peer);
         let is_guest = verdict != Verdict::Member;
         if is_guest {
-            let is_ca_trusted = verdict == Verdict::Unknown && !self.roster.borrow().has_removed();
+            let is_ca_trusted =
+                verdict == Verdict::Unknown && !self.known_members.borrow().has_removed();
             if is_ca_trusted {
                 // A directory copied before the cluster grew forms a quorum alone, and knows none of the members.
                 raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false)
@@ -200,7 +201,7 @@ impl PeerPool {
 
     /// Whether a connected member lists the peer as a member.
     async fn is_vouched_for(&self, peer: &PeerId) -> bool {
-        let members = self.roster.borrow().members().clone().into_iter();
+        let members = self.known_members.borrow().members().clone().into_iter();
         let connected = members.filter(|(number, record)| {
             *number != peer.number
                 && record.state() != MemberState::Removed
@@ -351,7 +352,7 @@ impl PeerPool {
         last_seen: Option<LastSeen>,
     ) -> io::Result<(Stream, Hello)> {
         let record = self
-            .roster
+            .known_members
             .borrow()
             .members()
             .get(&member)
@@ -401,7 +402,7 @@ impl PeerPool {
     }
 
     fn log_failure(&self, member: u16, address: &str, error: &io::Error) {
-        let record = self.roster.borrow().members().get(&member).cloned();
+        let record = self.known_members.borrow().members().get(&member).cloned();
         let record = record.unwrap_or_default();
         let name = self.name_of(member);
         // A node with --peer has the certificate of discovery until it has joined, and then reopens its port.

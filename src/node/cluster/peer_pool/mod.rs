@@ -26,7 +26,7 @@ use raft::{Peers, RpcHandler};
 
 use super::address_book::AddressBook;
 use super::dialler::Dialler;
-use super::roster::{REMOVED, Roster, Verdict};
+use super::known_members::{KnownMembers, REMOVED, Verdict};
 use super::tls;
 use super::{Hello, LocalNode, MemberList, PURPOSE_DATA, PURPOSE_RAFT};
 use crate::error::Error;
@@ -80,7 +80,7 @@ pub struct PeerPool {
     inboxes: Arc<[Sender<ParkedConnection>]>,
     /// The nonce of this process.
     nonce: u64,
-    roster: RefCell<Roster>,
+    known_members: RefCell<KnownMembers>,
     handshakes: Handshakes,
     raft_links: Links,
     data_links: Links,
@@ -143,7 +143,7 @@ impl PeerPool {
                 core,
                 inboxes,
                 nonce,
-                roster: RefCell::new(initial_roster(local)),
+                known_members: RefCell::new(initial_members(local)),
                 handshakes: Handshakes::default(),
                 raft_links: new_links(this.clone(), PURPOSE_RAFT, serve_raft, health.clone()),
                 cluster: ClusterView::new(shards.clone(), data_links.clone()),
@@ -207,10 +207,10 @@ impl PeerPool {
         }
     }
 
-    /// Applies a new member list to the roster, the links and the placement layout. Exits if this node was removed.
+    /// Applies a new member list to the known members, the links and the placement layout. Exits if this node was removed.
     pub fn update_members(&self, members: &[Member], settings: &SettingsRecord) {
         for member in members {
-            self.roster
+            self.known_members
                 .borrow_mut()
                 .update(member.number, &member.record);
         }
@@ -239,8 +239,8 @@ impl PeerPool {
 
     /// Dials the members, and disconnects those that were removed.
     fn sync_links(&self) {
-        let roster = self.roster.borrow();
-        for (&number, record) in roster.members() {
+        let known_members = self.known_members.borrow();
+        for (&number, record) in known_members.members() {
             if number == self.number {
                 continue;
             }
@@ -253,7 +253,7 @@ impl PeerPool {
 
     /// Returns a member's name for the log, or its number while the name is unknown.
     pub fn name_of(&self, member: u16) -> String {
-        match self.roster.borrow().members().get(&member) {
+        match self.known_members.borrow().members().get(&member) {
             Some(record) if !record.name.is_empty() => record.name.clone(),
             _ => member.to_string(),
         }
@@ -342,20 +342,20 @@ fn sync_link(links: &Links, number: u16, record: &MemberRecord) {
     }
 }
 
-/// Returns the roster that a node uses until it has read its metadata: itself, and the members at the time of its join.
-fn initial_roster(local: &LocalNode) -> Roster {
+/// Returns the known members that a node uses until it has read its metadata: itself, and the members at the time of its join.
+fn initial_members(local: &LocalNode) -> KnownMembers {
     let record = &local.record;
-    let mut roster = Roster::default();
+    let mut known_members = KnownMembers::default();
     for (number, member) in &record.members {
-        roster.update(u16::try_from(*number).unwrap_or_default(), member);
+        known_members.update(u16::try_from(*number).unwrap_or_default(), member);
     }
     let own_member = MemberRecord {
         node_id: record.node_id().0.into(),
         public_key: local.public_key.clone(),
         ..MemberRecord::default()
     };
-    roster.update(record.number(), &own_member);
-    roster
+    known_members.update(record.number(), &own_member);
+    known_members
 }
 
 /// Handles the Raft request on one channel.

@@ -29,15 +29,15 @@ pub enum Verdict {
     OtherKey,
     /// The peer was a member.
     Removed,
-    /// The peer contradicts the roster, for this reason.
+    /// The peer contradicts the known members, for this reason.
     Refused(&'static str),
 }
 
 /// The members by number, including removed ones.
 #[derive(Default)]
-pub struct Roster(BTreeMap<u16, MemberRecord>);
+pub struct KnownMembers(BTreeMap<u16, MemberRecord>);
 
-impl Roster {
+impl KnownMembers {
     /// Updates a member. A removal is final, although a replay of the log shows the member as active again.
     pub fn update(&mut self, number: u16, record: &MemberRecord) {
         if self
@@ -61,7 +61,7 @@ impl Roster {
             .any(|record| record.state() == MemberState::Removed)
     }
 
-    /// Checks a peer's id, key and number against the roster.
+    /// Checks a peer's id, key and number against the known members.
     pub fn verdict(&self, peer: &PeerId) -> Verdict {
         match self
             .0
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_removed_node_or_a_wrong_number_or_key_is_refused() {
-        let mut roster = Roster::default();
+        let mut known_members = KnownMembers::default();
         for (byte, state) in [
             (1, MemberState::Active),
             (2, MemberState::Removed),
@@ -93,7 +93,7 @@ mod tests {
         ] {
             let node_id = [byte; 16].into();
             let public_key = vec![byte];
-            roster.update(
+            known_members.update(
                 byte.into(),
                 &MemberRecord {
                     node_id,
@@ -104,7 +104,7 @@ mod tests {
             );
         }
         let verdict = |(node, key, number)| {
-            roster.verdict(&PeerId {
+            known_members.verdict(&PeerId {
                 node: NodeId([node; 16]),
                 key: vec![key],
                 number,
