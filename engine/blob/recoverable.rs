@@ -25,7 +25,7 @@ pub enum Source {
 /// Whether every stripe of a blob has k intact blocks. `sources` has an entry for each shard. Only the damaged shards are read.
 ///
 /// # Errors
-/// A drive or node does not respond, or no memory is free: the answer is then unknown.
+/// Fails if a drive or node does not respond, or if no memory is available. The answer is then unknown.
 pub async fn is_recoverable(store: &ShardStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
     let layout = blob.layout();
     let mut readers = Vec::new();
@@ -37,11 +37,13 @@ pub async fn is_recoverable(store: &ShardStore, blob: BlobRef, sources: &[Source
             ));
         }
     }
+
     let _held = store
         .budget()
         .background_holder()
         .acquire(Class::Large, REBUILD_BLOCKS * BLOCK_BYTES)
         .await?;
+
     let stripe_count = block_count(layout.shard_payload(0));
     for first in (0..stripe_count).step_by(REBUILD_BLOCKS) {
         let stripes = first..stripe_count.min(first + REBUILD_BLOCKS as u64);
@@ -49,6 +51,7 @@ pub async fn is_recoverable(store: &ShardStore, blob: BlobRef, sources: &[Source
             .clone()
             .map(|stripe| count_known_blocks(&blob, sources, stripe))
             .collect();
+
         for (index, reader) in &readers {
             let read = read_run(store.clone(), reader.clone(), blob, *index, stripes.clone());
             let run = match read.await {
@@ -59,6 +62,7 @@ pub async fn is_recoverable(store: &ShardStore, blob: BlobRef, sources: &[Source
                 *count += usize::from(run.block(stripe).is_some());
             }
         }
+
         if known_blocks
             .iter()
             .any(|count| *count < blob.profile.k.into())
@@ -74,7 +78,7 @@ fn count_known_blocks(blob: &BlobRef, sources: &[Source], stripe: u64) -> usize 
     let mut known_blocks = 0;
     for (index, source) in (0..).zip(sources) {
         let shard = blob.shard_at(index);
-        // A data shard that ends before the stripe is known there, even if it is lost.
+        // If a data shard ends before this stripe, its block is known to be empty, even if the shard is lost.
         let is_empty = blob.layout().payload(Position { shard, stripe }) == 0;
         if is_empty || matches!(source, Source::Trusted) {
             known_blocks += 1;

@@ -36,7 +36,7 @@ impl Run {
         Some(&self.buffers[block.buffer][block.range.clone()])
     }
 
-    /// The size of the intact blocks, bytes.
+    /// The total size of the intact blocks, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.blocks.iter().map(|block| block.range.len()).sum()
     }
@@ -44,7 +44,7 @@ impl Run {
     /// Reads `stripes`, and keeps the intact blocks.
     ///
     /// # Errors
-    /// The errors of the read; [`Error::Corrupt`] if any block is not intact.
+    /// Returns [`Error::Corrupt`] if any block is not intact, or the error of the read.
     async fn read(
         &mut self,
         reader: &ShardReader,
@@ -59,7 +59,7 @@ impl Run {
     /// Keeps the intact blocks of `stripes`, which begin at `start` in `buf`.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if any block is not intact.
+    /// Returns [`Error::Corrupt`] if any block is not intact. The other blocks are still kept.
     pub(super) async fn add(
         &mut self,
         buf: Buf,
@@ -78,6 +78,7 @@ impl Run {
                 shard,
                 block: stripe as u32,
             };
+
             match buf.get(range.clone()).map(|block| verify_block(block, id)) {
                 Some(Ok(content)) if content.payload.len() == payload => {
                     self.blocks.push(IntactBlock {
@@ -90,6 +91,7 @@ impl Run {
             }
             io::yield_if_needed().await;
         }
+
         self.buffers.push(buf);
         result
     }
@@ -114,7 +116,7 @@ pub(super) fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
 /// block is bad.
 ///
 /// # Errors
-/// The errors of the read, if no block is intact.
+/// Returns the error of the read if no block is intact.
 pub(super) async fn read_run(
     store: ShardStore,
     reader: Rc<ShardReader>,
@@ -128,10 +130,13 @@ pub(super) async fn read_run(
     if stripes.is_empty() {
         return Ok(run);
     }
+
     let Err(error) = run.read(&reader, blob, shard, stripes.clone()).await else {
         return Ok(run);
     };
     store.note_failed_read(&reader, &error);
+
+    // If the read failed as a whole, retry block by block, so that one bad sector does not cost the whole run.
     if run.buffers.is_empty() && matches!(error, Error::Io { .. } | Error::Corrupt(_)) {
         for stripe in stripes {
             // A block that fails is left out; the failure was reported above.
@@ -140,6 +145,7 @@ pub(super) async fn read_run(
                 .ok();
         }
     }
+
     if run.blocks.is_empty() {
         Err(error)
     } else {
@@ -156,14 +162,14 @@ pub enum Verdict {
     Damaged(Error),
 }
 
-/// How often a failing run is read before its shard counts as damaged. A read error or a bad
-/// transfer may not recur.
+/// How many times a failing run is read before its shard counts as damaged. A read error or a bad transfer may be
+/// transient.
 const ATTEMPTS: usize = 3;
 
 /// Reads all blocks of the shard with this index, and verifies their checksums. It needs no keys.
 ///
 /// # Errors
-/// The drive is missing or faulty, or the node is busy or stopping: the state of the shard is then unknown.
+/// Fails if the drive is missing or faulty, or if the node is busy or stopping. The state of the shard is then unknown.
 pub async fn verify_shard(
     store: &ShardStore,
     holder: &Holder,
@@ -174,11 +180,13 @@ pub async fn verify_shard(
     let mut bytes_read = 0;
     let mut reader = ShardReader::background(holder, blob, index);
     let memory = store.budget().background_holder();
+
     let step = REBUILD_BLOCKS.max(4);
     for start in (0..blocks).step_by(step) {
         let stripes = start..blocks.min(start + step as u64);
         let len = blob.framed(blob.shard_at(index), &stripes);
         let held = memory.acquire(Class::Large, len + io::ALIGNMENT).await?;
+
         for attempt in 1.. {
             match Run::default()
                 .read(&reader, blob, blob.shard_at(index), stripes.clone())
@@ -199,6 +207,7 @@ pub async fn verify_shard(
                 }
             }
         }
+
         drop(held);
         bytes_read += len as u64;
     }
@@ -225,7 +234,8 @@ fn is_faulty(drive: &Drive) -> bool {
     }
 }
 
-/// Whether an error of a read is the shard's fault, rather than a shortage of this process, such as of file descriptors.
+/// Whether a read error shows that the shard is damaged, rather than that this process is short of a resource such as
+/// file descriptors.
 pub fn is_damage(error: &Error) -> bool {
     match error {
         Error::NotFound | Error::Corrupt(_) => true,

@@ -1,4 +1,4 @@
-//! Serves the pieces of a long read from the node's cache of blocks, and fills that cache when such a read recurs.
+//! Serves the pieces of a long read from the node's block cache, and fills the cache when a long read is repeated.
 
 use std::iter::once;
 use std::time::Duration;
@@ -8,22 +8,24 @@ use super::{BlobReader, Encryption, MemoryClass};
 use crate::io::timeout;
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 
-/// If pinning the shards takes longer, a node is slow. The read then goes to the shards, where it is hedged.
+/// How long a cached read waits to pin the shards. A longer wait means that a node is slow, so the read bypasses the
+/// cache and reads the shards, which allows hedged reads.
 const PIN_WAIT: Duration = Duration::from_millis(100);
 
 /// How a long read uses the cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caching {
-    /// It reads the shards, and leaves the cache alone.
+    /// The reader reads the shards, and does not use the cache.
     Off,
-    /// It has found all its pieces in the cache so far.
+    /// The reader has found all its pieces in the cache so far.
     Reading,
-    /// It reads the shards, and adds their blocks to the cache.
+    /// The reader reads the shards, and adds their blocks to the cache.
     Filling,
 }
 
 impl BlobReader {
-    /// Lets a long read take its plaintext from the cache. Call it last, and only if the caller may see that plaintext.
+    /// Allows a long read to take its plaintext from the cache. Call this after the other builder methods, and only if
+    /// the caller is allowed to see the plaintext.
     pub fn through_cache(mut self) -> BlobReader {
         let is_as_stored = matches!(self.encryption, Encryption::AsStored(_));
         if self.class == MemoryClass::Large && !is_as_stored {
@@ -36,9 +38,11 @@ impl BlobReader {
     pub(super) async fn load_cached(&mut self) -> Option<Piece> {
         self.caching = Caching::Off;
         let blocks = self.next_blocks(self.blocks.start).ok()?;
-        // The cache may evict the blocks while the piece keeps them alive.
+
+        // Charge the piece to the budget, because it keeps its blocks alive even if the cache evicts them.
         let piece_bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
         let held = self.holder.try_acquire(self.class, piece_bytes)?;
+
         let end = self.range.end.min(blocks.end * BLOCK_PAYLOAD_BYTES as u64);
         let data_id = self.blob.data_id;
         let Some(cached) = self.store.cached(once((data_id, self.range.start..end))) else {
@@ -51,10 +55,13 @@ impl BlobReader {
             }
             return None;
         };
-        // A later piece may be evicted, and the blob deleted, before the client gets that far.
+
+        // Pin the shards if more pieces follow. Before the client reaches a later piece, the cache may evict that piece
+        // and the blob may be deleted.
         if blocks.end < self.blocks.end && timeout(PIN_WAIT, self.source.pin()).await != Ok(true) {
             return None;
         }
+
         self.caching = Caching::Reading;
         Some(Piece::from_cache(blocks, cached, held))
     }

@@ -1,5 +1,5 @@
-//! Reads a small blob from one of its copies. If that read is slow, another copy is read too (a
-//! hedged read).
+//! Reads a small blob from one of its copies, which are shards that each hold the whole blob. If the read is slow,
+//! another copy is read concurrently (a hedged read).
 
 use std::ops::Range;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use crate::shard::{BlobRef, Hold, Holder, ShardReader};
 pub(super) struct Copies {
     /// The copies to try, last first, each with its index in the blob's drive list.
     pub(super) untried: SmallVec<(u8, Holder), 2>,
-    /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
+    /// The copies whose reads were slower than a hedged read. They are retried if all other copies fail.
     pub(super) overtaken: Vec<ShardReader>,
     /// The last error other than "not found", which is returned if no copy can be read.
     pub(super) last_error: Option<Error>,
@@ -42,20 +42,22 @@ impl Copies {
             if let Ok(result) = timeout(first.hedge_delay(), &mut read).await {
                 return result;
             }
+
             let hedged = Box::pin(async {
                 let (shard, run) = self.hedge(blob, blocks).await;
                 (Some(shard), Ok((run.buf, run.start)))
             });
             or(async { (None, read.await) }, hedged).await
         };
+
         if let Some(winner) = winner {
             self.overtaken.push(std::mem::replace(first, winner));
         }
         read
     }
 
-    /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If
-    /// all fail, this function never returns, so the original read determines the result.
+    /// Starts reading another copy whenever a read is slow or fails, and returns the result of the first read that
+    /// succeeds. If all of them fail, this function never returns, so the original read determines the result.
     async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
         let mut reads = Reads::default();
         let mut untried = (0..self.untried.len()).rev();
@@ -64,6 +66,7 @@ impl Copies {
                 let reader = open_copy(blob, &self.untried[position]);
                 reads.start(position as u8, Rc::new(reader), blocks.clone());
             }
+
             match reads.next().await {
                 Some((position, Event::Done(Ok(run)))) => {
                     return (open_copy(blob, &self.untried.remove(position.into())), run);

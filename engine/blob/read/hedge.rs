@@ -35,7 +35,7 @@ pub(super) struct Run {
 
 /// An event of one read.
 pub(super) enum Event {
-    /// The read takes longer than usual.
+    /// The read is taking longer than usual.
     Late,
     /// The read has ended.
     Done(Result<Run>),
@@ -55,11 +55,12 @@ impl Reads {
         });
     }
 
-    /// The next event and its shard index; `None` if no read is in flight.
+    /// Waits for the next event, and returns it with its shard index. Returns `None` if no read is in flight.
     pub(super) async fn next(&mut self) -> Option<(u8, Event)> {
         if self.0.is_empty() {
             return None;
         }
+
         let deadlines = self
             .0
             .iter()
@@ -68,6 +69,7 @@ impl Reads {
         let Some((late_at, position)) = deadlines.min() else {
             return Some(self.next_done().await);
         };
+
         if let Ok(done) = timeout(late_at - now(), self.next_done()).await {
             return Some(done);
         }

@@ -1,12 +1,15 @@
 //! The read path: streams a blob (the bytes of one PUT or one part), or a range of it, from its shards.
 //!
-//! Only the blocks that the range covers are read, in pieces of up to 1 MiB per shard. The reader
-//! fetches one piece ahead, or several pieces if the network's latency is high. Each block is
+//! Only the blocks that the range covers are read. They are read in *pieces*: runs of consecutive blocks, of up to 1
+//! MiB per shard. The reader fetches one piece ahead, or several pieces if the network's latency is high. Each block is
 //! verified before any of its bytes are returned.
 //!
-//! Guarantees: a reader returns the bytes that were written, or an error; extents are pinned while they are read;
-//! memory per request is bounded, and none is held after [`BlobReader::release`]. Not handled here: choosing the object
-//! version, and repair.
+//! Guarantees:
+//! - A reader returns the bytes that were written, or an error.
+//! - Extents are pinned while they are read, so a concurrent delete cannot free them.
+//! - Memory per request is bounded, and none is held after [`BlobReader::release`].
+//!
+//! Choosing the object version and repairing damaged shards are done elsewhere.
 
 mod cached;
 mod copies;
@@ -57,15 +60,17 @@ pub struct BlobReader {
     /// The blocks still to be returned.
     blocks: Range<u64>,
     piece: Option<Piece>,
-    /// The next bytes of the range, which are verified: for each block, a buffer of the piece and a range in it.
+    /// The next bytes of the range, already verified. Each entry is one block: the index of a buffer of the piece, and
+    /// a range in that buffer.
     verified: SmallVec<(usize, Range<usize>), 1>,
-    /// Maximum number of blocks in the next piece: few at first and after a release, more while the bytes are consumed.
+    /// The maximum number of blocks in the next piece. It is small at first and after a release, and grows as the bytes
+    /// are consumed.
     window: usize,
-    /// The pieces that follow, each with its blocks.
+    /// The read-ahead tasks for the following pieces, each with the blocks that it reads.
     ahead: VecDeque<(Range<u64>, JoinHandle<Result<Piece>>)>,
     encryption: Encryption,
     caching: Caching,
-    /// The tag of the last block, if it is returned encrypted.
+    /// The tag of the most recently verified block, if that block is returned encrypted.
     tag: Option<Tag>,
 }
 
@@ -121,7 +126,8 @@ enum Source {
 }
 
 impl Source {
-    /// Pins enough shards to read the blob later, even if it is deleted meanwhile. Returns whether that has succeeded.
+    /// Pins enough shards to read the blob later, even if it is deleted meanwhile. Returns whether the pinning
+    /// succeeded.
     async fn pin(&self) -> bool {
         match self {
             Source::Whole(shard) => shard.hold().await.is_ok(),
@@ -132,7 +138,8 @@ impl Source {
 
 impl BlobReader {
     /// Creates a reader for the payload bytes `range`, clipped to the blob's size. Its buffers are charged to `holder`.
-    /// `shards` are its shards, in order. `located` is the location of the only shard on this node, if the caller knows it.
+    /// `shards` are the blob's shards, in order. If this node has exactly one of the shards, the caller may pass its
+    /// location as `located`.
     pub fn new(
         store: &ShardStore,
         shards: &[Holder],
@@ -143,6 +150,7 @@ impl BlobReader {
     ) -> BlobReader {
         let range = range.start.min(blob.size)..range.end.min(blob.size);
         let length = range.end.saturating_sub(range.start);
+
         let mut copies = Copies::default();
         let source = match shards {
             [only] => Source::Whole(ShardReader::new(only, blob, 0, Hold::Extents, located)),
@@ -152,6 +160,7 @@ impl BlobReader {
                     .untried
                     .sort_by_key(|(_, copy)| Reverse(copy.read_rank()));
                 let (index, first) = copies.untried.remove(shards.len() - 1);
+
                 // The location is ambiguous if this node has several copies.
                 let is_only_local_copy = first.drive.is_local()
                     && !copies.untried.iter().any(|(_, copy)| copy.drive.is_local());
@@ -161,6 +170,7 @@ impl BlobReader {
             }
             _ => Source::Sharded(Rc::new(ShardedReader::new(shards, blob))),
         };
+
         BlobReader {
             store: store.clone(),
             holder: holder.clone(),
@@ -201,9 +211,9 @@ impl BlobReader {
     /// of the range. The same bytes are returned until they are [consumed](BlobReader::consume).
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for corrupt blocks, [`Error::NotFound`] if the blob is not stored (before the first byte it
-    /// may have been deleted since it was resolved), [`Error::Busy`] if no memory is available, [`Error::Io`]. The same
-    /// call may be retried.
+    /// Returns [`Error::Corrupt`] for corrupt blocks, [`Error::Busy`] if no memory is available, and [`Error::Io`] if a
+    /// disk fails. Returns [`Error::NotFound`] if the blob is not stored. Before the first byte is read, this can mean
+    /// that the blob was deleted after it was resolved. The call may be retried after any error.
     pub async fn fill(&mut self) -> Result<&[u8]> {
         if self.verified.is_empty() && !self.blocks.is_empty() {
             self.load_verified().await?;
@@ -242,6 +252,7 @@ impl BlobReader {
             bytes.start < bytes.end
         });
         debug_assert_eq!(bytes_left, 0, "more than was returned");
+
         self.range.start += count as u64;
         self.blocks.start = if self.range.is_empty() {
             self.blocks.end
@@ -251,13 +262,14 @@ impl BlobReader {
         };
     }
 
-    /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. A blob of one
-    /// piece that is already deleted stays in memory, because it could not be read again.
+    /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. If a
+    /// blob of one piece has already been deleted, the piece stays in memory, because it could not be read again.
     pub async fn release(&mut self) {
         if !self.source.pin().await {
             crate::reach!("read-buffer-kept");
             return;
         }
+
         crate::reach!("read-buffer-released", !self.verified.is_empty());
         self.piece = None;
         self.ahead = VecDeque::new();
@@ -271,9 +283,6 @@ impl BlobReader {
     }
 
     /// Like [`BlobReader::fill`], but consumes what it returns; `None` at the end.
-    ///
-    /// # Errors
-    /// As [`BlobReader::fill`].
     pub async fn next(&mut self) -> Result<Option<&[u8]>> {
         self.fill().await?;
         let Some((buf, bytes)) = self.verified.first().cloned() else {
@@ -283,10 +292,7 @@ impl BlobReader {
         Ok(self.piece.as_ref().map(|piece| &piece.bytes(buf)[bytes]))
     }
 
-    /// Like [`BlobReader::next`], with the tag of an encrypted block.
-    ///
-    /// # Errors
-    /// As [`BlobReader::fill`].
+    /// Like [`BlobReader::next`], but also returns the tag of an encrypted block.
     pub async fn next_as_stored(&mut self) -> Result<Option<(Option<Tag>, &[u8])>> {
         self.fill().await?;
         let tag = self.tag;
@@ -299,6 +305,7 @@ impl BlobReader {
             let Err(error) = self.try_load_verified().await else {
                 return Ok(());
             };
+
             if let Source::Whole(shard) = &self.source {
                 if shard.should_retry(&error) {
                     self.piece = None;
@@ -306,12 +313,13 @@ impl BlobReader {
                 }
                 self.store.note_failed_read(shard, &error);
             }
+
             self.piece = None;
             self.fail_over(error)?;
         }
     }
 
-    /// Switches to another drive's copy of a small blob, if there is one.
+    /// Switches to another drive's copy of a small blob. Fails if no copy is left.
     fn fail_over(&mut self, error: Error) -> Result<()> {
         let Copies {
             untried,
@@ -322,11 +330,13 @@ impl BlobReader {
             Some(copy) => Some(open_copy(self.blob, &copy)),
             None => overtaken.pop(),
         };
+
         match error {
             Error::NotFound | Error::Corrupt(_) if next.is_some() => {}
             Error::NotFound => {}
             error => *last_error = Some(error),
         }
+
         let Some(next) = next else {
             return Err(last_error.take().unwrap_or(Error::NotFound));
         };
@@ -344,9 +354,12 @@ impl BlobReader {
             self.piece = None;
             self.piece = Some(self.load().await?);
         }
+
         if self.class == MemoryClass::Large {
             io::bulk_turn().await;
         }
+
+        // If the block is invalid, reconstruct it from the other shards of its stripe.
         let mut verified = self.verify(block);
         if verified.is_err()
             && let Source::Sharded(sharded) = &self.source
@@ -360,6 +373,7 @@ impl BlobReader {
             verified = self.verify(block);
         }
         verified?;
+
         // Each block that stays encrypted is returned with its own tag.
         let max_blocks = if matches!(self.encryption, Encryption::AsStored(_)) {
             1
@@ -383,11 +397,14 @@ impl BlobReader {
             .piece
             .as_mut()
             .unwrap_or_else(|| unreachable!("the block is loaded"));
+
+        // The cache holds only verified plaintext.
         let index = (block - piece.blocks.start) as usize;
         if let Some(cached) = piece.cached.get(index) {
             self.verified.push((index, 0..cached.len()));
             return Ok(());
         }
+
         let Slot { buf, start } = piece.slot(block);
         let expected_len = payload_of_block(self.blob.size, block);
         let framed = piece
@@ -400,6 +417,7 @@ impl BlobReader {
             return Err(Corrupt::Block(block as u32).into());
         }
         self.tag = tag;
+
         if tag.is_none() {
             let cache = self.store.cache();
             if self.class == MemoryClass::Small {
@@ -408,6 +426,7 @@ impl BlobReader {
                 cache.insert(self.blob.data_id, block, &framed[..len]);
             }
         }
+
         let block_offset = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(block_offset) as usize;
         let to = (self.range.end - block_offset).min(len as u64) as usize;
@@ -424,6 +443,7 @@ impl BlobReader {
             self.widen_window();
             return Ok(piece);
         }
+
         let is_first = self.ahead.is_empty();
         let piece = match self.ahead.pop_front() {
             Some((blocks, read)) if blocks.start == self.blocks.start => {
@@ -435,7 +455,9 @@ impl BlobReader {
             }
         };
         self.widen_window();
-        // The read-ahead grows as the client consumes it, so that a client that stalls early holds little.
+
+        // The read-ahead grows only as the client consumes pieces, so that a client that stalls early holds little
+        // memory.
         let new_reads = if is_first { 1 } else { 3 };
         for _ in 0..new_reads {
             let from = self
@@ -447,6 +469,7 @@ impl BlobReader {
             };
             self.ahead.push_back(read);
         }
+
         Ok(piece)
     }
 
@@ -472,6 +495,7 @@ impl BlobReader {
             Source::Whole(shard) => {
                 check_single_shard(&self.blob)?;
                 shard.locate().await?;
+
                 let held = self
                     .holder
                     .acquire(self.class, buffer_bytes(&self.blob, &blocks))
@@ -482,8 +506,8 @@ impl BlobReader {
         }
     }
 
-    /// Starts reading the piece at `from`, unless the blocks from `first` up to it already cover
-    /// the network's delay.
+    /// Starts reading the piece that begins at block `from`. Returns `None` if the read-ahead so far, the blocks
+    /// `first..from`, already covers the network's bandwidth-delay product.
     ///
     /// Half of the budget must stay free: a slow client must not hold several pieces while others
     /// wait, and a copy must leave memory for its writer.
@@ -491,6 +515,7 @@ impl BlobReader {
         if from >= self.blocks.end || self.window < PIECE_BLOCKS {
             return None;
         }
+
         let delay_bytes = match &self.source {
             Source::Whole(shard) => shard.bandwidth_delay(),
             Source::Sharded(sharded) => sharded.bandwidth_delay(),
@@ -532,12 +557,13 @@ impl BlobReader {
         self.holder.try_acquire(self.class, bytes)
     }
 
-    /// Returns the blocks of the piece that starts at `from`: within the range, and within one extent of each shard.
+    /// Returns the blocks of the piece that starts at `from`. They lie within the range, and within one extent of each
+    /// shard.
     fn next_blocks(&self, from: u64) -> Result<Range<u64>> {
         let window = piece_blocks(self.store.budget()).min(self.window);
         match &self.source {
             Source::Sharded(sharded) => {
-                // Each shard's part of a piece is one disk read and one message.
+                // Prefer a wide piece, because each shard's part of a piece costs one disk read and one message.
                 let widest = if window == PIECE_BLOCKS {
                     usize::from(self.blob.profile.k).min(PIECE_SHARDS_MAX)
                 } else {
@@ -573,7 +599,7 @@ fn buffer_bytes(blob: &BlobRef, blocks: &Range<u64>) -> usize {
     blob.framed(0, blocks).next_multiple_of(ALIGNMENT) + alignment_slack
 }
 
-/// The first block after `from` at which an extent may begin. Reads that end there are aligned, too.
+/// Returns the first block after `from` at which an extent may begin. Ending a read there also keeps reads aligned.
 fn end_of_piece(from: u64) -> u64 {
     (from / PIECE_BLOCKS as u64 + 1) * PIECE_BLOCKS as u64
 }
@@ -592,7 +618,7 @@ fn check_single_shard(blob: &BlobRef) -> Result<()> {
 /// Locates a blob that has a single shard. The parts selected by `hold` stay pinned until the result is dropped.
 ///
 /// # Errors
-/// [`Error::NotFound`] if the blob is not stored; [`Error::Unsupported`] for a profile with more than one shard.
+/// Returns [`Error::NotFound`] if the blob is not stored, and [`Error::Invalid`] if the blob is erasure-coded.
 pub async fn locate(
     drive: &LocalDrive,
     blob: &BlobRef,
@@ -603,10 +629,11 @@ pub async fn locate(
     drive.locate(blob.partition, stored_as, 0, hold).await
 }
 
-/// Reads a whole range into memory: for small documents and tests.
+/// Reads a whole range into memory. This is meant for small documents and tests.
 ///
 /// # Errors
-/// As [`BlobReader::next`]; [`Error::Invalid`] if the range is longer than `limit` bytes.
+/// Returns [`Error::Invalid`] if the range is longer than `limit` bytes, and otherwise the errors of
+/// [`BlobReader::fill`].
 pub async fn read_to_vec(
     store: &ShardStore,
     shards: &[Holder],
@@ -623,10 +650,12 @@ pub async fn read_to_vec(
         located,
         range,
     );
+
     let len = reader.range.end.saturating_sub(reader.range.start);
     if len > limit as u64 {
         return Err(Error::Invalid("the range is too long to read into memory"));
     }
+
     let mut out = Vec::with_capacity(len as usize);
     while let Some(piece) = reader.next().await? {
         out.extend_from_slice(piece);

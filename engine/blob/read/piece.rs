@@ -14,7 +14,7 @@ use crate::limits::BLOCK_BYTES;
 pub(super) struct ShardSet(u64);
 
 impl ShardSet {
-    /// Indexes are below this.
+    /// All shard indexes are less than this number.
     pub(super) const CAPACITY: u8 = 64;
 
     pub(super) fn insert(&mut self, shard: u8) {
@@ -63,13 +63,13 @@ pub(super) struct Slot {
 pub(super) struct Piece {
     pub(super) blocks: Range<u64>,
     pub(super) bufs: SmallVec<Buf, 1>,
-    /// For a piece from the cache: the requested bytes of each block. It then has no buffers and no slots.
+    /// The requested bytes of each block, if the piece comes from the cache. Such a piece has no buffers and no slots.
     pub(super) cached: SmallVec<CachedBytes, 1>,
     /// The position of each block.
     pub(super) slots: SmallVec<Slot, 1>,
     pub(super) held: BudgetPermit,
-    /// The shards that delivered blocks, and the shards that were reported missing or corrupt. Both
-    /// are empty for a single shard.
+    /// The shards that delivered blocks (`delivered`), and the shards that were reported missing or corrupt
+    /// (`missing`). Both sets are empty if the piece was read from a single shard.
     pub(super) delivered: ShardSet,
     pub(super) missing: ShardSet,
 }

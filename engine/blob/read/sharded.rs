@@ -1,6 +1,11 @@
-//! Reads a blob that is stored as several shards. It reads the data shards, and reconstructs blocks from any k shards
-//! if a data shard is missing, corrupt, slow, or on a faulty disk. A parity shard on this node replaces a data shard on another,
-//! because reconstructing a block costs less than sending it through TLS.
+//! Reads a blob that is stored as several shards.
+//!
+//! The reader normally reads the data shards. It reconstructs blocks from any k shards if a data shard is missing,
+//! corrupt, slow, or on a faulty disk. A shard that is known to be damaged, or whose drive is down, faulty or slow, is
+//! *avoided*: it is read only as a last resort.
+//!
+//! A data shard on another node is *bypassed* if this node has a parity shard to use instead, because reconstructing a
+//! block costs less than sending it through TLS.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -24,10 +29,10 @@ use crate::shard::{BlobRef, Hold, Holder, ShardReader, ShardStore};
 /// How long a release waits for the pin of one shard before it tries another shard.
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Blocks that were read, each run with its shard index.
+/// The runs of blocks that were read, each with its shard index.
 type Runs = SmallVec<(u8, Run), 4>;
 
-/// Whether a read must pin the shards, so that they outlast a delete of the blob.
+/// Whether a read must pin the shards, so that they stay readable if the blob is deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pinning {
     Needed,
@@ -54,15 +59,15 @@ struct Progress {
 }
 
 impl Progress {
-    /// Whether blocks may have to be reconstructed, and fewer than `k` shards are expected for
-    /// that.
+    /// Whether another shard must be read: an awaited data shard is slow or has failed, and fewer than `k` shards are
+    /// expected to deliver the blocks for its reconstruction.
     fn needs_hedge(&self, k: u32) -> bool {
         let slow_or_failed = self.slow.union(self.failed);
         let expected = self.complete.union(self.requested.without(slow_or_failed));
         self.awaited.overlaps(slow_or_failed) && expected.len() < k
     }
 
-    /// Chooses one of `shards` for a hedged read, and prefers one that is not slow, and then one that is `local`.
+    /// Chooses one of `shards` for a hedged read. It prefers shards that are not slow, and among those, `local` shards.
     fn next_hedge(&self, shards: Range<u8>, local: ShardSet) -> Option<u8> {
         let used = self.requested.union(self.complete).union(self.failed);
         shards
@@ -77,7 +82,7 @@ pub(super) struct ShardedReader {
     shards: Box<[Rc<ShardReader>]>,
     /// The shards on this node.
     local: ShardSet,
-    /// Whether k shards are pinned, which lasts until this is dropped.
+    /// Whether k shards are pinned. They stay pinned until this reader is dropped.
     is_pinned: Cell<bool>,
 }
 
@@ -87,12 +92,14 @@ impl ShardedReader {
             .zip(holders)
             .map(|(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None)))
             .collect();
+
         let mut local = ShardSet::default();
         for (index, holder) in (0..ShardSet::CAPACITY).zip(holders) {
             if holder.drive.is_local() {
                 local.insert(index);
             }
         }
+
         ShardedReader {
             blob,
             shards,
@@ -101,7 +108,7 @@ impl ShardedReader {
         }
     }
 
-    /// Returns the largest bandwidth-delay product among the data shards' links, bytes.
+    /// Returns the largest bandwidth-delay product among the data shards' links, in bytes.
     pub(super) fn bandwidth_delay(&self) -> usize {
         self.data_shards()
             .map(|shard| shard.bandwidth_delay())
@@ -109,7 +116,8 @@ impl ShardedReader {
             .unwrap_or(0)
     }
 
-    /// Returns the memory needed to read `blocks`. Reconstruction needs the other shards' blocks besides its result.
+    /// Returns the memory needed to read `blocks`. Reconstruction doubles it, because it needs both the other shards'
+    /// blocks and room for its result.
     pub(super) fn buffer_bytes(&self, blocks: &Range<u64>) -> usize {
         let is_degraded = self.data_shards().any(|shard| shard.is_avoided());
         let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
@@ -120,21 +128,26 @@ impl ShardedReader {
         }
     }
 
-    /// Returns the data shards on other nodes whose part of `blocks` is reconstructed from a parity shard on this node. That needs
-    /// whole stripes, so it would only add reads to a piece that has parts of them.
+    /// Returns the data shards on other nodes whose part of `blocks` is reconstructed from a parity shard on this node.
+    /// Reconstruction needs whole stripes, so no shard is bypassed if `blocks` includes a partial stripe: that would
+    /// only add reads.
     fn bypassed(&self, blocks: &Range<u64>) -> ShardSet {
         let k = self.blob.profile.k;
         let mut bypassed = ShardSet::default();
-        // The parity is needed for a shard that is down or faulty.
+
+        // Keep the parity shards for reconstructing an avoided data shard.
         if self.data_shards().any(|shard| shard.is_avoided()) {
             return bypassed;
         }
+
         let is_at_end = blocks.end == block_count(self.blob.size);
         let has_whole_stripes = blocks.start.is_multiple_of(k.into())
             && (is_at_end || blocks.end.is_multiple_of(k.into()));
         if !has_whole_stripes {
             return bypassed;
         }
+
+        // Each usable local parity shard replaces one remote data shard.
         let local_parity = self
             .indexes()
             .skip(k.into())
@@ -149,11 +162,12 @@ impl ShardedReader {
         bypassed
     }
 
-    /// Pins the shards that can be reached, unless k are pinned already. Returns whether k are pinned now.
+    /// Tries to pin k shards, unless they are pinned already. Returns whether k shards are pinned now.
     pub(super) async fn hold(&self) -> bool {
         if self.is_pinned.get() {
             return true;
         }
+
         let mut pinned_shards = 0;
         let mut order: SmallVec<u8, 8> = self.indexes().collect();
         order.sort_by_key(|index| {
@@ -188,17 +202,18 @@ impl ShardedReader {
         &self.shards[usize::from(index)]
     }
 
-    /// Returns the prefix of `blocks` to read as one piece: about `window` blocks, from one extent of each shard, and
-    /// whole stripes where possible.
+    /// Returns the prefix of `blocks` to read as one piece. It has about `window` blocks, lies within one extent of
+    /// each shard, and consists of whole stripes where possible.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the blob's record contradicts itself.
+    /// Returns [`Error::Invalid`] if the blob's profile is invalid or does not match its number of shards.
     pub(super) fn piece(&self, blocks: Range<u64>, window: usize) -> Result<Range<u64>> {
         if !self.blob.profile.is_valid() || self.blob.profile.shards() != self.shards.len() {
             return Err(Error::Invalid(
                 "the blob's profile does not match its list of drives",
             ));
         }
+
         let k = u64::from(self.blob.profile.k);
         // The first piece spans a whole stripe, so that reading it pins k shards.
         let min_blocks = if self.is_pinned.get() { 1 } else { k };
@@ -216,7 +231,7 @@ impl ShardedReader {
     /// for [`ShardedReader::restore`].
     ///
     /// # Errors
-    /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
+    /// Returns [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
     pub(super) async fn read(
         &self,
         store: &ShardStore,
@@ -232,6 +247,8 @@ impl ShardedReader {
         if needs_pins && blocks.end - blocks.start >= self.blob.profile.k.into() {
             self.is_pinned.set(true);
         }
+
+        // Blocks that no data shard delivered are reconstructed into one additional buffer.
         let positions = blocks
             .clone()
             .map(|block| Position::of_block(self.blob.profile, block));
@@ -244,6 +261,7 @@ impl ShardedReader {
         } else {
             Buf::with_capacity(absent_blocks * BLOCK_BYTES)
         };
+
         let mut slots: SmallVec<Slot, 1> =
             SmallVec::with_capacity((blocks.end - blocks.start) as usize);
         for position in positions {
@@ -251,6 +269,7 @@ impl ShardedReader {
                 slots.push(slot);
                 continue;
             }
+
             let start = restored.len();
             restored.set_len(start + BLOCK_BYTES);
             slots.push(Slot {
@@ -263,11 +282,12 @@ impl ShardedReader {
             {
                 crate::reach!("row-restored");
             } else {
-                // A recycled buffer may still hold a valid copy of this block.
+                // Zero the area, because a recycled buffer may still hold a valid copy of this block.
                 restored[start..].fill(0);
             }
             io::yield_if_needed().await;
         }
+
         let mut delivered = ShardSet::default();
         let mut bufs = SmallVec::with_capacity(runs.len() + 1);
         for (buf_index, (index, run)) in runs.into_iter().enumerate() {
@@ -278,6 +298,7 @@ impl ShardedReader {
         }
         bufs.push(restored);
         held.shrink(held.bytes().min(bufs.iter().map(Buf::capacity).sum()));
+
         Ok(Piece {
             blocks,
             bufs,
@@ -289,13 +310,14 @@ impl ShardedReader {
         })
     }
 
-    /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch. Also
-    /// returns the shards that are missing or corrupt.
+    /// Reads until either the data shards have delivered `blocks`, or any k shards have delivered all the stripes that
+    /// `blocks` touch. Returns the runs that were read, and the shards that are missing or corrupt.
     async fn fetch(&self, store: &ShardStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
         let k = u32::from(self.blob.profile.k);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
         let mut progress = self.start_reads(blocks, &mut reads);
+
         while !progress.awaited.is_empty() && progress.complete.len() < k {
             while progress.needs_hedge(k)
                 && let Some(index) = progress.next_hedge(self.indexes(), self.local)
@@ -307,6 +329,7 @@ impl ShardedReader {
                     self.stripes(index, blocks),
                 );
             }
+
             let Some((index, event)) = reads.next().await else {
                 break;
             };
@@ -325,6 +348,8 @@ impl ShardedReader {
                         progress.missing.insert(index);
                     }
                     store.note_failed_read(self.shard(index), &error);
+
+                    // Fail early if reconstruction is needed but more than m shards are unavailable.
                     if matches!(
                         error,
                         Error::Unreachable | Error::Busy(_) | Error::DiskStalled
@@ -338,6 +363,7 @@ impl ShardedReader {
                 }
             }
         }
+
         Ok((runs, progress.missing))
     }
 
@@ -346,6 +372,7 @@ impl ShardedReader {
         let k = u64::from(self.blob.profile.k);
         let mut progress = Progress::default();
         let bypassed = self.bypassed(blocks);
+
         for index in self.indexes() {
             // The stripes in which this shard has one of `blocks`.
             let first = blocks.start.saturating_sub(index.into()).div_ceil(k);
@@ -354,6 +381,7 @@ impl ShardedReader {
             if holds_blocks {
                 progress.awaited.insert(index);
             }
+
             let stripes = self.stripes(index, blocks);
             if stripes.is_empty() {
                 progress.complete.insert(index);
@@ -366,6 +394,7 @@ impl ShardedReader {
                 reads.start(index, self.shard(index).clone(), first..end);
             }
         }
+
         progress
     }
 
@@ -376,7 +405,8 @@ impl ShardedReader {
         blocks.start / k..blocks.end.div_ceil(k).min(shard_end)
     }
 
-    /// The run that holds the whole block at a position, and the block's offset in it.
+    /// Returns the position of a block in `runs`: the index of the run that holds the whole block, and the block's
+    /// offset in that run.
     fn slot(&self, runs: &Runs, position: Position) -> Option<Slot> {
         let buf = runs.iter().position(|(index, run)| {
             *index == position.shard && run.stripes.contains(&position.stripe)
@@ -403,6 +433,7 @@ impl ShardedReader {
                 tag: None,
             });
         }
+
         let block_id = BlockId {
             data_id: self.blob.data_id,
             shard: position.shard,
@@ -419,6 +450,7 @@ impl ShardedReader {
         let intact = other_shards
             .filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
         let source_blocks: SmallVec<_, 4> = intact.take(self.blob.profile.k.into()).collect();
+
         let len = restore_block(
             self.blob.layout(),
             self.blob.data_id,
@@ -443,11 +475,13 @@ impl ShardedReader {
         if piece.delivered.contains(lost.shard) {
             store.note_failed_read(self.shard(lost.shard), &corrupt);
         }
+
         let has_responded = piece.delivered.union(piece.missing).contains(lost.shard);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
         let mut last_error = Error::NotFound;
-        // The block's own shard may only have been late.
+        // Read the stripe from all other shards. Also read the block's own shard if it has not responded, because it
+        // may only have been late.
         for shard in self
             .indexes()
             .filter(|shard| *shard != lost.shard || !has_responded)
@@ -460,6 +494,7 @@ impl ShardedReader {
                 );
             }
         }
+
         let mut restored = vec![0; BLOCK_BYTES];
         while let Some((index, event)) = reads.next().await {
             match event {
@@ -479,6 +514,7 @@ impl ShardedReader {
                     if self.verified(&runs, position).is_none() {
                         store.note_failed_read(self.shard(index), &corrupt);
                     }
+
                     if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
                         return Ok(framed.to_vec());
                     }
@@ -492,6 +528,7 @@ impl ShardedReader {
                 }
             }
         }
+
         Err(last_error)
     }
 }

@@ -1,11 +1,15 @@
 //! Writes a new instance of one shard to a drive, for repair, drain and rebalancing.
 //!
-//! Blocks are copied from the old shard where it has them intact. Any other block is rebuilt from any k intact blocks of its
-//! stripe, so shards with bad blocks in different stripes still serve as sources.
+//! Blocks that are intact in the old shard are copied. Every other block is rebuilt from any k intact blocks of its
+//! stripe, so shards whose bad blocks are in different stripes can still serve as sources.
 //!
-//! Guarantees: only verified blocks are used; the shard is durable on return; memory is bounded at any blob size. The new
-//! shard is stored under a new id, so no late delete of an earlier instance can hit it. The caller updates the blob's
-//! record.
+//! Guarantees:
+//! - Only verified blocks are used.
+//! - The new shard is durable when the call returns.
+//! - Memory is bounded at any blob size.
+//! - The new shard is stored under a new id, so a late delete of an earlier instance cannot remove it.
+//!
+//! The caller updates the blob's record.
 
 mod prefetch;
 
@@ -35,7 +39,7 @@ use crate::shard::{
     SmallShard,
 };
 
-/// The shard to write, and where.
+/// The shard to write, and its destination.
 #[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Target {
     /// The shard's index in the blob.
@@ -47,16 +51,16 @@ pub struct Target {
 
 /// How the sources of a shard are read.
 pub struct Reads {
-    /// Gets the number of bytes of each read.
+    /// Called with the number of bytes of each read.
     pub on_read: Rc<dyn Fn(usize)>,
     /// The blocks that were read in advance.
     pub prefetched: Prefetched,
-    /// Released after the last read, so that the next shard can be read while this one is synced.
+    /// A permit that is released after the last read, so that the next shard can be read while this shard is synced.
     pub turn: Option<Permit>,
 }
 
 impl Reads {
-    /// Reads everything when it is needed.
+    /// Creates the settings for a rebuild without prefetched blocks and without a permit.
     pub fn new(on_read: Rc<dyn Fn(usize)>) -> Reads {
         Reads {
             on_read,
@@ -70,8 +74,8 @@ impl Reads {
 /// `limiter` paces a large blob; the caller paces small blobs. Dropping the result deletes the new shard.
 ///
 /// # Errors
-/// [`Error::Corrupt`] or [`Error::NotFound`] if a stripe has too few intact blocks, [`Error::Unreachable`] if too few can be
-/// reached, [`Error::Busy`], [`Error::Full`], [`Error::Io`].
+/// Returns [`Error::Corrupt`] or [`Error::NotFound`] if a stripe has too few intact blocks, and [`Error::Unreachable`]
+/// if too few shards can be reached. It can also fail with [`Error::Busy`], [`Error::Full`] or [`Error::Io`].
 pub async fn rebuild_shard(
     store: &ShardStore,
     holders: &[Holder],
@@ -96,7 +100,10 @@ pub async fn rebuild_shard(
     if blob.size == 0 {
         return Err(Error::Invalid("an empty blob has no shards"));
     }
+
     let sources = Rc::new(Sources::new(store, holders, blob, index, reads));
+
+    // Create `durable` before writing, so that dropping it after a failure deletes the new shard.
     let single_shard = Profile { k: 1, m: 0 };
     let placement = Placement::over(store, single_shard, [drive.clone()])?;
     let in_flight = placement.track_in_flight(stored_as);
@@ -109,6 +116,7 @@ pub async fn rebuild_shard(
         },
         in_flight,
     );
+
     let header = BlobHeader {
         data_id: stored_as,
         k: blob.profile.k,
@@ -121,6 +129,8 @@ pub async fn rebuild_shard(
         created_ms: io::unix_ms(),
         ..BlobHeader::default()
     };
+
+    // A small shard is built in one piece, and stored as one record of the drive's log.
     let shard = blob.shard_at(index);
     let payload = blob.layout().shard_payload(shard);
     let is_small_blob = blob.size <= SMALL_BLOB_BYTES as u64;
@@ -129,6 +139,7 @@ pub async fn rebuild_shard(
         if !is_small_blob {
             limiter.acquire(len).await;
         }
+
         let memory = store.budget().background_holder();
         let _held = if sources.prefetched.has_memory() {
             None
@@ -139,6 +150,7 @@ pub async fn rebuild_shard(
                     .await?,
             )
         };
+
         let framed = sources.build_blocks(0..block_count(payload)).await?;
         match drive.store(SmallShard::of(header, shard, framed)).await {
             // The drive may still have room in its extents.
@@ -146,12 +158,13 @@ pub async fn rebuild_shard(
             stored => return stored.map(|()| durable),
         }
     }
+
     let writer = write_extents(&sources, &drive, limiter).await?;
     writer.finish(header).await?;
     Ok(durable)
 }
 
-/// The memory that it takes to build a shard of `shard_bytes` in one piece, bytes.
+/// Returns the bytes of memory needed to build a shard of `shard_bytes` in one piece.
 fn working_bytes(blob: &BlobRef, shard_bytes: usize) -> usize {
     framed_len(blob.size) as usize + 2 * shard_bytes
 }
@@ -162,8 +175,8 @@ fn stripes_per_step(profile: Profile) -> usize {
     (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1)
 }
 
-/// Returns the indices of a blob's shards in the order in which they are tried as sources for shard `index`: the old shard first if
-/// it works, and faulty or damaged shards last.
+/// Returns the indices of a blob's shards, in the order in which they are tried as sources for shard `index`. The old
+/// shard comes first if it works, and faulty or damaged shards come last.
 fn source_order(holders: &[Holder], index: u8) -> Vec<u8> {
     let mut order: Vec<u8> = (0..holders.len() as u8).collect();
     order.sort_by_cached_key(|source_index| {
@@ -189,6 +202,7 @@ async fn write_extents(
     let stripes = block_count(payload);
     let k = usize::from(blob.profile.k);
     let stripes_per_step = stripes_per_step(blob.profile) as u64;
+
     let mut next_stripe = 0;
     let mut written_stripes = 0;
     let mut reads = VecDeque::new();
@@ -196,7 +210,9 @@ async fn write_extents(
         while next_stripe < stripes && reads.len() < REBUILD_STEPS_IN_FLIGHT {
             let range = next_stripe..stripes.min(next_stripe + stripes_per_step);
             let len = (range.end - range.start) as usize * BLOCK_BYTES;
-            // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
+
+            // Wait for memory only if no read is in flight, because waiting while holding memory could deadlock. Read
+            // ahead only while memory is plentiful, because clients have priority.
             let mut held = if sources.prefetched.has_memory() {
                 None
             } else if reads.is_empty() {
@@ -208,6 +224,7 @@ async fn write_extents(
             } else {
                 break;
             };
+
             limiter.acquire(len).await;
             next_stripe = range.end;
             let sources = sources.clone();
@@ -223,6 +240,7 @@ async fn write_extents(
                 })
             }));
         }
+
         let Some(read) = reads.pop_front() else {
             break;
         };
@@ -230,11 +248,13 @@ async fn write_extents(
         if next_stripe == stripes && reads.is_empty() {
             sources.turn.take();
         }
+
         let len = blocks.buf.len();
         let extent_bytes = holder.extent_bytes(written_stripes * BLOCK_BYTES as u64);
         writer.append(&holder, extent_bytes, blocks, len).await?;
         written_stripes += stripes_per_step;
     }
+
     writer.flush().await?;
     Ok(writer)
 }
@@ -245,7 +265,7 @@ struct Sources {
     blob: BlobRef,
     /// The shard to write.
     index: u8,
-    /// In the order of [`source_order`].
+    /// The shards that were not prefetched, in the order of [`source_order`].
     shards: Vec<(u8, Rc<ShardReader>)>,
     on_read: Rc<dyn Fn(usize)>,
     prefetched: Prefetched,
@@ -263,6 +283,7 @@ impl Sources {
         for (_, run) in &reads.prefetched.runs {
             (reads.on_read)(run.bytes());
         }
+
         let shards = source_order(holders, index)
             .into_iter()
             .filter(|source_index| !reads.prefetched.has_shard(*source_index))
@@ -272,6 +293,7 @@ impl Sources {
                 (source_index, Rc::new(reader))
             })
             .collect();
+
         Sources {
             store: store.clone(),
             blob,
@@ -290,12 +312,14 @@ impl Sources {
         let mut last_error = Error::from(Corrupt::Block(stripes.start as u32));
         let mut out = Buf::with_capacity((stripes.end - stripes.start) as usize * BLOCK_BYTES);
         out.set_len((stripes.end - stripes.start) as usize * BLOCK_BYTES);
+
         for (stripe, area) in stripes.clone().zip(out.chunks_mut(BLOCK_BYTES)) {
             while let Some(missing_blocks) = self.restore(&runs, stripe, area)? {
                 let Some((next_index, _)) = untried.first() else {
                     return Err(last_error);
                 };
-                // The old shard is read alone, because it may make all others unnecessary.
+
+                // Read the old shard by itself, because no other shard is needed if its blocks are intact.
                 let count = if *next_index == self.index {
                     1
                 } else {
@@ -303,6 +327,7 @@ impl Sources {
                 };
                 let (to_read, remaining) = untried.split_at(count);
                 untried = remaining;
+
                 let mut reads = SmallVec::<_, 4>::new();
                 for (source_index, shard) in to_read {
                     let rest = stripe..stripes.end;
@@ -315,6 +340,7 @@ impl Sources {
                     );
                     reads.push((*source_index, io::spawn(read)));
                 }
+
                 for (source_index, read) in reads {
                     match read.await.unwrap_or(Err(Error::Closed)) {
                         Ok(run) => {
@@ -329,14 +355,18 @@ impl Sources {
             }
             io::yield_if_needed().await;
         }
+
         out.set_len(self.blob.framed(self.blob.shard_at(self.index), &stripes));
         Ok(out)
     }
 
-    /// Writes the new shard's block of a stripe to `area`. If `runs` do not suffice, returns how many blocks they lack.
+    /// Writes the new shard's block of a stripe to `area`, and returns `None`. If `runs` and the prefetched runs do not
+    /// suffice, returns how many more blocks are needed.
     fn restore(&self, runs: &[(u8, Run)], stripe: u64, area: &mut [u8]) -> Result<Option<usize>> {
         let shard = self.blob.shard_at(self.index);
         let runs = runs.iter().chain(&self.prefetched.runs);
+
+        // Copy the block if a shard with the same content has it intact.
         let mut copies = runs
             .clone()
             .filter(|(source_index, _)| self.blob.shard_at(*source_index) == shard);
@@ -344,8 +374,11 @@ impl Sources {
             area[..block.len()].copy_from_slice(block);
             return Ok(None);
         }
+
+        // Otherwise, reconstruct the block from k other blocks of its stripe.
         let layout = self.blob.layout();
         let k = usize::from(self.blob.profile.k);
+
         // A data shard that ends before this stripe counts as known, even if it is lost.
         let other_shards = (0..self.blob.profile.shards() as u8)
             .filter(|source_index| self.blob.shard_at(*source_index) != shard);
@@ -362,6 +395,7 @@ impl Sources {
             if let Some(content) = verified(block, payload, stripe) {
                 source_blocks.push((source_index, content));
             }
+
             if source_blocks.len() == k {
                 let lost = Position { shard, stripe };
                 restore_block(layout, self.blob.data_id, lost, &source_blocks, area)?;

@@ -1,6 +1,8 @@
-//! Reads the sources of several moves together, so that a hard drive seeks once for neighbouring shards.
+//! Reads the sources of several moves together, so that a hard drive seeks once for neighbouring shards. A *move* is
+//! the copying or rebuilding of one shard.
 //!
-//! It only saves reads: [`super::rebuild_shard`] reads whatever is missing or corrupt again, and reports it.
+//! Prefetching is only an optimisation: [`super::rebuild_shard`] reads missing or corrupt shards again, and reports
+//! them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,25 +18,25 @@ use crate::limits::BLOCK_BYTES;
 use crate::placement::{DriveId, Profile};
 use crate::shard::{BlobRef, Drive, ExpectedShard, Holder, ShardStore};
 
-/// The moves do not wait longer for a drive, because other shards may serve them as well.
+/// How long the moves wait for one drive. The wait is limited because other shards may be able to serve as sources.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shard that will be copied or rebuilt.
 pub struct Move {
-    /// Its blob.
+    /// The blob that the shard belongs to.
     pub blob: BlobRef,
     /// All shards of the blob.
     pub holders: Vec<Holder>,
-    /// Its index among them.
+    /// The index of the shard in `holders`.
     pub index: u8,
 }
 
 /// The verified sources of one move.
 #[derive(Default)]
 pub struct Prefetched {
-    /// Each with the index of its shard.
+    /// The runs that were read, each with the index of its shard.
     pub(super) runs: Vec<(u8, Run)>,
-    /// Covers all that the moves of a batch need, so that none waits for memory while it holds some.
+    /// All the memory that the moves of the batch need, so that no move waits for memory while it holds some.
     memory: Option<Rc<BudgetPermit>>,
 }
 
@@ -48,20 +50,21 @@ impl Prefetched {
     }
 }
 
-/// The most that one call of [`prefetch`] may read from a drive, if it includes a blob of this profile, bytes.
+/// Returns the most bytes that one call of [`prefetch`] may read from a drive, if the call includes a blob of this
+/// profile.
 pub fn batch_bytes(profile: Profile) -> u64 {
     (stripes_per_step(profile) * BLOCK_BYTES) as u64
 }
 
-/// Returns one of the drives that seek among those that a move of the shard with this index reads. Moves that read the same drives
-/// get the same one.
+/// Returns the hard drive with the lowest id among the drives that a move of shard `index` reads, if there is one.
+/// Moves that read the same drives therefore get the same result.
 pub fn hard_drive_source(holders: &[Holder], profile: Profile, index: u8) -> Option<DriveId> {
     let drives =
         needed_sources(holders, profile, index).map(|source| &holders[usize::from(source)].drive);
     drives.filter(|drive| drive.seeks()).map(Drive::id).min()
 }
 
-/// The indices of the shards that a move reads if all goes well.
+/// Returns the indices of the shards that a move reads if no read fails.
 fn needed_sources(holders: &[Holder], profile: Profile, index: u8) -> impl Iterator<Item = u8> {
     let order = source_order(holders, index);
     let is_copy = order.first() == Some(&index);
@@ -70,7 +73,7 @@ fn needed_sources(holders: &[Holder], profile: Profile, index: u8) -> impl Itera
 }
 
 impl Move {
-    /// See [`needed_sources`]. Each comes with its drive.
+    /// Returns the shards that [`needed_sources`] selects, each with its drive.
     fn sources(&self) -> impl Iterator<Item = (&Drive, ExpectedShard)> {
         needed_sources(&self.holders, self.blob.profile, self.index).map(|index| {
             let holder = &self.holders[usize::from(index)];
@@ -83,7 +86,7 @@ impl Move {
         })
     }
 
-    /// The framed length of the blob's longest shard, bytes.
+    /// Returns the framed length of the blob's longest shard, in bytes.
     pub fn shard_bytes(blob: BlobRef) -> u64 {
         let bytes = |index| {
             let stored_as = blob.data_id;
@@ -94,16 +97,16 @@ impl Move {
             }
             .bytes()
         };
-        // Parity is padded.
+        // A parity shard is padded, so it can be longer than the first data shard.
         bytes(0).max(bytes(blob.profile.shards() as u8 - 1))
     }
 }
 
-/// Reads the sources that the moves have on drives that seek, all drives at the same time. Returns the blocks for each move, in
-/// order. The sum of [`Move::shard_bytes`] must not exceed [`batch_bytes`].
+/// Reads the source shards that `moves` have on hard drives, from all drives concurrently. Returns the blocks for each
+/// move, in order. The sum of [`Move::shard_bytes`] must not exceed [`batch_bytes`].
 ///
 /// # Errors
-/// [`Error::Busy`] if there is no memory.
+/// Returns [`Error::Busy`] if no memory is available.
 pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetched>> {
     let need = |one: &Move| working_bytes(&one.blob, Move::shard_bytes(one.blob) as usize);
     let holder = store.budget().background_holder();
@@ -112,7 +115,8 @@ pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetch
             .acquire(Class::Large, moves.iter().map(need).sum())
             .await?,
     );
-    // For each drive: its shards, and the position of each one's move.
+
+    // Group the source shards by drive, and remember each shard's move by its position in `moves`.
     let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ExpectedShard>, Vec<usize>)> = BTreeMap::new();
     for (position, one) in moves.iter().enumerate() {
         for (drive, shard) in one
@@ -126,10 +130,12 @@ pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetch
             positions.push(position);
         }
     }
+
     let tasks: Vec<_> = by_drive
         .into_iter()
         .map(|(id, (drive, shards, positions))| (id, positions, spawn(read_runs(drive, shards))))
         .collect();
+
     let with_memory = |_| Prefetched {
         runs: Vec::new(),
         memory: Some(memory.clone()),
@@ -150,10 +156,12 @@ pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetch
     Ok(prefetched)
 }
 
-/// Returns the index and the blocks of each shard; `None` for one that is not intact.
+/// Reads `shards` from one drive. Returns the index and the blocks of each shard, or `None` for a shard that is not
+/// intact.
 async fn read_runs(drive: Drive, shards: Vec<ExpectedShard>) -> Result<Vec<Option<(u8, Run)>>> {
     let all = timeout(PREFETCH_TIMEOUT, drive.read_all(&shards)).await;
     let all = all.unwrap_or(Err(Error::Busy("the drive is too slow")))?;
+
     let mut rest = &all[..];
     let mut runs = Vec::new();
     for shard in shards {
@@ -163,6 +171,7 @@ async fn read_runs(drive: Drive, shards: Vec<ExpectedShard>) -> Result<Vec<Optio
         let mut buf = Buf::with_capacity(framed.len());
         buf.set_len(framed.len());
         buf.copy_from_slice(framed);
+
         let mut run = Run::default();
         let stripes = 0..blocks_of_shard(&blob, index);
         let verified = run.add(buf, 0, blob, blob.shard_at(index), stripes).await;

@@ -16,9 +16,6 @@ impl BlobWriter {
     }
 
     /// Writes the next block, with its tag if it is encrypted already.
-    ///
-    /// # Errors
-    /// As for [`BlobWriter::space`] and [`BlobWriter::advance`].
     pub async fn write_as_stored(&mut self, tag: Option<Tag>, mut block: &[u8]) -> Result<()> {
         self.tag = tag;
         while !block.is_empty() {
@@ -31,8 +28,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Writes the trailers of the last blocks, the first `len` bytes of `buf`, for the shards of `profile`. Encrypts them first if
-    /// enabled.
+    /// Writes the trailers of the most recently closed blocks, which are the first `len` bytes of `buf`. The trailers
+    /// identify the shards of `profile`. If encryption is enabled, each block is encrypted first.
     pub(super) async fn finalise_blocks(
         &mut self,
         buf: &mut StripedBuf,

@@ -1,17 +1,22 @@
 //! The write path: turns a blob (the body of a PUT or of one part) into blocks, digests and shards.
 //!
-//! Bytes are received directly into a block ([`BlobWriter::space`]), which gets its trailer when full. Blocks are
-//! hashed in batches, the last ones while the disk syncs. A full buffer goes to the shard writers, which keep several
-//! writes in flight. A small blob is instead returned framed, to be stored together with the command that commits it,
-//! and small shards go to their logs in one message each.
-//! Digests cover the plaintext, so blocks are encrypted, and then get their trailers, just before they leave the
-//! buffer.
+//! Bytes are received directly into a block ([`BlobWriter::space`]), which gets its trailer when it is full. Blocks are
+//! hashed in batches, and the last batch is hashed while the disk syncs. Digests cover the plaintext, so the blocks of
+//! an encrypted blob are encrypted, and get their trailers, only just before they leave the buffer.
 //!
-//! Guarantees: memory per request is bounded at any size ([`crate::limits`]), and a stalled body can be reduced to a
-//! page, or to the bytes received if it is small ([`BlobWriter::park`]). A stored blob is durable and published when
-//! [`BlobWriter::finish`] returns, and is deleted again unless it is kept. A dropped writer leaves nothing behind, and
-//! its space is released only after its writes in flight have completed. The caller commits the blob, and compares the
-//! digests with those that the client declared.
+//! A full buffer goes to the shard writers, which keep several writes in flight. There are two exceptions. A small blob
+//! is returned framed, to be stored together with the command that commits it. Small shards are sent to their drives'
+//! logs, in one message each.
+//!
+//! Guarantees:
+//! - Memory per request is bounded at any blob size ([`crate::limits`]).
+//! - The memory of a stalled body can be reduced to a page, or to the bytes received if the body is small
+//!   ([`BlobWriter::park`]).
+//! - A stored blob is durable and published when [`BlobWriter::finish`] returns. It is deleted again unless the caller
+//!   keeps it.
+//! - A dropped writer leaves nothing behind. Its disk space is released only after its writes in flight have completed.
+//!
+//! The caller commits the blob, and compares the digests with those that the client declared.
 
 mod encrypt;
 #[cfg(test)]
@@ -64,7 +69,8 @@ pub struct BlobWriter {
     received: u64,
     closed_blocks: u64,
     filling: Option<Filling>,
-    /// Maximum number of blocks in the next buffer: few after the body stalled, until it arrives steadily again.
+    /// The maximum number of blocks in the next buffer. It is small after the body has stalled, and grows while the
+    /// body arrives steadily.
     window: usize,
     placement: Placement,
     shards: SmallVec<ShardWriter, 1>,
@@ -85,26 +91,27 @@ pub struct BlobWriter {
 
 /// The buffer being filled.
 struct Filling {
-    /// Has a part for each data shard, unless it is parked or the blob is known to be small.
+    /// The buffer. It has a part for each data shard, unless it is parked or the blob is known to be small.
     buf: StripedBuf,
     held: BudgetPermit,
     /// Whether the buffer was shrunk to the bytes received, and has no room for more.
     parked: bool,
-    /// The start of the current block.
+    /// The offset of the current block in the buffer.
     start: usize,
     /// Payload bytes in the current block.
     fill: usize,
-    /// The start of the current block, if it was spilled to disk. That part of the buffer is then not valid.
+    /// The first part of the current block, if it was spilled to disk. That part of the buffer is then not valid.
     spilled: Option<Spilled>,
     /// The payload ranges that are not yet hashed.
     unhashed: Ranges,
-    /// Framed bytes after which the buffer goes to the shards: whole blocks. A small blob never reaches it.
+    /// The buffer is flushed to the shards when it holds this many framed bytes, a whole number of blocks. A small blob
+    /// never reaches the limit.
     limit: usize,
 }
 
 /// A blob whose bytes have all arrived.
 pub enum Finished {
-    /// Framed but not yet stored: it travels with the command that commits it.
+    /// A small blob, framed but not yet stored. It is sent together with the command that commits it.
     Small {
         /// The blob's header and blocks.
         blob: SmallBlob,
@@ -145,10 +152,7 @@ impl Finished {
         }
     }
 
-    /// Stores the blob unless it is stored already.
-    ///
-    /// # Errors
-    /// The errors of [`Placement::store`].
+    /// Stores the blob with [`Placement::store`], unless it is stored already.
     pub async fn store(self) -> Result<Durable> {
         match self {
             Finished::Small {
@@ -183,8 +187,8 @@ pub(crate) fn piece_blocks(budget: &Budget) -> usize {
     }
 }
 
-/// Returns the size of the first buffer in blocks: a few for a long blob, whose client may be slow, and only one if
-/// memory use suggests many such clients.
+/// Returns the size of the first buffer, in blocks. A long blob starts with a few blocks, because its client may be
+/// slow. It starts with only one if memory use suggests that there are many slow clients.
 pub(crate) fn first_window(size: u64, budget: &Budget) -> usize {
     if size <= (PIECE_BLOCKS * BLOCK_PAYLOAD_BYTES) as u64 {
         PIECE_BLOCKS
@@ -200,7 +204,8 @@ impl BlobWriter {
     /// size, if known in advance; `plan` lists the digests to compute.
     ///
     /// # Errors
-    /// [`Error::Busy`] if no disk space is left to reserve; this is checked before any bytes are received and hashed.
+    /// Returns [`Error::TooLarge`] if `size` exceeds what a node can store, and [`Error::Busy`] if no disk space is
+    /// left to reserve. Both are checked here, before any bytes are received and hashed.
     pub fn new(
         store: &ShardStore,
         placement: Placement,
@@ -217,6 +222,7 @@ impl BlobWriter {
         if let Some(size) = size.filter(|size| *size > SMALL_BLOB_BYTES as u64) {
             holder.check_space(framed_len(size).min(holder.extent_bytes(0)) as usize)?;
         }
+
         let profile = placement.profile();
         let blob = BlobHeader {
             data_id,
@@ -232,6 +238,7 @@ impl BlobWriter {
             ShardWriter::new(drive, partition, shard, payload.map(framed_len))
         });
         let hash = (plan != Plan::default()).then(|| store.hashes().open(plan));
+
         Ok(Box::new(BlobWriter {
             store: store.clone(),
             holder: holder.clone(),
@@ -263,13 +270,14 @@ impl BlobWriter {
     /// buffer if one is needed. The initial contents of the area are arbitrary.
     ///
     /// # Errors
-    /// Errors of earlier writes; [`Error::Busy`] if no memory is available.
+    /// Returns the error of an earlier write that failed, or [`Error::Busy`] if no memory is available.
     pub async fn space(&mut self) -> Result<&mut [u8]> {
         self.check_intact()?;
         let bytes_left = self.size.map_or(u64::MAX, |size| size - self.received);
         if bytes_left == 0 {
             return Ok(&mut []);
         }
+
         if !self.has_buffer() {
             self.open_buffer(bytes_left).await?;
         }
@@ -303,7 +311,7 @@ impl BlobWriter {
         self.size.unwrap_or(self.received) <= SMALL_BLOB_BYTES as u64
     }
 
-    /// Waits until each shard can take another write.
+    /// Waits until each shard writer can accept another write.
     async fn make_room(&mut self) -> Result<()> {
         for index in 0..self.shards.len() {
             if self.has_failed(index) {
@@ -333,15 +341,17 @@ impl BlobWriter {
         if self.closed_blocks > 0 {
             Box::pin(self.make_room()).await?;
         }
+
         let (start, fill) = self
             .filling
             .as_ref()
             .map_or((0, 0), |parked| (parked.start, parked.fill));
         let blocks = match self.size {
-            // The blob may turn out small: then it must fit the first buffer.
+            // A blob of unknown size may turn out to be small, and a small blob must fit into the first buffer.
             None if self.closed_blocks as usize * BLOCK_BYTES == start => SLICE_BLOCKS,
             _ => self.next_blocks(),
         };
+
         // Buffers hold whole stripes.
         let k = usize::from(self.blob.k);
         let parked_blocks = start / BLOCK_BYTES;
@@ -353,6 +363,7 @@ impl BlobWriter {
             Some(_) => start + framed_len(fill as u64 + bytes_left) as usize,
             None => limit,
         };
+
         let is_small = self.size.is_some() && self.may_be_small();
         let (class, limit, width) = if is_small {
             // A small blob stays in one buffer.
@@ -360,15 +371,19 @@ impl BlobWriter {
         } else {
             (MemoryClass::Large, limit, k)
         };
-        // Few different sizes keep the pool of buffers effective.
+
+        // Round the size, because the buffer pool is effective only with few different sizes.
         let capacity = limit.min(framed_left);
         let shard_bytes = match width {
             1 => capacity.max(ALIGNMENT).next_power_of_two(),
             _ => capacity.div_ceil(width * BLOCK_BYTES) * BLOCK_BYTES,
         };
+
         // Also reserve memory for the parity blocks.
         let held_bytes = width * shard_bytes * self.shards.len() / k;
         let held = self.holder.acquire(class, held_bytes).await?;
+
+        // Move the parked bytes into the new buffer. Spilled bytes are read back when their block is closed.
         let mut buf = StripedBuf::new(width, shard_bytes);
         let mut spilled = None;
         if let Some(parked) = self.filling.take() {
@@ -376,6 +391,7 @@ impl BlobWriter {
             buf.copy_from(spilled_bytes, &parked.buf, 0..start + fill - spilled_bytes);
             spilled = parked.spilled;
         }
+
         self.filling = Some(Filling {
             buf,
             held,
@@ -389,8 +405,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Returns the length for a new extent. All shards use the same, so that the blocks of a stripe lie in extents with
-    /// the same index.
+    /// Returns the length for a new extent. All shards use the same length, so that the blocks of a stripe lie in
+    /// extents with the same index.
     fn extent_bytes(&self) -> u64 {
         self.holder
             .extent_bytes(self.received / u64::from(self.blob.k))
@@ -399,13 +415,14 @@ impl BlobWriter {
     /// Reports that the first `count` bytes of [`BlobWriter::space`] now hold payload.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for more bytes than there was space for; errors of earlier writes, including [`Error::Full`].
-    /// The writer is unusable after an error.
+    /// Returns [`Error::Invalid`] if `count` exceeds the space, or the error of an earlier write that failed, such as
+    /// [`Error::Full`]. The writer is unusable after an error.
     pub async fn advance(&mut self, count: usize) -> Result<()> {
         self.check_intact()?;
         if count == 0 {
             return Ok(());
         }
+
         let bytes_left = self.size.map_or(u64::MAX, |size| size - self.received);
         let Some(filling) = &mut self.filling else {
             return Err(Error::Invalid(
@@ -415,6 +432,7 @@ impl BlobWriter {
         if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > bytes_left {
             return Err(Error::Invalid("the blob exceeds its declared size"));
         }
+
         let offset = filling.start + filling.fill;
         match filling.unhashed.last_mut() {
             Some(range) if range.end == offset => range.end += count,
@@ -422,19 +440,21 @@ impl BlobWriter {
         }
         filling.fill += count;
         self.received += count as u64;
+
         if filling.fill == BLOCK_PAYLOAD_BYTES {
             self.close_block().await?;
         }
         Ok(())
     }
 
-    /// Ends the current block, hashes the blocks that are due, and flushes a full buffer.
+    /// Closes the current block, hashes the unhashed blocks if a batch is ready, and flushes the buffer if it is full.
     async fn close_block(&mut self) -> Result<()> {
         self.unspill().await?;
         let id = block_id(self.blob.data_id, self.profile(), self.closed_blocks);
         let Some(filling) = &mut self.filling else {
             return Ok(());
         };
+
         // An encrypted block gets its trailer later, after it is hashed.
         filling.start += if self.encryptor.is_some() {
             block_len(filling.fill)
@@ -444,6 +464,7 @@ impl BlobWriter {
         };
         filling.fill = 0;
         self.closed_blocks += 1;
+
         let is_full = filling.start >= filling.limit;
         // The last blocks are hashed when the blob is finished.
         let bytes_left = self.size.map(|size| size - self.received);
@@ -457,13 +478,14 @@ impl BlobWriter {
         };
         if should_hash {
             if !self.may_be_small() {
-                // If the wait is cancelled, a full buffer is not flushed.
+                // Cancelling this wait could leave a full buffer unflushed, so the writer must not continue after that.
                 self.handing_off = true;
                 io::bulk_turn().await;
                 self.handing_off = false;
             }
             self.hash().await;
         }
+
         if is_full && bytes_left != Some(0) {
             self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
             self.handing_off = true;
@@ -474,7 +496,7 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Notes that a signed chunk ends after the bytes received.
+    /// Records that a signed chunk ends at the last byte received.
     pub async fn end_chunk(&mut self) {
         let Some(hash) = &mut self.hash else { return };
         let unhashed = self
@@ -482,13 +504,15 @@ impl BlobWriter {
             .as_ref()
             .map_or(0, |filling| filling.unhashed.iter().map(Range::len).sum());
         hash.end_chunk(unhashed);
+
         self.chunk_ends += 1;
         if self.chunk_ends >= MAX_CHUNK_ENDS {
             self.hash().await;
         }
     }
 
-    /// The SHA-256 of the first signed chunk that has ended and was not returned before, if it is known.
+    /// Returns the SHA-256 of the next signed chunk that has ended, or `None` if it is not known yet. Each digest is
+    /// returned once.
     pub fn next_chunk(&mut self) -> Option<[u8; 32]> {
         self.hash.as_mut()?.next_chunk()
     }
@@ -499,6 +523,7 @@ impl BlobWriter {
         let Some(mut filling) = self.filling.take() else {
             return;
         };
+
         self.handing_off = true;
         filling.buf = hash
             .update(filling.buf, take(&mut filling.unhashed), Urgency::Prompt)
@@ -515,6 +540,7 @@ impl BlobWriter {
         if filling.start == 0 {
             return Ok(());
         }
+
         let Filling {
             mut buf,
             mut held,
@@ -522,6 +548,7 @@ impl BlobWriter {
             mut unhashed,
             ..
         } = filling;
+
         if self.encryptor.is_some() {
             debug_assert!(
                 unhashed.is_empty() || self.hash.is_none(),
@@ -532,6 +559,8 @@ impl BlobWriter {
         if self.hash.is_none() {
             unhashed.clear();
         }
+
+        // A single shard needs no parity, and takes the buffer as it is.
         let extent_bytes = self.extent_bytes();
         if let [shard] = &mut self.shards[..] {
             let blocks = Blocks {
@@ -544,6 +573,7 @@ impl BlobWriter {
                 .await;
             return appended.inspect_err(|error| self.note_failed_shard(0, error));
         }
+
         let layout = Layout {
             profile: self.profile(),
             size: self.received,
@@ -551,6 +581,7 @@ impl BlobWriter {
         let first_stripe =
             (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
         let pieces = encode_stripes(layout, self.blob.data_id, first_stripe, buf, start)?;
+
         let bytes_per_shard = held.bytes() / pieces.len();
         for (index, buf) in pieces.into_iter().enumerate() {
             let len = buf.len();
@@ -562,6 +593,7 @@ impl BlobWriter {
                 held: Some(held.split(bytes_per_shard)),
                 unhashed: Ranges::new(),
             };
+
             let progress = self.progress();
             let step = self.shards[index].append(&self.holder, extent_bytes, blocks, len);
             let appended = self
@@ -579,7 +611,7 @@ impl BlobWriter {
         self.failed_shards & (1 << shard) != 0
     }
 
-    /// Skips a shard that cannot be written, if enough other shards remain.
+    /// Continues without a shard that cannot be written. Fails if too few shards remain for the write quorum.
     fn skip_shard(&mut self, shard: usize, error: Error) -> Result<()> {
         self.note_failed_shard(shard, &error);
         let failed_shards = self.failed_shards | (1 << shard);
@@ -587,6 +619,7 @@ impl BlobWriter {
         {
             return Err(failure_of_shard(error, self.shards.len()));
         }
+
         crate::reach!("shard-left-out");
         self.failed_shards = failed_shards;
         Ok(())
@@ -603,15 +636,16 @@ impl BlobWriter {
         self.placement.profile()
     }
 
-    /// Ends the payload.
+    /// Closes the last block, if it is incomplete.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for fewer bytes than declared.
+    /// Returns [`Error::Invalid`] if fewer bytes were received than declared.
     async fn end(&mut self) -> Result<()> {
         self.check_intact()?;
         if self.size.is_some_and(|size| size != self.received) {
             return Err(Error::Invalid("the blob is shorter than its declared size"));
         }
+
         if self
             .filling
             .as_ref()
@@ -619,6 +653,7 @@ impl BlobWriter {
         {
             return Ok(());
         }
+
         if !self.has_buffer() && !self.may_be_small() {
             // The parked remainder of a spilled block has no room for the trailer.
             self.open_buffer(0).await?;
@@ -626,19 +661,19 @@ impl BlobWriter {
         self.close_block().await
     }
 
-    /// Completes the blob and returns its digests. A small blob is returned unstored, and a large
-    /// blob is synced and published. If the caller stops waiting in the meantime, the blob is
-    /// deleted again.
+    /// Completes the blob and returns its digests. A small blob is returned without being stored, and a large blob is
+    /// synced and published. If the caller stops waiting in the meantime, the blob is deleted again.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for fewer bytes than declared; [`Error::Full`], [`Error::Io`], [`Error::Busy`] if too few
-    /// shards became durable.
+    /// Returns [`Error::Invalid`] if fewer bytes were received than declared. Returns [`Error::Full`], [`Error::Io`] or
+    /// [`Error::Busy`] if too few shards became durable.
     pub async fn finish(mut self: Box<Self>) -> Result<(Finished, Digests)> {
         self.end().await?;
         self.blob.payload_bytes = self.received;
         if self.received <= SMALL_BLOB_BYTES as u64 {
             return self.finish_small().await;
         }
+
         let (sender, finished) = oneshot();
         io::spawn(async move {
             // If too few shards can be stored, dropping `durable` deletes the others.
@@ -655,7 +690,8 @@ impl BlobWriter {
                 }
             }
         });
-        // Each wait for a drive has its own deadline.
+
+        // No timeout is needed here, because each wait for a drive has its own deadline.
         let (durable, digests) = finished.await.unwrap_or(Err(Error::Closed))?;
         Ok((Finished::Stored(durable), digests))
     }
@@ -664,6 +700,7 @@ impl BlobWriter {
     async fn finish_small(mut self: Box<Self>) -> Result<(Finished, Digests)> {
         self.hash().await;
         let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
+
         let (framed, held) = match self.filling.take() {
             Some(Filling {
                 mut buf,
@@ -672,11 +709,12 @@ impl BlobWriter {
                 ..
             }) => {
                 if self.blob.k > 1 || self.encryptor.is_some() {
-                    // The trailers are missing or name different shards, but each copy holds all
-                    // blocks.
+                    // The trailers are missing or identify the data shards of the erasure code. Rewrite them, because
+                    // every shard of a small blob holds all of its blocks.
                     self.finalise_blocks(&mut buf, start, self.profile().for_small())
                         .await;
                 }
+
                 let mut buf = buf.into_contiguous(start);
                 // Shrink a buffer that was allocated for a blob of unknown length.
                 if 2 * start.next_multiple_of(ALIGNMENT) < buf.capacity() {
@@ -687,6 +725,7 @@ impl BlobWriter {
             }
             None => (Buf::empty(), None),
         };
+
         let placement = self
             .placement
             .for_small(self.blob.partition, self.received)?;
@@ -700,6 +739,7 @@ impl BlobWriter {
             ..self.blob
         };
         let blob = SmallBlob { header, framed };
+
         Ok((
             Finished::Small {
                 blob,
@@ -731,11 +771,13 @@ impl BlobWriter {
         if self.has_small_shards() {
             return self.store_small_shards().await;
         }
+
         // Only the writer of a single local shard hands its last blocks back, to be hashed during the sync.
         if !matches!(self.shards[..], [ShardWriter::Local(_)]) || self.encryptor.is_some() {
             self.hash().await;
         }
         self.flush().await?;
+
         let blob_ref = self.blob_ref();
         let mut shards = take(&mut self.shards);
         let unhashed = match &mut shards[..] {
@@ -745,6 +787,8 @@ impl BlobWriter {
                 .inspect_err(|error| self.note_failed_shard(0, error))?,
             _ => None,
         };
+
+        // Hash the last blocks while the shards are synced.
         let hash = self.hash.take();
         let flush_handle = hash.as_ref().map(BodyHash::flush_handle);
         let hashed = async {
@@ -762,6 +806,7 @@ impl BlobWriter {
             }
             hash.finish()
         };
+
         let published = async {
             // Finish the shards concurrently, because each needs a sync.
             let blob = self.blob;
@@ -776,12 +821,14 @@ impl BlobWriter {
                 }
             });
             let durable = enough_durable(&self.placement, blob_ref, ShardWrites::new(writes)).await;
-            // The sync is over, so the last blocks must not wait for other streams any longer.
+
+            // The sync has finished, so hash the last blocks now instead of waiting to batch them with other streams.
             if let Some(flush_handle) = flush_handle {
                 flush_handle.flush();
             }
             durable
         };
+
         let (published, digests) = zip(published, hashed).await;
         published.map(|missing| (missing, digests))
     }

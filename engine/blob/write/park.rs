@@ -1,9 +1,11 @@
 //! Parks a stalled upload: releases most of its buffer memory until the client sends again.
 //!
-//! A blob that is, or may turn out to be, small keeps the bytes received. A large blob spills its
-//! current block: the whole pages received are written to the block's final position on disk, and
-//! read back when the block is complete. If the blob is erasure-coded, goes to another node, or has a copy
-//! to spare, the whole stripes are sent and the incomplete stripe stays in memory.
+//! What stays in memory depends on the blob:
+//! - A blob that is small, or may turn out to be, keeps the bytes received.
+//! - A large blob *spills* its current block: the whole pages received are written to the block's final position on
+//!   disk, and read back when the block is complete.
+//! - A large blob cannot spill if it is erasure-coded, if its first shard goes to another node, or if it has more
+//!   shards than its write quorum. Its whole stripes are sent, and the incomplete stripe stays in memory.
 
 use super::{BlobWriter, Filling, failure_of_shard, piece_blocks};
 use crate::buf::{Buf, StripedBuf};
@@ -18,7 +20,7 @@ use crate::limits::{
 };
 use crate::placement::ack::write_quorum;
 
-/// The start of an incomplete block, written to the block's final position on disk.
+/// The first part of an incomplete block, which was written to the block's final position on disk.
 pub(super) struct Spilled {
     /// A multiple of [`ALIGNMENT`].
     pub(super) bytes: usize,
@@ -66,7 +68,8 @@ fn copy_of(bytes: &[u8]) -> Buf {
 }
 
 impl BlobWriter {
-    /// Returns the size of the next buffer in blocks. With much parity, a whole piece could exceed what the budget can ever grant.
+    /// Returns the size of the next buffer, in blocks. The size is limited by the free memory, because with many parity
+    /// shards a whole piece could exceed what the budget can ever grant.
     pub(super) fn next_blocks(&self) -> usize {
         let free_bytes = self.store.budget().free();
         let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
@@ -78,7 +81,9 @@ impl BlobWriter {
         let blocks = piece_blocks(self.store.budget())
             .min(self.window)
             .min(max_blocks);
-        // Each shard's part of a buffer is one write and one message, which should not shrink as k grows.
+
+        // Each shard's part of a buffer costs one write and one message. If memory allows, enlarge the buffer so that
+        // this part does not shrink as k grows.
         let wide_bytes = SHARD_WRITE_BLOCKS * BLOCK_BYTES * self.shards.len();
         if blocks == PIECE_BLOCKS && self.store.budget().can_spare(WRITES_IN_FLIGHT * wide_bytes) {
             return blocks.max(SHARD_WRITE_BLOCKS * usize::from(self.blob.k));
@@ -88,17 +93,16 @@ impl BlobWriter {
 
     /// Releases the memory that a stalled body does not need. A large body keeps less than a stripe, or less
     /// than a page if it can spill.
-    ///
-    /// # Errors
-    /// Errors of earlier writes.
     pub async fn park(&mut self) -> Result<()> {
         self.check_intact()?;
         self.window = 1;
         if self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;
         }
-        // A stripe is written as a whole, and pages on another node cannot be read back. Reading them back also ties the
-        // write to the first shard, which is harmless only if it needs all shards anyway.
+
+        // Spilling requires k = 1, because a stripe is written as a whole, and a local shard, because pages on another
+        // node cannot be read back. It also makes the write depend on the first shard, which is harmless only if the
+        // write needs all shards anyway.
         let needs_all_shards = self.shards.len() == write_quorum(self.profile());
         let can_spill = self.blob.k == 1 && needs_all_shards && self.shards[0].as_local().is_some();
         if self.has_buffer() && !self.may_be_small() {
@@ -108,9 +112,11 @@ impl BlobWriter {
                 self.flush_stripes().await?
             }
         }
+
         for shard in &mut self.shards {
             shard.park();
         }
+
         let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else {
             return Ok(());
         };
@@ -119,7 +125,8 @@ impl BlobWriter {
             self.filling = None;
             return Ok(());
         }
-        // Leave room for the trailer, because the body may end here.
+
+        // Shrink the buffer to the bytes received. Leave room for the trailer, because the body may end here.
         let needed_bytes = filling.start + block_len(filling.fill);
         if needed_bytes.next_multiple_of(ALIGNMENT) >= filling.buf.capacity() {
             return Ok(());
@@ -142,19 +149,23 @@ impl BlobWriter {
         if start == filling.start {
             return Ok(());
         }
+
+        // Copy the incomplete stripe into a buffer of its own.
         filling.start -= start;
         let fill = filling.fill;
         let limit = filling.limit;
         let mut buf = StripedBuf::new(1, start + block_len(fill));
         buf.copy_from(0, &filling.buf, filling.start..filling.start + start + fill);
         let held = filling.held.split(buf.capacity());
-        // A flush numbers its blocks backwards from the last closed one.
+
+        // `flush` numbers its blocks backwards from `closed_blocks`, so leave out the kept blocks while it runs.
         let kept_blocks = (start / BLOCK_BYTES) as u64;
         self.closed_blocks -= kept_blocks;
         self.handing_off = true;
         self.flush().await?;
         self.handing_off = false;
         self.closed_blocks += kept_blocks;
+
         let rest = Filling {
             buf,
             held,
@@ -177,6 +188,8 @@ impl BlobWriter {
         let start = filling.start;
         let fill = filling.fill;
         let limit = filling.limit;
+
+        // Copy out the current block's new whole pages and its remainder, because `flush` consumes the buffer.
         let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::empty);
         let from = spilled.bytes;
         let to = align_down(fill as u64) as usize;
@@ -184,6 +197,7 @@ impl BlobWriter {
         let pages = (to > from).then(|| copy_of(&block[from..to]));
         let rest = copy_of(&block[to..fill]);
         let mut held = filling.held.split(to - from + rest.capacity());
+
         self.handing_off = true;
         self.flush().await?;
         if let Some(mut pages) = pages {
@@ -200,6 +214,7 @@ impl BlobWriter {
             }
         }
         self.handing_off = false;
+
         held.shrink(rest.capacity());
         self.filling = (fill > 0).then_some(Filling {
             buf: rest.into(),
@@ -215,7 +230,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Converts an error of the spill into that of the write. No other shard has the spilled bytes.
+    /// Records that spilling failed, and returns the error for the whole write. The write cannot continue, because no
+    /// other shard has the spilled bytes.
     fn spill_failure(&self, error: Error) -> Error {
         self.note_failed_shard(0, &error);
         failure_of_shard(error, self.shards.len())
@@ -229,6 +245,7 @@ impl BlobWriter {
         let Some(spilled) = filling.spilled.take().filter(|spilled| spilled.bytes > 0) else {
             return Ok(());
         };
+
         self.handing_off = true;
         let Some(shard) = self.shards[0].as_local() else {
             return Ok(());
@@ -238,6 +255,7 @@ impl BlobWriter {
             Ok(pages) => pages,
             Err(error) => return Err(self.spill_failure(error)),
         };
+
         let mut crc = Crc32c::new();
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
@@ -246,6 +264,7 @@ impl BlobWriter {
             // A failed sync loses earlier writes. The client still has the whole body and can retry.
             return Err(Error::Busy(crate::error::busy::SPILL_LOST));
         }
+
         spilled.decrypt(&mut pages)?;
         filling.buf[0..spilled.bytes].copy_from_slice(&pages);
         self.handing_off = false;

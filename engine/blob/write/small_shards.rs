@@ -1,5 +1,5 @@
-//! Stores the small shards of an erasure-coded blob as records of their drives' logs. A record takes one message and shares a group
-//! commit, whereas an extent is reserved, written, synced and published.
+//! Stores the small shards of an erasure-coded blob as records of their drives' logs. A record costs one message and
+//! shares a group commit, whereas an extent must be reserved, written, synced and published.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use crate::limits::BLOCK_BYTES;
 use crate::shard::{Blocks, ShardWrites, SmallShard, enough_durable};
 
 impl BlobWriter {
-    /// Whether the shards of the complete blob are small, and all of it is still in the buffer. A blob whose first stripes have
-    /// left, because it stalled, memory was low or its length was unknown, goes on in its extents.
+    /// Whether the complete blob has small shards and is still entirely in the buffer. Its first stripes may already
+    /// have been written, because the upload stalled, memory was low or the length was unknown. Such a blob continues
+    /// in its extents.
     pub(super) fn has_small_shards(&self) -> bool {
         let buffered_blocks = self
             .filling
@@ -27,6 +28,7 @@ impl BlobWriter {
     pub(super) async fn store_small_shards(&mut self) -> Result<(u64, Digests)> {
         self.hash().await;
         let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
+
         let Some(Filling {
             mut buf,
             mut held,
@@ -39,11 +41,13 @@ impl BlobWriter {
         if self.encryptor.is_some() {
             self.finalise_blocks(&mut buf, start, self.profile()).await;
         }
+
         crate::reach!("small-shards-stored");
         let blob_ref = self.blob_ref();
         let blob = self.blob;
         let pieces = encode_stripes(blob_ref.layout(), blob.data_id, 0, buf, start)?;
         let bytes_per_shard = held.bytes() / pieces.len();
+
         let shards = (0..).zip(pieces).zip(take(&mut self.shards));
         let writes = shards.map(|((index, framed), mut writer)| {
             let drive = self.placement.drives()[usize::from(index)].clone();
@@ -54,13 +58,16 @@ impl BlobWriter {
                 if framed.is_empty() {
                     return writer.finish(blob).await;
                 }
+
                 let shard = SmallShard::of(blob, index, framed);
                 let framed = shard.framed.clone();
                 match drive.store(shard).await {
-                    // Where no holes are punched, the space of deleted extents is of no use to the log.
+                    // Fall back to an extent. If the drive does not punch holes, the log cannot use the space of
+                    // deleted extents.
                     Err(Error::Full) => {}
                     stored => return stored,
                 }
+
                 let len = framed.len();
                 let blocks = Blocks {
                     buf: Arc::unwrap_or_clone(framed),
@@ -74,6 +81,7 @@ impl BlobWriter {
                 writer.finish(blob).await
             }
         });
+
         let writes = ShardWrites::new(writes);
         let missing = enough_durable(&self.placement, blob_ref, writes).await?;
         Ok((missing, digests))

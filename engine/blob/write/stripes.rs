@@ -13,8 +13,8 @@ use crate::placement::Profile;
 /// Stripes with up to this many data blocks and parity blocks need no allocation for their lists.
 const INLINE_BLOCKS: usize = 4;
 
-/// Returns each shard's blocks for a run of stripes. The first `len` bytes of `framed` hold the data blocks from stripe `first` on;
-/// the size in `layout` is the number of bytes received so far.
+/// Returns each shard's blocks for a run of stripes. The first `len` bytes of `framed` hold the data blocks, starting
+/// at stripe `first`. The size in `layout` is the number of bytes received so far.
 pub(super) fn encode_stripes(
     layout: Layout,
     id: DataId,
@@ -24,6 +24,7 @@ pub(super) fn encode_stripes(
 ) -> Result<SmallVec<Buf, 1>> {
     let Profile { k, m } = layout.profile;
     let mut shards = framed.into_shards(k.into(), len);
+
     // A parity block is as long as the first block of its stripe.
     let parity_bytes = shards[0].len();
     shards.extend((0..m).map(|_| {
@@ -31,6 +32,7 @@ pub(super) fn encode_stripes(
         buf.set_len(parity_bytes);
         buf
     }));
+
     for (stripe, start) in (first..).zip((0..parity_bytes).step_by(BLOCK_BYTES)) {
         let (data, parity) = shards.split_at_mut(k.into());
         let mut payloads: SmallVec<&[u8], INLINE_BLOCKS> = SmallVec::new();
@@ -46,6 +48,7 @@ pub(super) fn encode_stripes(
                 tags.push((shard, tag_of(block)));
             }
         }
+
         let payload = layout.payload(Position { shard: k, stripe });
         if k == 1 {
             // The parity of a single data block is a copy of it.
@@ -59,6 +62,7 @@ pub(super) fn encode_stripes(
                 .collect();
             encode(layout.profile, &payloads, &mut areas)?;
         }
+
         for (shard, buf) in (k..).zip(parity) {
             let block_id = BlockId {
                 data_id: id,
@@ -74,5 +78,6 @@ pub(super) fn encode_stripes(
             );
         }
     }
+
     Ok(shards)
 }
