@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Backoff {
     /// The pause after the first failure.
     pub first: Duration,
-    /// The limit of a pause.
+    /// The upper limit of the pause.
     pub longest: Duration,
 }
 

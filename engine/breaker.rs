@@ -40,7 +40,7 @@ pub enum Probe {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CircuitBreaker {
     state: BreakerState,
-    /// The failures since the part last worked for [`BREAKER_MEMORY`].
+    /// The number of failures since the part last went [`BREAKER_MEMORY`] without one.
     failures: u32,
     failed_at: Instant,
     is_probing: bool,
@@ -58,6 +58,7 @@ impl CircuitBreaker {
         if self.state == BreakerState::Open {
             return false;
         }
+
         if now - self.failed_at > BREAKER_MEMORY {
             self.failures = 0;
         }

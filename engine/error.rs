@@ -25,7 +25,7 @@ pub enum Error {
     /// The requested shard is not stored here.
     #[error("shard not found")]
     NotFound,
-    /// There is no disk space for new data. Deletes still work, and free space.
+    /// There is no disk space for new data. Deletes still work, and they free space.
     #[error("out of disk space: delete objects or add disk space")]
     Full,
     /// Temporarily unavailable; the same call may succeed later.
@@ -43,7 +43,7 @@ pub enum Error {
     /// Stored data is corrupt.
     #[error("stored data is corrupt: {0}")]
     Corrupt(#[from] Corrupt),
-    /// Stored bytes or a peer's message come from a newer version, or use a feature that this version lacks.
+    /// Stored bytes or a peer's message come from a newer version, or use a feature that this version does not have.
     #[error("this version of Hamster does not support {0}; upgrade this node")]
     Unsupported(&'static str),
     /// An I/O error from the operating system.
@@ -66,7 +66,7 @@ pub mod busy {
     pub const DRIVE_MISSING: &str = "a drive is missing";
     /// The drive's index is still being loaded.
     pub const DRIVE_OPENING: &str = "a drive is still opening";
-    /// Another node has refused a shard for any of these reasons.
+    /// Another node has rejected a shard for one of the reasons in this module.
     pub const PEER_BUSY: &str = "another node is busy";
     /// A stalled upload could not read back the bytes that it had spilled to disk.
     pub const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
@@ -79,8 +79,8 @@ pub mod busy {
 /// The operation of an [`Error::Io`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IoOperation {
-    /// Opening a segment file. It can fail for reasons that say nothing about the stored data, such
-    /// as a lack of file descriptors.
+    /// Opening a segment file. It can fail for reasons that say nothing about the stored data, such as running out of
+    /// file descriptors.
     OpenSegment,
     /// An operation that no caller treats specially, with its description for messages.
     Other(&'static str),

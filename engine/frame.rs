@@ -113,16 +113,19 @@ pub fn blocks_of(range: Range<u64>) -> Range<u64> {
     first_block..last_block + 1
 }
 
-/// Computes the checksum of a block from its padded payload, and its trailer behind the checksum.
+/// Computes the checksum of a block from its padded payload, the part of its trailer that follows the checksum, and its
+/// identity.
 fn checksum([body, trailer]: [&[u8]; 2], id: BlockId) -> u32 {
     const COVERED_BYTES: usize = BLOCK_TRAILER_BYTES - CRC.end;
-    // Each update has a fixed cost that exceeds that of these few bytes, so they are joined.
+
+    // An update of the CRC has a fixed cost that exceeds the cost of these few bytes, so join them into one update.
     let mut rest = [0; COVERED_BYTES + 21];
     let (covered, salt) = rest.split_at_mut(COVERED_BYTES);
     covered.copy_from_slice(trailer);
     salt[..16].copy_from_slice(&id.data_id.0);
     salt[16] = id.shard;
     salt[17..].copy_from_slice(&id.block.to_le_bytes());
+
     let mut crc = Crc32c::after(body);
     crc.update(&rest);
     crc.finish()
@@ -138,6 +141,7 @@ pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, id: BlockI
         (1..=BLOCK_PAYLOAD_BYTES).contains(&payload),
         "a block cannot hold a payload of {payload} bytes"
     );
+
     let len = block_len(payload);
     let (body, trailer) = area[..len].split_at_mut(len - BLOCK_TRAILER_BYTES);
     body[payload..].fill(0);
@@ -148,6 +152,7 @@ pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, id: BlockI
         trailer[TAG].copy_from_slice(&tag);
         trailer[FLAGS] = FLAG_ENCRYPTED;
     }
+
     let crc = checksum([body, &trailer[LENGTH.start..]], id);
     trailer[CRC].copy_from_slice(&crc.to_le_bytes());
     len
@@ -162,8 +167,8 @@ pub fn tag_of(block: &[u8]) -> Option<Tag> {
 /// Verifies the checksum and trailer of `block` and returns its content.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if the block is corrupt or has another identity, [`Error::Unsupported`] if it is of a later
-/// version.
+/// Returns [`Error::Corrupt`] if the block is corrupt or has another identity, and [`Error::Unsupported`] if a later
+/// version wrote it.
 pub fn verify_block(block: &[u8], id: BlockId) -> Result<Content<'_>> {
     let (body, trailer) = block.split_at(block.len().saturating_sub(BLOCK_TRAILER_BYTES));
     if trailer.len() < BLOCK_TRAILER_BYTES
@@ -177,12 +182,13 @@ pub fn verify_block(block: &[u8], id: BlockId) -> Result<Content<'_>> {
 /// Parses a block without verifying its checksum. Use it only if the authentication tag is verified afterwards.
 ///
 /// # Errors
-/// As [`verify_block`], if the length or trailer is invalid.
+/// Fails like [`verify_block`] if the length or the trailer is invalid.
 pub fn content_of(block: &[u8], number: u32) -> Result<Content<'_>> {
     let corrupt = Error::Corrupt(Corrupt::Block(number));
     if block.len() <= BLOCK_TRAILER_BYTES || block.len() > BLOCK_BYTES {
         return Err(corrupt);
     }
+
     let (body, trailer) = block.split_at(block.len() - BLOCK_TRAILER_BYTES);
     if trailer[VERSION] != BLOCK_VERSION {
         return Err(Error::Unsupported("a later block version"));
@@ -190,6 +196,7 @@ pub fn content_of(block: &[u8], number: u32) -> Result<Content<'_>> {
     if trailer[FLAGS] & !FLAG_ENCRYPTED != 0 {
         return Err(Error::Unsupported("an unknown block flag"));
     }
+
     let payload = word(trailer, LENGTH) as usize;
     if block_len(payload) != block.len() {
         return Err(corrupt);
@@ -207,7 +214,7 @@ fn word(trailer: &[u8], range: Range<usize>) -> u32 {
         .fold(0, |word, byte| word << 8 | u32::from(*byte))
 }
 
-/// Frames a whole payload that is not encrypted: for benchmarks and tests.
+/// Frames a whole payload without encrypting it. This is meant for benchmarks and tests.
 pub fn frame(payload: &[u8], data_id: DataId, shard: u8) -> Vec<u8> {
     let mut framed = vec![0; framed_len(payload.len() as u64) as usize];
     let mut offset = 0;

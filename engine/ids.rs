@@ -5,7 +5,7 @@
 //! are passed in as arguments.
 //!
 //! Blobs and commands have UUIDs of version 8, which encode their [`Origin`] and a counter. So any node can determine
-//! which core created a blob, and whether that incarnation (one start of a node) has ended.
+//! which core created a blob, and whether that incarnation (one run of a node's process) has ended.
 //!
 //! This module also holds the fixed-seed hasher for tables keyed by ids or by small keys that an attacker can't choose
 //! freely.
@@ -90,6 +90,7 @@ fn parse_uuid(text: &str) -> Option<[u8; 16]> {
         36 => true,
         _ => return None,
     };
+
     let mut out = [0; 16];
     let mut offset = 0;
     for (index, byte) in out.iter_mut().enumerate() {
@@ -140,6 +141,7 @@ impl IdGenerator {
                 self.last_ms += 1;
             }
         }
+
         let high = (self.last_random >> 62) & 0xfff;
         let low = self.last_random & ((1 << 62) - 1);
         let ms = u128::from(self.last_ms & 0xffff_ffff_ffff);
@@ -152,7 +154,7 @@ impl IdGenerator {
 pub struct Origin {
     /// The node's number in its cluster.
     pub node: u16,
-    /// The node's incarnation number, which increases with each start.
+    /// The node's incarnation number, which increases at each startup.
     pub incarnation: u32,
     /// The core, below 4096.
     pub core: u16,
@@ -195,7 +197,7 @@ pub const fn mix64(value: u64) -> u64 {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FixedState;
 
-/// The hasher of [`FixedState`]: it takes eight bytes at a time through [`mix64`].
+/// The hasher of [`FixedState`]. It passes eight bytes at a time through [`mix64`].
 #[derive(Debug, Clone, Default)]
 pub struct FixedHasher(u64);
 

@@ -1,9 +1,9 @@
 //! Hamster's storage engine (the shard store): executors and I/O, buffers, segments, erasure coding, placement.
 //!
-//! This crate knows no HTTP, no S3 and no Raft. Everything that touches time, randomness, disk, network or tasks goes
-//! through [`io`], so that the same code runs on io_uring and in a simulated world.
+//! This crate knows nothing of HTTP, S3 or Raft. Everything that touches time, randomness, disk, network or tasks goes
+//! through [`io`], so that the same code runs on io_uring and in the simulator.
 
-/// Counts that a state was reached (if `$when` holds), so that the simulator can report states that no seed covers. In
+/// Records that a state was reached (if `$when` holds), so that the simulator can report states that no seed covers. In
 /// other builds it is a no-op, and `$when` is not evaluated. `tests/sim/reach.rs` lists the names.
 #[macro_export]
 macro_rules! reach {

@@ -1,8 +1,8 @@
 //! A size-bounded key-value cache that evicts the least recently used entry.
 //!
-//! The work of an insertion depends on the size of its entry, and not on the size of the cache: it evicts only what it needs
-//! to fit, and can make only one small table grow. A cache with one table, as in the usual libraries, would stop its core
-//! while millions of entries are rehashed.
+//! The cost of an insertion depends on the size of its entry, and not on the size of the cache. An insertion evicts
+//! only enough entries to make room, and can make only one of many small hash tables grow. A cache with a single table,
+//! as in the usual libraries, would stall its core while millions of entries are rehashed.
 //!
 //! The order of eviction depends only on the calls, so the simulator can replay it.
 
@@ -16,7 +16,7 @@ use crate::FixedState;
 
 /// Memory charged per entry besides its key and its value.
 const ENTRY_OVERHEAD_BYTES: usize = 112;
-/// A cache has one table for each such part of its capacity, so a table has at most about 19,000 entries.
+/// A cache has one table per this many bytes of capacity, so a table has at most about 19,000 entries.
 const BYTES_PER_TABLE: usize = 2 << 20;
 
 /// Where an entry is stored.
@@ -93,6 +93,7 @@ impl<V: Clone> LruCache<V> {
     ) {
         let hash = hash(key);
         let bytes = ENTRY_OVERHEAD_BYTES + key.len() + bytes;
+
         if let Some(position) = self.find(hash, key) {
             let entry = self.entry(position);
             if !replaces(&entry.value) {
@@ -112,10 +113,11 @@ impl<V: Clone> LruCache<V> {
                 older: None,
             });
         }
+
         self.evict(1);
     }
 
-    /// Changes the capacity, and evicts what no longer fits.
+    /// Changes the capacity, and evicts the entries that no longer fit.
     pub fn set_capacity(&mut self, bytes: usize) {
         self.capacity_bytes = bytes;
         self.evict(0);
@@ -156,7 +158,7 @@ impl<V: Clone> LruCache<V> {
         self.len == 0
     }
 
-    /// Chooses a table by the middle of a hash, because the table itself uses both ends.
+    /// Chooses a table by the middle bits of a hash, because the table itself uses the lowest and the highest bits.
     fn table_of(&self, hash: u64) -> u32 {
         let middle = u64::from((hash >> 24) as u32);
         ((middle * self.tables.len() as u64) >> 32) as u32
@@ -177,6 +179,7 @@ impl<V: Clone> LruCache<V> {
     fn add(&mut self, entry: Entry<V>) {
         self.len += 1;
         self.bytes += entry.bytes;
+
         let hash = entry.hash;
         let table = self.table_of(hash);
         let Table { entries, slots } = &mut self.tables[table as usize];
@@ -193,6 +196,7 @@ impl<V: Clone> LruCache<V> {
             .find_entry(entry.hash, |slot| *slot == position.slot)
             .expect("every entry is in its table")
             .remove();
+
         self.len -= 1;
         self.bytes -= entry.bytes;
     }

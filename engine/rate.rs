@@ -11,7 +11,7 @@ use crate::io::{self, Instant};
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest sleep, so that many waiting tasks do not wake for every few bytes.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-/// A limiter that was idle saves up the bytes of this much time, which makes up for late timers.
+/// An idle limiter accumulates credit for at most this much time. The credit compensates for late timers.
 const BURST: Duration = Duration::from_millis(20);
 
 /// Limits the bytes per second of any number of tasks, on any cores. Tasks are served in the order of their arrival, so a
@@ -22,8 +22,8 @@ pub struct RateLimiter {
     queue: Mutex<Queue>,
 }
 
-/// Two running totals of bytes. A request's ticket is the total that was requested before it, and its turn comes when the
-/// rate has allowed that much.
+/// Two running totals of bytes: the bytes requested, and the bytes that the rate has allowed. A request's *ticket* is
+/// the total that was requested before it. The request may proceed when the allowed total reaches its ticket.
 #[derive(Debug, Default)]
 struct Queue {
     requested: f64,
@@ -48,7 +48,7 @@ impl Queue {
         ticket
     }
 
-    /// Returns how long a ticket has to wait at this rate; `None` if its turn has come.
+    /// Returns how long a ticket has to wait at this rate, or `None` if it may proceed.
     fn delay(&mut self, ticket: f64, rate: f64, now: Instant) -> Option<Duration> {
         self.advance(rate, now);
         let bytes_ahead = ticket - self.allowed;
@@ -92,6 +92,7 @@ impl RateLimiter {
         if self.rate() == 0 {
             return;
         }
+
         let ticket = self
             .queue
             .lock()
