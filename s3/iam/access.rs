@@ -1,10 +1,12 @@
 //! Decides whether a caller may perform an action (AWS, "Policy evaluation logic"; "How Amazon S3
 //! authorizes a request").
 //!
-//! The rules apply in this order. A Deny in any policy refuses the action. If the caller's session
-//! has a policy, that policy must allow the action. Then the root credential and admin keys may do
-//! everything, and others need an Allow in their own policy or in the bucket's, or a grant of an
-//! ACL. A service account that a user has made for itself is also refused what that user is refused.
+//! The rules apply in this order:
+//! 1. A Deny in any policy rejects the action.
+//! 2. If the caller's session has a policy, that policy must allow the action.
+//! 3. The root credential and admin keys may do everything else. Other callers need an Allow in their own policy or in
+//!    the bucket's policy, or a grant in an ACL.
+//! 4. A service account that a user has created for itself is allowed an action only if that user is allowed it too.
 
 use std::cell::Cell;
 use std::fmt;
@@ -60,8 +62,8 @@ pub struct Decision {
     pub is_allowed: bool,
     /// The reason for the decision.
     pub reason: Reason,
-    /// The decision has consulted the object's tags or ACL. If the object was [`Object::Unknown`],
-    /// the caller must look it up and decide again.
+    /// Whether the decision consulted the object's tags or ACL. If so, and the object was [`Object::Unknown`], the
+    /// caller must look up the object and decide again.
     pub depends_on_object: bool,
 }
 
@@ -150,7 +152,7 @@ impl Context for FullContext<'_> {
     }
 }
 
-/// A request's context without its cache, whose results hold for only one caller.
+/// A request's context without its cache, because the cached results are valid for only one caller.
 struct Uncached<'a>(&'a dyn Context);
 
 impl Context for Uncached<'_> {
@@ -181,7 +183,8 @@ impl Request<'_> {
             depends_on_object: context.depends_on_object.get(),
         };
 
-        // Otherwise a user could escape a bucket's Deny of its name by making an account.
+        // The owner of a service account must be allowed the action too. Otherwise a user could escape a Deny for its
+        // name in a bucket's policy by creating a service account.
         if is_allowed && let Some(owner) = self.principal.owner() {
             let of_owner = Request {
                 principal: owner,
@@ -195,6 +198,7 @@ impl Request<'_> {
                 decision.reason = of_owner.reason;
             }
         }
+
         decision
     }
 
@@ -207,23 +211,25 @@ impl Request<'_> {
             bucket,
             ..
         } = *self;
+
         if matches!(
             action,
             Action::GET_BUCKET_POLICY | Action::PUT_BUCKET_POLICY | Action::DELETE_BUCKET_POLICY
         ) {
             match principal {
-                // No policy can lock the root credential out for good.
+                // No policy can lock out the root credential permanently.
                 Principal::Root(_) => return (true, Reason::Admin),
                 Principal::Anonymous => return (false, Reason::NeedsSignature),
                 Principal::Key(_) => {}
             }
         }
+
         let bucket_policy = match bucket {
             Some(bucket) if action != Action::CREATE_BUCKET => bucket.policy,
             _ => None,
         };
 
-        // A Deny in any policy refuses. The first Allow is kept as the reason.
+        // A Deny in any policy rejects the request. The first Allow is kept as the reason.
         let mut first_allow = None;
         let bucket_entry = bucket_policy.map(|policy| (PolicySource::Bucket, policy));
         for (source, policy) in self.key_policies().chain(bucket_entry) {
@@ -251,11 +257,13 @@ impl Request<'_> {
             }
         }
 
+        // The public access block can prevent a public policy from granting anything to anonymous callers.
         let is_signed = principal.name().is_some();
         let block = bucket.and_then(|bucket| bucket.record.public_access_block);
         let is_restricted = block.is_some_and(|block| block.restrict_policy)
             && !is_signed
             && bucket_policy.is_some_and(Policy::is_public);
+
         if let Some((statement, source)) = first_allow
             && !is_restricted
         {
@@ -290,12 +298,13 @@ impl Request<'_> {
             Some(_) => acl::Caller::Authenticated,
             None => acl::Caller::Anonymous,
         };
+
         if acl::has(bucket.record.grants, caller, acl::on_bucket(self.action)) {
             return Some(Reason::BucketAcl);
         }
+
         let permission = acl::on_object(self.action);
-        // Consult the object only if its ACL can matter, because that makes the decision depend on
-        // it.
+        // Consult the object only if its ACL can matter, because consulting it makes the decision depend on the object.
         if permission != 0 && acl::has(context.object()?.grants, caller, permission) {
             return Some(Reason::ObjectAcl);
         }

@@ -42,8 +42,8 @@ pub const GROUPS: [(&str, u32); 2] = [
 pub struct Acl {
     /// The permissions granted to the public groups, as a bit set.
     pub grants: u32,
-    /// Whether the ACL is anything other than full control for the owner. A bucket with ACLs
-    /// disabled refuses such an ACL.
+    /// Whether the ACL is anything other than full control for the owner. A bucket with ACLs disabled rejects such an
+    /// ACL.
     pub needs_acls: bool,
 }
 
@@ -61,6 +61,7 @@ impl Acl {
             self.needs_acls |= permission != FULL_CONTROL;
             return Ok(());
         }
+
         let Some((_, shift)) = GROUPS.into_iter().find(|(uri, _)| *uri == grantee) else {
             return Err(unsupported_grantee());
         };
@@ -76,6 +77,7 @@ impl Acl {
             if head.header(header).is_none() {
                 continue;
             }
+
             let lines = head.header_all(header);
             for grantee in lines.flat_map(|line| line.split(|byte| *byte == b',')) {
                 let grantee = std::str::from_utf8(grantee).unwrap_or_default().trim();
@@ -90,6 +92,7 @@ impl Acl {
                 acl.grant(grantee.trim_matches('"'), permission)?;
             }
         }
+
         let grants = match head.header("x-amz-acl") {
             None | Some(b"") => return Ok(header_acl),
             Some(_) if header_acl.is_some() => {

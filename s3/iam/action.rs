@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{BitAnd, BitOr, Not};
 use std::sync::LazyLock;
 
-/// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are
+/// All actions. Some belong to features that Hamster does not have, and are listed so that policies written for AWS are
 /// accepted.
 const NAMES: &[&str] = &[
     "s3-object-lambda:WriteGetObjectResponse",
@@ -118,9 +118,9 @@ const NAMES: &[&str] = &[
 /// One more than the length of the longest name.
 const POSITIONS: usize = 56;
 
-/// An index from letters and lengths to the sets of actions whose names have them. With it a
-/// pattern is tried on all names at once: a policy can have thousands of patterns, and trying each
-/// on each name would stall a core.
+/// An index from characters and lengths to the sets of actions whose names have them. It allows a pattern to be matched
+/// against all names in one pass. A policy can have thousands of patterns, and matching each pattern against each name
+/// would stall a core.
 struct NameIndex {
     /// For each ASCII character and position, the set of lower-cased names with that character at
     /// that position.
@@ -279,6 +279,7 @@ impl ActionSet {
         if let Some(action) = Action::named(pattern) {
             return ActionSet(1 << action.0);
         }
+
         // For each length, the names whose prefix of that length matches the pattern so far.
         let mut matched = [0; POSITIONS];
         matched[0] = u128::MAX;
@@ -289,6 +290,7 @@ impl ActionSet {
                 }
                 continue;
             }
+
             if letter != b'?' {
                 let Some(names_by_letter) = NAME_INDEX
                     .names_by_letter
@@ -303,6 +305,7 @@ impl ActionSet {
             matched.copy_within(..POSITIONS - 1, 1);
             matched[0] = 0;
         }
+
         // A name matches if the pattern has matched its whole length.
         let mut action_bits = 0;
         for (names, names_by_length) in matched.iter().zip(&NAME_INDEX.names_by_length) {
@@ -323,8 +326,8 @@ impl ActionSet {
         ActionSet(members.fold(0, |all, action| all | (1 << action.0)))
     }
 
-    /// Adds the actions of S3 Control that do what an action of this set does. A policy that withholds a bucket's
-    /// tags from someone may be older than those actions, and must hold for them too.
+    /// Adds the S3 Control actions that are equivalent to an action of this set. A policy that denies access to a
+    /// bucket's tags may predate the S3 Control actions, but must apply to them too.
     pub(super) fn with_control_equivalents(self) -> ActionSet {
         const GET_TAGS: Action = Action::of("s3:GetBucketTagging");
         const PUT_TAGS: Action = Action::of("s3:PutBucketTagging");

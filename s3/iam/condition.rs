@@ -14,11 +14,11 @@ use super::pattern::{Caseless, Pattern, Variables};
 use crate::http::proxies::Cidr;
 use crate::http::time::parse_iso8601_ms;
 
-/// The results of the conditions that are the same for all objects of one request. A match of a
-/// long header can take milliseconds, which a DeleteObjects must not pay for each object.
+/// Caches the results of the conditions that are the same for all objects of one request. Matching a long header can
+/// take milliseconds, and a DeleteObjects must not repeat that for each object.
 ///
-/// A condition is identified by its address, so a cache must be dropped before any policy that it
-/// has seen is replaced.
+/// A condition is identified by its address, so the cache must be dropped before any policy that it has results for is
+/// replaced.
 #[derive(Default)]
 pub struct ConditionCache(RefCell<HashMap<usize, bool, FixedState>>);
 
@@ -98,7 +98,7 @@ fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     })
 }
 
-/// Parses the values of a condition. `kind` says in the error what they must be.
+/// Parses the values of a condition. `kind` describes the expected values in the error message.
 fn parse_all<T>(
     values: &[&str],
     kind: &str,
@@ -140,6 +140,7 @@ impl Condition {
         values: &[&str],
         variables: Variables,
     ) -> Result<Condition, PolicyError> {
+        // An operator has the form `[Quantifier:]Name[IfExists]`, and its name may contain `Not`.
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),
             Some(("ForAllValues", name)) => (Some(Quantifier::All), name),
@@ -158,6 +159,7 @@ impl Condition {
             | Some((kind @ "", test @ "IpAddress")) => (format!("{kind}{test}"), true),
             _ => (name.to_owned(), false),
         };
+
         if name == "Null" && (if_exists || quantifier.is_some()) {
             return Err(unknown_operator(operator));
         }
@@ -184,6 +186,7 @@ impl Condition {
                 .entry(address)
                 .or_insert_with(|| self.evaluate(context, allows));
         }
+
         self.evaluate(context, allows)
     }
 
@@ -198,15 +201,19 @@ impl Condition {
             }
             Value::Many(values) => values.as_slice(),
         };
+
         if let Test::Null(must_be_absent) = &self.test {
             return must_be_absent.contains(&values.is_empty());
         }
-        // A value that is too long to compare decides against the caller: an Allow fails, and a
-        // Deny holds.
+
+        // A value that is too long to compare decides against the caller: the condition is false in an Allow, and true
+        // in a Deny.
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
-        // So does a pattern with an unknown variable: it matches if that takes rights away.
+
+        // A pattern with an unknown variable also decides against the caller: it counts as a match if a match restricts
+        // access.
         let match_grants = allows != self.is_negated;
         let is_unknown = |pattern: &Pattern| pattern.has_unknown_variable(context);
         let other_name_passes = match value {
@@ -216,6 +223,7 @@ impl Condition {
         };
         let all_pass =
             other_name_passes || (!match_grants && self.patterns().iter().any(is_unknown));
+
         let mut results = values
             .iter()
             .map(|value| (all_pass || self.test.passes(value, context)) != self.is_negated);
@@ -252,6 +260,7 @@ impl Condition {
         if !is_required {
             return false;
         }
+
         match (&self.key, &self.test) {
             (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
             (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => patterns
@@ -275,8 +284,8 @@ fn compare(value: Option<f64>, orders: &[Ordering], bounds: &[f64]) -> bool {
 }
 
 impl Test {
-    /// Parses the values of an operator, whose `name` is without its quantifier, `Not` and
-    /// `IfExists`. Returns `None` if the operator is unknown.
+    /// Parses the values of an operator. `name` is the operator without its quantifier, `Not` and `IfExists`. Returns
+    /// `None` if the operator is unknown.
     fn parse(
         name: &str,
         values: &[&str],
@@ -290,6 +299,7 @@ impl Test {
             let bounds = parse_all(values, "a date", date)?;
             return Ok(Some(Test::Date(orders, bounds)));
         }
+
         let test = match name {
             "StringEquals" => Test::Like(parse_each(values, |value| {
                 Pattern::literal(value, variables)

@@ -8,8 +8,8 @@ use super::action::{Action, ActionSet};
 
 pub use super::condition::ConditionCache;
 
-/// The maximum length of a value that is compared, in bytes: the time of a match grows with it. For
-/// a longer value, the condition decides against the caller.
+/// The maximum length of a value that is compared, in bytes. The limit bounds the time that a match takes. For a longer
+/// value, the condition decides against the caller.
 pub const VALUE_BYTES_MAX: usize = 2048;
 
 /// A condition key (AWS, "AWS global condition context keys"; "Condition keys for Amazon S3").
@@ -130,7 +130,7 @@ pub const OBJECT_HEADERS: [&str; 10] = [
     "x-amz-storage-class",
 ];
 
-/// The actions that have each group of condition keys.
+/// For each group of condition keys, the actions to which those keys apply.
 struct KeyActions {
     new_object: ActionSet,
     acl: ActionSet,
@@ -148,7 +148,7 @@ struct KeyActions {
 
 static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
     let any = ActionSet::matching_any;
-    // A request that creates an object is checked with its own keys for each of these.
+    // A request that creates an object is authorised for each of these actions with the same condition keys.
     let new_object = any(&[
         "s3:PutObject",
         "s3:PutObjectAcl",
@@ -159,6 +159,7 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
     let bypass = any(&["s3:BypassGovernanceRetention"]);
     let max_keys = any(&["s3:ListBucket", "s3:ListBucketVersions"]);
     let delimiter = max_keys | any(&["s3:ListBucketMultipartUploads"]);
+
     KeyActions {
         new_object,
         acl: new_object
@@ -171,7 +172,7 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
         request_tags: new_object | any(&["s3:PutObjectVersionTagging"]),
         existing_tags: ActionSet::such_that(Action::sees_object_tags),
         retention: new_object | bypass,
-        // Reading the source of a copy has these keys too.
+        // These keys also apply to reading the source of a copy.
         copy: new_object | any(&["s3:GetObject", "s3:GetObjectVersion"]),
         if_match: new_object | bypass | any(&["s3:DeleteObject"]),
         version: bypass
@@ -187,7 +188,7 @@ static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
 });
 
 impl Key {
-    /// Returns the actions for which a request can have a value that takes effect.
+    /// Returns the actions to which the key applies: those for which a request can have a value that takes effect.
     pub(super) fn actions(&self) -> ActionSet {
         let table = &*KEY_ACTIONS;
         match self {
@@ -209,7 +210,7 @@ impl Key {
         }
     }
 
-    /// Whether a request for this action can have a value that takes effect.
+    /// Whether the key applies to this action; see `Key::actions`.
     pub fn applies_to(&self, action: Action) -> bool {
         self.actions().contains(action)
     }
@@ -222,6 +223,7 @@ impl Key {
         {
             return Ok(key.clone());
         }
+
         if let Some(rest) = after_prefix(name, "s3:")
             && let Some(header) = OBJECT_HEADERS
                 .into_iter()
@@ -229,12 +231,14 @@ impl Key {
         {
             return Ok(Key::ObjectHeader(header));
         }
+
         if let Some(tag) = after_prefix(name, "s3:ExistingObjectTag/") {
             return Ok(Key::ExistingTag(tag.to_owned()));
         }
         if let Some(tag) = after_prefix(name, "s3:RequestObjectTag/") {
             return Ok(Key::RequestTag(tag.to_owned()));
         }
+
         Err(PolicyError::new(format!(
             "the condition key \"{name}\" is not supported"
         )))
@@ -281,9 +285,11 @@ pub enum Value<'a> {
     Unknown,
     /// One value.
     One(Cow<'a, str>),
-    /// One value, and another name for it. A variable has the value, and a condition accepts either.
+    /// One value, and an alias for it. A variable expands to the value, and a condition accepts either the value or the
+    /// alias.
     Aliased(Cow<'a, str>, &'a str),
-    /// One value, and another spelling of it, which is compared only where a match restricts access, as in a Deny.
+    /// One value, and another spelling of it. The other spelling is compared only where a match restricts access, as in
+    /// a Deny.
     Spelled(Cow<'a, str>, &'a str),
     /// Several values.
     Many(Vec<Cow<'a, str>>),

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Why a policy was refused. It displays as a clause that follows "the policy is not valid: ".
+/// Why a policy was rejected. It displays as a clause that follows "the policy is not valid: ".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyError {
     /// The number of the statement at fault, counted from 1.

@@ -2,12 +2,12 @@
 //! none of their resources or conditions. The most common mistake is a missing `/*`, after which a
 //! Deny is stored and protects nothing.
 //!
-//! AWS refuses such a statement in a bucket policy, but accepts it in a user policy. Published
-//! policies for users rely on this, so in the policy of a key or a session only a Deny is refused:
-//! an Allow without effect grants nothing.
+//! AWS rejects such a statement in a bucket policy, but accepts it in a user policy, and published user policies rely
+//! on that. So in the policy of a key or a session, only an ineffective Deny is rejected. An ineffective Allow is
+//! harmless, because it grants nothing.
 //!
-//! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or
-//! never holds. Only a condition that never holds leaves a Deny without effect.
+//! If a condition key does not apply to an action, a condition on that key either always holds, as `StringNotEquals`
+//! does, or never holds. Only a condition that never holds makes a Deny ineffective.
 
 use std::sync::LazyLock;
 
@@ -19,7 +19,7 @@ use super::json::{Json, Members};
 use super::policy::{Holder, S3_ARN, Statement};
 use crate::name::BucketName;
 
-/// The actions of features that Hamster lacks, which published policies list next to the others. No
+/// The actions of features that Hamster does not have, which published policies list next to supported actions. No
 /// request with these actions reveals or changes anything, so an ineffective Deny of them is harmless.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
@@ -109,11 +109,11 @@ impl ResourceKind {
     }
 }
 
-/// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of
-/// `json`.
+/// Checks the statements of a policy that is otherwise valid. `parsed` holds the parsed statements of `json`.
 ///
 /// # Errors
-/// The error names the statement, and the action or the condition key that does not fit.
+/// Fails if a statement can never take effect. The error identifies the statement, and the action or the condition key
+/// that does not apply.
 pub(super) fn check(
     json: &Json,
     parsed: &[Statement],
@@ -146,6 +146,7 @@ fn check_statement(
     if statement.allows && (holder == Holder::Key || statement.actions.is_empty()) {
         return Ok(());
     }
+
     let resources = members
         .remove("Resource")
         .map(|resources| resources.texts("Resource"))
@@ -157,8 +158,9 @@ fn check_statement(
              lower-case letters, digits, dots and hyphens"
         )));
     }
-    // NotAction and NotResource cover everything that they do not name, so a mistake in them widens
-    // the statement.
+
+    // NotAction and NotResource cover everything that they do not list, so a mistake in them widens the statement
+    // instead of making it ineffective.
     let Some(texts) = members.remove("Action") else {
         return Ok(());
     };
@@ -172,6 +174,7 @@ fn check_statement(
             applicable_actions = applicable_actions | kind.actions();
         }
     }
+
     let mut patterns = Vec::new();
     for text in texts.texts("Action")? {
         let named_actions = ActionSet::matching(text);
@@ -188,6 +191,7 @@ fn check_statement(
             patterns.push(ActionPattern { text, actions });
         }
     }
+
     match members.remove("Condition") {
         Some(block) if !statement.allows && !patterns.is_empty() => {
             check_conditions(&key_names(block)?, statement, &patterns)
@@ -196,8 +200,8 @@ fn check_statement(
     }
 }
 
-/// Whether a resource begins with a character that no bucket's name has. Text after a wildcard or a
-/// variable is not checked, because it may match a key.
+/// Whether the bucket part of a resource contains a character that is not allowed in bucket names. Text after a
+/// wildcard or a variable is not checked, because it may match a key.
 fn names_an_impossible_bucket(resource: &str) -> bool {
     let Some(path) = resource.strip_prefix(S3_ARN) else {
         return false;
@@ -217,8 +221,7 @@ fn key_names(block: &Json) -> Result<Vec<&str>, PolicyError> {
     Ok(names)
 }
 
-/// Checks that the conditions of a Deny can hold for its actions. `names` are the names of their
-/// keys.
+/// Checks that the conditions of a Deny can hold for its actions. `names` are the names of the conditions' keys.
 fn check_conditions(
     names: &[&str],
     deny: &Statement,
@@ -229,8 +232,9 @@ fn check_conditions(
         .iter()
         .fold(ActionSet::default(), |all, pattern| all | pattern.actions);
     deniable = deniable & !*NEVER_PERFORMED;
-    // The same, but counting only the conditions that select data.
+    // Like `deniable`, but counting only the conditions that select data.
     let mut selectable = deniable;
+
     for (name, condition) in names.iter().zip(&deny.conditions) {
         let actions_with_key = condition.key.actions();
         if (deny.actions & actions_with_key).is_empty() {
@@ -241,6 +245,7 @@ fn check_conditions(
         if holds_without_key(condition) {
             continue;
         }
+
         deniable = deniable & actions_with_key;
         if deniable.is_empty() {
             return Err(PolicyError::new(format!(
@@ -248,7 +253,8 @@ fn check_conditions(
                  resources or other conditions exclude"
             )));
         }
-        // The set shrinks only a few times, so the patterns are not searched for each condition.
+
+        // Search the patterns only when the set shrinks, which happens a few times, and not for each condition.
         if selects_data(&condition.key) && (selectable & actions_with_key) != selectable {
             selectable = selectable & actions_with_key;
             if let Some(ineffective_pattern) = patterns

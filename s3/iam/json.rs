@@ -1,5 +1,5 @@
-//! A JSON tree that refuses repeated names. With two `Effect` or `Condition` members, a person and
-//! the server could each read a different one.
+//! A JSON tree that rejects duplicate member names. If a statement had two `Effect` or `Condition` members, a person
+//! and the server could each read a different one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,13 +14,11 @@ use super::PolicyError;
 pub(crate) enum Json {
     Text(Box<str>),
     List(Box<[Json]>),
-    /// Sorted by name. A map would take hundreds of bytes for each pair of braces in a hostile
-    /// document.
+    /// The members, sorted by name. A map would take hundreds of bytes for each pair of braces in a hostile document.
     Object(Box<[(String, Json)]>),
 }
 
-/// The members of an object by name. A parser removes the members that it understands, and refuses
-/// the rest.
+/// The members of an object by name. A parser removes the members that it understands, and rejects the rest.
 pub(crate) type Members<'a> = BTreeMap<&'a str, &'a Json>;
 
 impl Json {
@@ -75,8 +73,8 @@ impl Json {
     }
 }
 
-/// Collects a sequence. The first allocation has room for only one item, because deeply nested
-/// values have no more.
+/// Collects a sequence. The first allocation has room for only one item, because each level of a deeply nested value
+/// has only one.
 fn collect<T, E>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
     let Some(first) = next()? else {
         return Ok(Vec::new());

@@ -34,8 +34,8 @@ impl Variable {
         }
     }
 
-    /// Whether the variable stands for something that the server cannot know. That includes a name that
-    /// a person's token lacks, because people can often remove their names at the provider.
+    /// Whether the variable stands for a value that the server cannot know. A name that is missing from a person's
+    /// token counts as unknown, because people can often remove their own names at the identity provider.
     fn is_unknown(&self, context: &dyn Context) -> bool {
         match context.get(&self.key) {
             Value::Unknown => true,
@@ -50,8 +50,8 @@ impl Variable {
     }
 }
 
-/// A request's value for comparisons that ignore case. It is copied only if a pattern of about its
-/// length needs that.
+/// A request's value for case-insensitive comparisons. Its lower-case copy is made only when it is compared with a
+/// pattern of about its length.
 pub(super) struct Caseless<'a> {
     text: &'a str,
     lower_case: OnceCell<String>,
@@ -66,7 +66,7 @@ impl<'a> Caseless<'a> {
     }
 
     fn equals(&self, lower_case: &str) -> bool {
-        // No letter shrinks more than the Kelvin sign, whose three bytes become `k`.
+        // Lower-casing shrinks a text by at most a factor of three: the Kelvin sign's three bytes become `k`.
         self.text.len() <= 3 * lower_case.len()
             && self.lower_case.get_or_init(|| self.text.to_lowercase()) == lower_case
     }
@@ -89,7 +89,7 @@ pub(super) struct Example {
 }
 
 impl Example {
-    /// The start that all matching texts share.
+    /// The prefix that all matching texts share.
     pub(super) fn start(&self) -> &str {
         &self.text[..self.start_bytes]
     }
@@ -151,6 +151,7 @@ impl Pattern {
         let mut pattern = Pattern {
             tokens: Vec::with_capacity(1),
         };
+
         while let Some(first) = text.chars().next() {
             if variables == Variables::Expanded
                 && let Some(rest) = text.strip_prefix("${")
@@ -165,6 +166,7 @@ impl Pattern {
                 text = rest;
                 continue;
             }
+
             let (character, rest) = text.split_at(first.len_utf8());
             match first {
                 '*' if wildcards == Wildcards::Expanded => pattern.tokens.push(Token::Any),
@@ -245,9 +247,10 @@ impl Pattern {
         let mut token_index = 0;
         let mut rest = text;
         let mut last_star = None;
-        // The values of the variables that were reached, by position. Backtracking reaches them
-        // again and again.
+        // The values of the variables that were reached so far, by token position. They are cached because backtracking
+        // reaches the same variables repeatedly.
         let mut values: SmallVec<(usize, Cow<'_, str>), 2> = SmallVec::new();
+
         loop {
             let after_token = match self.tokens.get(token_index) {
                 None if rest.is_empty() => return true,
@@ -271,13 +274,14 @@ impl Pattern {
                     rest.strip_prefix(&**value)
                 }
             };
+
             if let Some(after_token) = after_token {
                 token_index += 1;
                 rest = after_token;
                 continue;
             }
-            // The token does not match: let the last `*` take one more character, and go on from
-            // there.
+
+            // The token does not match. Backtrack: let the last `*` consume one more character, and continue after it.
             let Some((star_index, after_star)) = last_star else {
                 return false;
             };
@@ -307,6 +311,7 @@ impl Pattern {
         if let [Token::Text(text)] = &self.tokens[..] {
             return value.equals(text);
         }
+
         let mut expanded_pattern = String::new();
         for token in &self.tokens {
             let piece = match token {
@@ -332,6 +337,7 @@ fn variable(text: &str) -> Result<Token, PolicyError> {
         Some((name, default)) => (name, Some(default.trim())),
         None => (text, None),
     };
+
     let key = Key::parse(name.trim())?;
     if !matches!(
         key,
@@ -342,6 +348,7 @@ fn variable(text: &str) -> Result<Token, PolicyError> {
              aws:username"
         )));
     }
+
     let default = match default.map(without_single_quotes) {
         None => None,
         Some(Some(default)) => Some(default.to_owned()),

@@ -5,7 +5,7 @@ use super::context::Value;
 /// The maximum length of a name that is kept, bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-/// A person's names, as a session token carries them. An empty name stands for one that the provider gave, but that cannot be
+/// A person's names, as a session token carries them. An empty name means that the provider gave a name that cannot be
 /// used. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Person {
@@ -18,7 +18,8 @@ pub struct Person {
 }
 
 impl Person {
-    /// Keeps the names that can stand for a home folder. One with a slash would lie inside another person's folder.
+    /// Keeps only the names that are safe to use as the name of a home folder. For example, the folder of a name with a
+    /// slash would lie inside another person's folder.
     pub fn new(email: Option<&str>, is_email_verified: bool, username: Option<&str>) -> Person {
         Person {
             email: email.map(|email| {
@@ -32,7 +33,7 @@ impl Person {
         }
     }
 
-    /// Returns the name by which people know the person with this subject.
+    /// Returns the person's display name: the first usable of the email address, the username and `subject`.
     pub fn name<'a>(&'a self, subject: &'a str) -> &'a str {
         let mut names = self.email.iter().chain(&self.username);
         names
@@ -58,7 +59,7 @@ pub(super) fn name_value(name: Option<&str>) -> Value<'_> {
     }
 }
 
-/// Returns the `aws:userid` of a subject that uses a role. No two subjects have the same, and none has a slash.
+/// Returns the `aws:userid` of a subject that uses a role. The id is unique to the subject, and contains no slash.
 pub(super) fn user_id(role: &str, subject: &str) -> String {
     format!("{role}:{}", subject.replace('%', "%25").replace('/', "%2F"))
 }

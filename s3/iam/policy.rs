@@ -1,8 +1,8 @@
 //! Parses and evaluates policies in AWS's JSON (AWS, "IAM JSON policy reference").
 //!
-//! The parser refuses every element, action, operator and key that evaluation does not understand,
-//! unless ignoring it can only grant less. Evaluation allocates only where a condition asks for a
-//! value that must be formatted.
+//! The parser rejects every element, action, operator and key that evaluation does not understand, unless ignoring it
+//! can only reduce what the policy grants. Evaluation allocates only where a condition asks for a value that must be
+//! formatted.
 
 use std::fmt;
 use std::rc::Rc;
@@ -84,7 +84,7 @@ pub struct Statement {
     pub(super) actions: ActionSet,
     resources: NegatableList<Pattern>,
     pub(super) conditions: Vec<Condition>,
-    /// The first action or resource that Hamster does not have, and that the statement so ignores.
+    /// The first action or resource in the statement that Hamster does not have, and therefore ignores.
     pub(super) ignored: Option<Box<str>>,
 }
 
@@ -116,11 +116,12 @@ impl Policy {
     /// Parses a new policy.
     ///
     /// # Errors
-    /// The error names the statement, and the element that is not understood or can never take
-    /// effect.
+    /// Fails if an element is not understood or can never take effect. The error identifies the statement and the
+    /// element.
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let json = parse_json(text)?;
         let policy = Policy::read(text, &json, holder)?;
+
         for (number, statement) in (1..).zip(&policy.statements) {
             if statement.effective_actions(holder) != statement.actions {
                 return Err(PolicyError::new(
@@ -130,12 +131,13 @@ impl Policy {
                 .in_statement(number));
             }
         }
+
         super::fit::check(&json, &policy.statements, holder)?;
         Ok(policy)
     }
 
-    /// Builds a policy from its `text` and the `json` parsed from it. Statements without effect are
-    /// accepted, because earlier versions have stored them.
+    /// Builds a policy from its `text` and the `json` parsed from it. Ineffective statements are accepted here, because
+    /// earlier versions may have stored them.
     fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let mut members = json.object("the policy")?;
         let variables = match take_text(&mut members, "Version")? {
@@ -154,16 +156,19 @@ impl Policy {
         };
         // The Id has no effect, but must be a string.
         take_text(&mut members, "Id")?;
+
         let statements = members
             .remove("Statement")
             .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
             .items("Statement")?;
         refuse_unknown_members(&members)?;
+
         let mut parsed = Vec::new();
         for (number, json) in (1..).zip(statements) {
             let statement = Statement::parse(number, json, holder, variables);
             parsed.push(statement.map_err(|error| error.in_statement(number))?);
         }
+
         if parsed.iter().map(Statement::cost).sum::<usize>() > COST_MAX {
             return Err(PolicyError::new(format!(
                 "the patterns are too complex (over {COST_MAX} parts after a wildcard): use * \
@@ -228,8 +233,8 @@ impl Policy {
         })
     }
 
-    /// Whether a statement allows reading, writing or deleting objects of a bucket that it names
-    /// without a wildcard, under some condition.
+    /// Whether a statement allows reading, writing or deleting objects of `bucket`, under some condition. Only
+    /// resources that spell out the bucket's name without a wildcard count.
     pub fn names_objects_of(&self, bucket: &str) -> bool {
         const ACTIONS: [Action; 3] = [
             Action::GET_OBJECT,
@@ -241,6 +246,7 @@ impl Policy {
             path.and_then(|path| path.strip_prefix(bucket))
                 .is_some_and(|key| key.starts_with('/'))
         };
+
         self.statements.iter().any(|statement| {
             statement.allows
                 && ACTIONS
@@ -264,7 +270,8 @@ impl Policy {
     /// Checks that all nodes of a cluster of this generation would enforce the policy.
     ///
     /// # Errors
-    /// A principal has a path, which earlier versions take for a part of the name.
+    /// Fails if a principal has a path and the generation predates paths, because earlier versions treat the path as
+    /// part of the name.
     pub fn check_generation(&self, generation: u32) -> Result<(), PolicyError> {
         let has_path = |grantee| matches!(grantee, &Grantee::Key { has_path: true, .. });
         if generation < IAM_GENERATION && self.grantees().any(has_path) {
@@ -301,7 +308,7 @@ fn parse_json(text: &str) -> Result<Json, PolicyError> {
     Json::parse(text.as_bytes())
 }
 
-/// Fails if an object has a member that the parser has not taken.
+/// Fails if an object has a member that the parser has not removed.
 fn refuse_unknown_members(members: &Members<'_>) -> Result<(), PolicyError> {
     match members.keys().next() {
         Some(name) => Err(PolicyError::new(format!(
@@ -354,6 +361,7 @@ impl Statement {
                 )));
             }
         };
+
         let principals = match holder {
             Holder::Key => None,
             Holder::Bucket(_) => Some(parse_principals(take_negatable(
@@ -364,11 +372,12 @@ impl Statement {
         if allows && principals.as_ref().is_some_and(|listed| listed.is_negated) {
             return Err(PolicyError::new("NotPrincipal needs the Effect Deny"));
         }
+
         let (actions, unknown_action) =
             parse_actions(take_negatable(&mut members, "Action")?, allows)?;
         let mut ignored = unknown_action.map(Box::from);
         if allows && actions.is_empty() && ignored.is_some() {
-            // The resources and the conditions are those of another service.
+            // The statement only allows actions of another service, so ignore its resources and conditions too.
             for element in ["Resource", "NotResource", "Condition"] {
                 members.remove(element);
             }
@@ -381,6 +390,7 @@ impl Statement {
                 ..Statement::deny_all()
             });
         }
+
         let (resources, is_negated) = take_negatable(&mut members, "Resource")?;
         let mut resources = resources.texts("Resource")?;
         if allows && !is_negated && holder == Holder::Key {
@@ -392,6 +402,7 @@ impl Statement {
             check_resource(text, holder)?;
             Pattern::with_wildcards(text, variables)
         })?;
+
         let conditions = match members.remove("Condition") {
             Some(block) => condition::parse(block, variables)?,
             None => Vec::new(),
@@ -405,6 +416,7 @@ impl Statement {
                  available when an object is written or deleted)",
             ));
         }
+
         refuse_unknown_members(&members)?;
         Ok(Statement {
             label: label.into(),
@@ -433,8 +445,8 @@ impl Statement {
         }
     }
 
-    /// Returns the actions that the statement can decide. A bucket's tenants may write its policy, so
-    /// that cannot allow the actions that write history.
+    /// Returns the actions that the statement can decide. A bucket's policy cannot allow the replication actions, which
+    /// can write past versions of a key, because the bucket's tenants may be able to change that policy.
     fn effective_actions(&self, holder: Holder<'_>) -> ActionSet {
         if self.allows && holder != Holder::Key {
             without_replication(self.actions)
@@ -476,7 +488,8 @@ impl Statement {
         resource: &str,
         context: &dyn Context,
     ) -> bool {
-        // A variable whose value is unknown decides against the caller.
+        // A variable whose value is unknown decides against the caller: it counts as a match only if a match restricts
+        // access.
         let match_grants = self.allows != self.resources.is_negated;
         let matches_resource = |pattern: &Pattern| {
             if match_grants {
@@ -485,6 +498,7 @@ impl Statement {
                 pattern.may_match(resource, context)
             }
         };
+
         self.covers_caller_and_action(principal, action)
             && self.resources.matches(matches_resource)
             && self
@@ -511,8 +525,9 @@ impl Statement {
         let Some(principals) = &self.principals else {
             return true;
         };
-        // As at AWS, an Allow for the account leaves the decision to each key's own policy. Only a
-        // Deny for it covers all keys.
+
+        // As at AWS, an Allow for the account leaves the decision to each key's own policy. Only a Deny for the account
+        // covers all keys.
         let account_covers_keys = !self.allows && !principals.is_negated;
         principals.matches(|grantee| match (grantee, principal.name()) {
             (Grantee::Everyone, _) => true,
@@ -523,8 +538,8 @@ impl Statement {
     }
 }
 
-/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow
-/// `sts:AssumeRole`: it would undo every limit of the policy.
+/// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`.
+/// Assuming another key would escape every limit of the policy.
 ///
 /// Also returns the first action that is unknown. Such an action is accepted only where a
 /// misspelling makes the policy stricter.
@@ -532,8 +547,9 @@ fn parse_actions(
     (json, is_negated): (&Json, bool),
     allows: bool,
 ) -> Result<(ActionSet, Option<&str>), PolicyError> {
-    /// Longer patterns are refused without trying them.
+    /// Longer patterns count as unknown without being matched.
     const PATTERN_BYTES_MAX: usize = 64;
+
     let mut named_actions = ActionSet::default();
     let mut names_sts = false;
     let mut named_replication = ActionSet::default();
@@ -554,6 +570,7 @@ fn parse_actions(
             first_unknown = first_unknown.or(Some(pattern));
             continue;
         }
+
         named_actions = named_actions | matching;
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
         if !is_negated && pattern.to_ascii_lowercase().starts_with("s3:replicate") {
@@ -571,7 +588,9 @@ fn parse_actions(
     } else {
         named_actions
     };
-    // These actions can write history, so a policy that was written for `s3:*` does not grant them.
+
+    // The replication actions can write past versions of a key. A policy must name them explicitly to grant them, and
+    // `s3:*` does not.
     if allows {
         actions = without_replication(actions) | named_replication;
     }
@@ -599,6 +618,7 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
     let bucket = text
         .strip_prefix(S3_ARN)
         .and_then(|path| path.split('/').next());
+
     match (holder, bucket) {
         _ if text == "*" => Ok(()),
         (Holder::Bucket(policy_bucket), Some(bucket))
@@ -650,6 +670,7 @@ fn parse_principals(
             is_negated,
         });
     }
+
     let mut items = Vec::new();
     for (kind, values) in json.entries("a Principal other than \"*\"")? {
         for value in values.texts("Principal")? {
@@ -671,6 +692,7 @@ fn parse_principals(
             });
         }
     }
+
     if items.is_empty() {
         Err(PolicyError::new("its Principal is empty"))
     } else {

@@ -20,7 +20,7 @@ use crate::http::time::iso8601_string;
 
 pub use raft::state::record::ROOT_NAME;
 
-/// The name of a caller without a valid signature, which no access key may have either.
+/// The name of a caller without a valid signature. No access key may have this name.
 pub const ANONYMOUS_NAME: &str = "anonymous";
 
 /// The actions of `--read`.
@@ -50,8 +50,8 @@ const WRITE_ACTIONS: [&str; 9] = [
     "s3:PutObjectTagging",
 ];
 
-/// The actions that need both flags. With `--write` alone, a key could publish an object in order
-/// to read it.
+/// The actions that need both `--read` and `--write`. If `--write` alone allowed them, a key could make an object
+/// public in order to read it.
 const ACL_ACTIONS: [&str; 2] = ["s3:GetObjectAcl", "s3:PutObjectAcl"];
 
 /// The sender of a request.
@@ -84,20 +84,20 @@ pub struct Identity {
     pub policies: Vec<(PolicySource, Policy)>,
     /// When the credentials expire, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
-    /// Tells apart the secrets that an access key id has had, as when its key gets a new one, or is revoked and imported
-    /// again. It is a hash of the random salt that comes with each secret.
+    /// Distinguishes the secrets that an access key id has had over time. The secret changes when the key gets a new
+    /// one, or is revoked and imported again. This id is a hash of the random salt that is stored with each secret.
     pub secret_id: u64,
     /// The versions of the key records that this identity depends on: the key itself and, for a
     /// session, the key that assumed it.
     pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
-    /// The user who has made this service account for itself. The account may do only what that user may do too, and
-    /// counts as that user wherever a limit applies to each key.
+    /// The user that created this service account for itself. The account may do only what that user may do too, and
+    /// counts as that user for all per-key limits.
     pub owner: Option<Principal>,
 }
 
-/// The further names by which policies know a user of the IAM API.
+/// The additional names by which policies can refer to a user of the IAM API.
 #[derive(Debug, Clone, PartialEq)]
 pub struct IamNames {
     /// The value of `aws:userid`.
@@ -136,6 +136,7 @@ pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
     read_write_entries.retain(|entry| covers(&key.read, entry) && covers(&key.write, entry));
     read_write_entries.sort();
     read_write_entries.dedup();
+
     let mut statements = Vec::new();
     for (sid, actions, entries) in [
         ("Read", &READ_ACTIONS[..], &key.read),
@@ -157,24 +158,28 @@ pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
                 .push(json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}));
         }
     }
+
     if statements.is_empty() {
         return None;
     }
     Some(json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
-/// Returns the statements that allow those of `actions` on a bucket which reveal no key outside the prefix.
+/// Returns the statements for a key that is limited to a prefix. They allow the bucket-level actions among `actions`
+/// that reveal no object key outside the prefix.
 fn bucket_statements(bucket: &str, prefix: &str, actions: &[&str]) -> Vec<serde_json::Value> {
     let starting_with = |start: &str| -> Vec<&str> {
         let matching = actions.iter().filter(|action| action.starts_with(start));
         matching.copied().collect()
     };
+
     let arn = format!("{S3_ARN}{bucket}");
     let mut statements = Vec::new();
     let settings = starting_with("s3:GetBucket");
     if !settings.is_empty() {
         statements.push(json!({"Effect": "Allow", "Action": settings, "Resource": arn}));
     }
+
     let listings = starting_with("s3:ListBucket");
     if !listings.is_empty() {
         let condition = json!({"StringLike": {"s3:prefix": format!("{prefix}*")}});
@@ -185,7 +190,7 @@ fn bucket_statements(bucket: &str, prefix: &str, actions: &[&str]) -> Vec<serde_
     statements
 }
 
-/// Whether the list of `--read` or `--write` includes all objects of an entry.
+/// Whether `list`, the entries of `--read` or `--write`, includes all objects of `entry`.
 fn covers(list: &[String], entry: &str) -> bool {
     let (bucket, prefix) = bucket_and_prefix(entry);
     list.iter().any(|listed| {
@@ -231,9 +236,10 @@ impl Identity {
 
         let mut pairs = key.pairs.iter();
         let pair = pairs.find(|pair| *pair.access_key_id == *access_key);
-        // A pair that was replaced works only until the end of its grace period.
+        // Credentials that were replaced work only until the end of their grace period.
         let grace_ms = pair.and_then(|pair| pair.until_ms);
-        // A disabled key counts as expired, so everything that ends with a key also ends then.
+        // A disabled key counts as expired, so that everything that stops when a key expires also stops when it is
+        // disabled.
         let is_inactive = pair.is_some_and(|pair| pair.is_inactive);
         let expires_ms = if key.is_disabled || is_inactive {
             Some(0)
@@ -265,8 +271,8 @@ impl Identity {
         }
     }
 
-    /// Like [`Identity::of_key`], but also ties a self-made service account to its user. Returns `None` if that user
-    /// was revoked.
+    /// Like [`Identity::of_key`], but if a user created this service account for itself, also ties the account to that
+    /// user. Returns `None` if the user was revoked.
     pub fn in_table(keys: &KeyTable, key: &KeyRecord, access_key: Arc<str>) -> Option<Identity> {
         let mut identity = Identity::of_key(key, access_key);
         if !key.minio.as_ref().is_some_and(|it| it.is_self_made) {
@@ -282,7 +288,7 @@ impl Identity {
             .chain(owner.expires_ms)
             .min();
 
-        // Apply charges the work of a command to its first key.
+        // The owner's record comes first, because apply charges the work of a command to the command's first key.
         identity.records = [&owner.records[..], &identity.records[..]].concat();
         identity.owner = Some(Principal::Key(Rc::new(owner)));
         Some(identity)
@@ -309,14 +315,13 @@ impl Identity {
 }
 
 impl Principal {
-    /// Whether the root credential itself has signed, and not a session of it.
+    /// Whether the request is signed by the root credential itself, and not by one of its sessions.
     pub fn is_root(&self) -> bool {
         matches!(self, Principal::Root(_))
     }
 
-    /// Whether the caller may administer the cluster: it is the root credential or an admin key. A
-    /// session, or an admin key with a policy of its own, may not: it could create a key without
-    /// its restrictions.
+    /// Whether the caller may administer the cluster: it is the root credential or an admin key. A session may not, and
+    /// neither may an admin key with a policy of its own, because either could create a key without its restrictions.
     pub fn is_administrator(&self) -> bool {
         match self {
             Principal::Anonymous => false,
@@ -341,7 +346,7 @@ impl Principal {
         }
     }
 
-    /// The name of the key that signed, or whose session did.
+    /// The name of the key that signed the request, or whose session signed it.
     pub fn name(&self) -> Option<&str> {
         match self {
             Principal::Anonymous => None,
@@ -358,7 +363,7 @@ impl Principal {
         }
     }
 
-    /// The user of a self-made service account; see [`Identity::owner`].
+    /// The user that created this service account for itself; see [`Identity::owner`].
     pub fn owner(&self) -> Option<&Principal> {
         self.identity()?.owner.as_ref()
     }
@@ -380,7 +385,7 @@ impl Principal {
 
     /// Describes the sender for the record of a change.
     pub fn caller(&self) -> Caller {
-        /// An identity provider chooses the name of a person, and each snapshot stores it.
+        /// Limits a person's name, because an identity provider chooses it and each undo record stores it.
         const PERSON_CHARS_MAX: usize = 128;
 
         let Some(name) = self.name() else {
@@ -405,7 +410,8 @@ impl Principal {
         };
         let address = client.map(|client| client.ip().to_canonical().to_string());
 
-        // A user must not get a further share of the audit log with each account that it makes.
+        // Log a service account under its owner, so that a user cannot get another share of the audit log by creating
+        // another account.
         if let Some(owner) = self.owner() {
             return Actor {
                 person: format!("the service account {}", self.name().unwrap_or_default()),
@@ -445,6 +451,7 @@ impl Principal {
         let session = self.session();
         let web_identity = session.and_then(|session| session.web_identity.as_ref());
         let person = session.and_then(|session| session.person.as_ref());
+
         match key {
             CallerKey::Name => name.into(),
             CallerKey::Id => self.user_id(),
@@ -479,7 +486,8 @@ impl Principal {
         }
     }
 
-    /// Returns `aws:userid`. The name of a session's key always matches it, so that no session escapes a Deny of its key.
+    /// Returns `aws:userid`. A condition also accepts the name of the key as an alias, so that a session cannot escape
+    /// a Deny for its key.
     fn user_id(&self) -> Value<'_> {
         match (self.name(), self.session()) {
             (None, _) => Some("anonymous").into(),

@@ -1,5 +1,6 @@
-//! Predicts what a caller may do in a bucket, so that the console offers only that, and leads a caller to the folders that it may
-//! use. A prediction authorises nothing: each request is decided on its own.
+//! Predicts what a caller may do in a bucket. The console uses the prediction to offer only those actions, and to lead
+//! the caller to its *entrances*: the prefixes that it may list or upload to. A prediction authorises nothing, because
+//! each request is decided on its own.
 //!
 //! A policy can allow an action for some keys of a folder, such as `inbox/*.jpg`. So a folder is judged by a few sample keys,
 //! which come from the policies' own patterns.
@@ -16,8 +17,9 @@ use super::policy::{Policy, Statement};
 use super::principal::Principal;
 use crate::name::KEY_BYTES_MAX;
 
-/// The maximum number of sample keys of a folder, and of the prefixes that are tried as entrances.
+/// The maximum number of sample keys of a folder.
 const SAMPLES_MAX: usize = 8;
+/// The maximum number of prefixes that are tried as entrances.
 const CANDIDATES_MAX: usize = 64;
 
 /// A place in a bucket.
@@ -35,11 +37,12 @@ pub struct Rights<'a> {
     bucket_name: &'a str,
     bucket: Option<Bucket<'a>>,
     known: &'a [(Key, String)],
-    /// An example for each pattern of keys in an Allow for the caller.
+    /// An example key for each pattern in the Allow statements that cover the caller.
     examples: Vec<Example>,
 }
 
-/// The condition keys of a request that has not been made yet. Those that are not known decide in the caller's favour.
+/// The condition keys of a request that has not been made yet. A key whose value is not known decides in the caller's
+/// favour.
 struct Expected<'a> {
     rights: &'a Rights<'a>,
     prefix: &'a str,
@@ -59,7 +62,7 @@ impl Context for Expected<'_> {
 }
 
 impl Bucket<'_> {
-    /// Whether the bucket's policy or its ACL lets anyone in. The ACLs of its objects are not considered.
+    /// Whether the bucket's policy or its ACL grants public access. The ACLs of its objects are not considered.
     pub fn is_public(self) -> bool {
         let is_restricted = self
             .record
@@ -91,7 +94,8 @@ impl<'a> Rights<'a> {
         rights
     }
 
-    /// Whether the caller may perform an action at a place: for a prefix, on at least one of its keys.
+    /// Whether the caller may perform an action at a place. For a prefix, it suffices that the action is allowed on at
+    /// least one of its keys.
     pub fn allows(&self, action: Action, place: Place<'_>) -> bool {
         match (ResourceKind::of(action), place) {
             (ResourceKind::Object, Place::Object(key)) => self.decide(action, Some(key), key),
@@ -103,7 +107,8 @@ impl<'a> Rights<'a> {
         }
     }
 
-    /// Returns the prefixes that the caller's Allows name. [`Rights::is_entrance`] tells which of them work.
+    /// Returns the prefixes that appear in the caller's Allow statements. Use [`Rights::is_entrance`] to check which of
+    /// them the caller can really use.
     pub fn candidate_entrances(&self) -> BTreeSet<String> {
         let mut candidates = BTreeSet::new();
         for example in &self.examples {
@@ -138,7 +143,8 @@ impl<'a> Rights<'a> {
         decision.is_allowed || decision.depends_on_object
     }
 
-    /// Returns keys directly below a prefix: an arbitrary one, and those that the Allows suggest.
+    /// Returns sample keys directly below a prefix: an arbitrary key, and the keys that the patterns of the Allow
+    /// statements suggest.
     fn samples(&self, prefix: &str) -> BTreeSet<String> {
         let mut samples = BTreeSet::from([[prefix, WILDCARD_EXAMPLE].concat()]);
         for example in &self.examples {
@@ -163,6 +169,7 @@ impl<'a> Rights<'a> {
             prefix: "",
         };
         let objects = arn(self.bucket_name, Some(""));
+
         let mut examples = Vec::new();
         for statement in self.allow_statements() {
             for pattern in statement.resource_patterns() {
@@ -172,6 +179,7 @@ impl<'a> Rights<'a> {
                         .and_then(|example| example.strip_prefix(&objects)),
                 );
             }
+
             for condition in &statement.conditions {
                 if condition.key == Key::ListParameter("prefix") {
                     examples.extend(
@@ -183,6 +191,7 @@ impl<'a> Rights<'a> {
                 }
             }
         }
+
         examples.retain(|example| example.text.len() <= KEY_BYTES_MAX);
         examples
     }

@@ -4,8 +4,9 @@
 use super::action::{Action, ActionSet};
 use super::policy::{Policy, S3_ARN};
 
-/// The most warnings about ignored elements, and the most characters of such an element that are shown.
+/// The maximum number of warnings about ignored elements.
 const IGNORED_MAX: usize = 5;
+/// The maximum number of characters of an ignored element that a warning shows.
 const ELEMENT_CHARS_MAX: usize = 80;
 
 impl Policy {
@@ -24,6 +25,7 @@ impl Policy {
                 ));
             }
         }
+
         warnings.extend(self.warn_of_undenied_versions());
         warnings.extend(self.warn_of_missing_listing());
         warnings
@@ -32,6 +34,7 @@ impl Policy {
     fn warn_of_undenied_versions(&self) -> Vec<String> {
         let denies = self.statements.iter().filter(|statement| !statement.allows);
         let denied = denies.fold(ActionSet::default(), |all, deny| all | deny.actions);
+
         let mut warnings = Vec::new();
         for action in [Action::GET_OBJECT, Action::DELETE_OBJECT] {
             let of_version = action.of_version();
@@ -55,6 +58,7 @@ impl Policy {
                 has_futile_allow = true;
             }
         }
+
         has_futile_allow.then(|| {
             format!(
                 "the policy allows no listing, because s3:ListBucket needs the resource \

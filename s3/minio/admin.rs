@@ -10,7 +10,7 @@ use crate::error::S3Result;
 use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
 
-/// Has the node run a request.
+/// Passes a request to the node, which runs it.
 pub type Handler = Box<dyn Fn(Request) -> BoxedLocal<S3Result<Response>>>;
 
 /// An operation of MinIO's admin API that Hamster serves.
@@ -74,8 +74,8 @@ impl Call {
 
     /// Whether a caller who is not an administrator may make this call for its own service accounts.
     ///
-    /// Only a user's current credentials may. An account would outlive a session, and credentials in their grace
-    /// period.
+    /// Only a user's current credentials may make such a call. A session may not, and neither may replaced credentials
+    /// in their grace period, because a service account would outlive them.
     pub fn is_allowed_to_user(self, principal: &Principal, keys: &KeyTable) -> bool {
         let needed = match self {
             Call::ServiceAccountAdd => SelfService::Create,
@@ -87,6 +87,7 @@ impl Call {
             | Call::AccessKeyList => SelfService::List,
             _ => return false,
         };
+
         let Some(caller) = principal.identity().filter(|it| it.session.is_none()) else {
             return false;
         };

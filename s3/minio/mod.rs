@@ -1,5 +1,5 @@
-//! Everything that the cluster's setting `--minio-compat` changes: the places where MinIO's clients depend on its differences
-//! from AWS. The table under "MinIO compatibility" in docs/reference/s3.md lists the same.
+//! The behaviour that the cluster's setting `--minio-compat` changes, for MinIO clients that depend on MinIO's
+//! differences from AWS. The table under "MinIO compatibility" in docs/reference/s3.md lists the same differences.
 //!
 //! The methods of `Dialect` decide what depends only on the setting, and [`admin`] lists the operations of `mc admin`.
 //! Keys that begin with a slash need a lookup, so they are handled in `pipeline/minio_keys.rs`.
@@ -13,7 +13,8 @@ use raft::state::record::{Ownership, SettingsRecord};
 use crate::accept::Port;
 use crate::http::uri::Plus;
 
-/// Whose behaviour a request gets where the two differ. It is chosen once, so that a change of the setting cannot split a request.
+/// Whether a request gets AWS's or MinIO's behaviour where the two differ. The dialect is chosen once per request, so
+/// that a change of the setting cannot affect a request halfway through.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
     Aws,
@@ -22,7 +23,7 @@ pub(crate) enum Dialect {
 
 impl Dialect {
     pub(crate) fn of(settings: &SettingsRecord, port: Port) -> Dialect {
-        // Websites and this node's own replication are no clients of MinIO.
+        // Website visitors and this node's own replication are not MinIO clients.
         if settings.is_minio_compatible && matches!(port, Port::S3 | Port::Admin) {
             Dialect::Minio
         } else {
@@ -30,8 +31,9 @@ impl Dialect {
         }
     }
 
-    /// Whether the ACL of a new object or bucket is accepted and has no effect, as at MinIO, in a bucket with this ownership.
-    /// Whoever chooses another ownership asks for ACLs; whoever deletes the ownership controls may not know that this enables them.
+    /// Whether the ACL of a new object or bucket is accepted and ignored, as at MinIO, in a bucket with this ownership.
+    /// A user who chooses any other ownership wants ACLs. A user who deletes the ownership controls, however, may not
+    /// know that doing so enables ACLs.
     pub(crate) fn ignores_acl(self, ownership: Ownership) -> bool {
         self == Dialect::Minio
             && matches!(
