@@ -34,14 +34,14 @@ impl LoadedBucket {
     }
 }
 
-/// Verifies a request. Unless the root credential has signed it, this passes the read barrier
-/// first, so that keys and policies include every change that was acknowledged before: a node that
-/// cannot know of a revocation accepts no key.
+/// Verifies a request's credentials. Unless the root credential has signed the request, this first passes the read
+/// barrier, so that keys and policies include every change that was acknowledged earlier. A node that might have missed
+/// a revocation therefore accepts no key.
 ///
 /// `throttled` is `None` for credentials that the client has not chosen, such as those of a session.
 ///
 /// # Errors
-/// Those of `verify`, of the read barrier and of [`Throttle::count_failure`].
+/// Returns the errors of `verify`, of the read barrier and of [`Throttle::count_failure`].
 pub async fn authenticate(
     metadata: &Metadata,
     verifier: &RefCell<Verifier>,
@@ -54,9 +54,9 @@ pub async fn authenticate(
 /// When a request with a valid signature passes the read barrier.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Barrier {
-    /// During its authentication.
+    /// During the request's authentication.
     First,
-    /// Before its reply, unless apply checks its rights; see [`crate::pipeline::confirm`].
+    /// Before the request's reply, unless apply checks the caller's rights; see [`crate::pipeline::confirm`].
     Deferred,
 }
 
@@ -71,7 +71,8 @@ fn is_wrong_credential(error: &S3Error) -> bool {
     )
 }
 
-/// Returns what an attempt has shown of a secret; `None` if nothing.
+/// Returns what an attempt to authenticate has proved about the client's knowledge of a secret, or `None` if it has
+/// proved nothing.
 fn proof_of(verified: &S3Result<Verified>) -> Option<Proof> {
     match verified {
         Ok(verified) => Some(Proof::of(&verified.principal, verified.signature)),
@@ -80,7 +81,8 @@ fn proof_of(verified: &S3Result<Verified>) -> Option<Proof> {
     }
 }
 
-/// `throttled` is called only for a short secret or a failure.
+/// Like [`authenticate`], with a choice of when to pass the read barrier. `throttled` is called only if the secret is
+/// short enough to guess, or if the verification fails.
 async fn authenticate_with<'t, 'c>(
     metadata: &Metadata,
     verifier: &RefCell<Verifier>,
@@ -90,10 +92,12 @@ async fn authenticate_with<'t, 'c>(
 ) -> S3Result<Verified> {
     let began = io::now();
     let version = metadata.keys().version();
-    // Clear what an earlier use of the verifier has recorded.
+
+    // Clear the guessable credential that an earlier use of the verifier may have recorded.
     verifier.borrow().identities.take_guessable();
     let verified = verify(&mut verifier.borrow_mut());
     let guessable = verifier.borrow().identities.take_guessable();
+
     // Throttle guesses before the read barrier. Only a correct secret reaches the barrier, so its
     // delay would reveal a correct guess.
     if let Some(credential) = guessable
@@ -103,6 +107,7 @@ async fn authenticate_with<'t, 'c>(
             .await_turn(client, credential, proof_of(&verified), began)
             .await?;
     }
+
     let depends_on_keys = match &verified {
         Ok(verified) => barrier == Barrier::First && !verified.principal.is_root(),
         Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
@@ -110,19 +115,22 @@ async fn authenticate_with<'t, 'c>(
     if depends_on_keys {
         metadata.read_barrier().await?;
     }
+
     // If the keys have changed meanwhile, the first result may be stale.
     let verified = if metadata.keys().version() == version {
         verified
     } else {
         verify(&mut verifier.borrow_mut())
     };
-    // Any other failure counts only now, because the barrier may have revealed a new key.
+
+    // Count other failures only now, because the barrier may have revealed a new key that makes the credentials valid.
     if guessable.is_none()
         && verified.as_ref().is_err_and(is_wrong_credential)
         && let Some((throttle, client)) = throttled()
     {
         throttle.count_failure(client, began)?;
     }
+
     let verified = verified?;
     if let Some(identity) = verified.principal.identity() {
         metadata.keys().note_use(&identity.name);
@@ -131,8 +139,8 @@ async fn authenticate_with<'t, 'c>(
 }
 
 impl Service {
-    /// Calls [`authenticate`] with this core's verifier and the node's throttle. Refuses Signature
-    /// Version 2 if the cluster has turned it off.
+    /// Calls [`authenticate`] with this core's verifier and the node's throttle. Rejects Signature Version 2 if the
+    /// cluster has turned it off.
     pub(crate) async fn authenticate<'a>(
         &self,
         client: impl Fn() -> Client<'a>,
@@ -144,6 +152,7 @@ impl Service {
             authenticate_with(&self.metadata, &self.verifier, barrier, throttled, verify)
                 .await
                 .inspect_err(|error| self.count_refusal(error))?;
+
         let is_version_2 = verified
             .signature
             .is_some_and(|signature| signature.version == Version::V2);
@@ -155,7 +164,8 @@ impl Service {
         Ok(verified)
     }
 
-    /// Returns the error of a web identity token, or that of the throttle in its place.
+    /// Counts a rejected web identity token. Returns `error`, or the throttle's error instead if the client has failed
+    /// too often.
     pub(crate) fn refuse_token(&self, client: Client<'_>, mut error: S3Error) -> S3Error {
         if is_wrong_credential(&error)
             && let Err(throttled) = self.throttle.count_failure(client, io::now())
@@ -185,6 +195,7 @@ impl Service {
                 policy: None,
             }));
         };
+
         // If only another setting of the bucket has changed, its policy need not be parsed again.
         let mut policies = self.policies.borrow_mut();
         let cached_bucket = match policies.get(name.as_bytes()) {
@@ -198,6 +209,7 @@ impl Service {
         let policy = cached_bucket
             .and_then(|cached_bucket| cached_bucket.policy)
             .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
+
         // An estimate: a parsed policy is several times as large as its text.
         let bytes = 8 * text.len() + record.memory_bytes();
         let loaded = LoadedBucket {

@@ -1,20 +1,20 @@
 //! Sheds load by queueing delay, per core and class of request, and divides a core's resources
 //! fairly between keys.
 //!
-//! A core works on [`WORKING_REQUESTS`] requests of a class. Further ones queue, and a request that
-//! has queued for [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work was done for it. The wait
-//! also slows down a client that retries at once, so refusals take little of the core's time.
+//! A core has [`WORKING_REQUESTS`] *places* for each class of request, and works only on the requests that hold a
+//! place. Further requests queue. A request that has queued for [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work
+//! was done for it. The wait also slows down a client that retries immediately, so rejections take little of the core's
+//! time.
 //!
-//! A request does not count while it waits for its client or sends its reply, so slow clients take
-//! no room. The service time of a request does not matter either: only a queue that does
-//! not move causes a refusal.
+//! A request holds no place while it waits for its client or sends its reply, so slow clients do not keep others out.
+//! The service time of a request does not matter either: requests are rejected only if the queue does not move.
 //!
-//! Separate `FairSemaphore`s limit the requests, commands, scans, XML documents and copies in
-//! progress, and the `Scheduler` divides the core's time. So only a key that wants more than its
-//! fair part has to queue, and only its requests are shed.
+//! Separate `FairSemaphore`s limit the requests, commands, scans, XML documents and copies in progress, and the
+//! `Scheduler` divides the core's time. So only a key that wants more than its fair share has to queue, and only that
+//! key's requests are shed.
 //!
-//! A command is admitted by its size. If it then takes much more work, apply charges that to the
-//! key's [debt](raft::consensus::debts), and the key's next commands wait here.
+//! A metadata command is admitted according to its size. If applying it takes much more work than its size suggests,
+//! apply adds that work to the key's [debt](raft::consensus::debts), and the key's next commands wait here.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -51,20 +51,20 @@ pub struct Admission {
     debts: Arc<Debts>,
     scans: FairSemaphore,
     lookups: FairSemaphore,
-    /// The bytes of long documents. They stay in memory while their requests wait, so the budget
-    /// cannot reclaim them.
+    /// The bytes of long request documents. These documents stay in memory while their requests wait, so the memory
+    /// budget cannot reclaim them.
     documents: FairSemaphore,
     /// The bytes of long replies, until they are sent. A request acquires `documents` and `scans`
     /// before `replies`.
     replies: FairSemaphore,
-    /// The copies that hold a copy permit or are next in line for one. The permits themselves are
-    /// shared with repair.
+    /// The large copies that hold a copy permit or are next in line for one. The copy permits themselves are shared
+    /// with repair.
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
     listeners: FairSemaphore,
-    /// The requests that were refused, indexed by [`Class`].
+    /// The number of requests that were rejected, indexed by [`Class`].
     pub shed: [Cell<u64>; 5],
-    /// The commands that were refused.
+    /// The number of commands that were rejected.
     pub shed_commands: Cell<u64>,
 }
 
@@ -107,7 +107,7 @@ impl Admission {
     /// Assigns a request to its caller's share of the core's time, and waits for its first turn.
     ///
     /// # Errors
-    /// `SlowDown` if that has taken longer than [`TURN_DELAY_MAX`].
+    /// Returns `SlowDown` if the wait took longer than [`TURN_DELAY_MAX`].
     pub(crate) async fn first_turn(
         &self,
         turns: &Turns<'_>,
@@ -123,13 +123,13 @@ impl Admission {
     /// Waits for a place among the requests in progress.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_DELAY_MAX`].
+    /// Returns `SlowDown` after [`QUEUE_DELAY_MAX`].
     pub(crate) async fn admit(&self, caller: &Principal, class: Class) -> S3Result<Admitted<'_>> {
         self.admit_with_body(caller, class, 0).await
     }
 
-    /// Like [`Admission::admit`], for a request whose client is already sending `body_bytes`. A refusal has to read them too,
-    /// and the retry sends them again, so such a request may queue longer.
+    /// Like [`Admission::admit`], for a request whose client is already sending a body of `body_bytes`. Such a request
+    /// may queue longer, because rejecting it is expensive: the body must still be read, and the retry sends it again.
     pub(crate) async fn admit_with_body(
         &self,
         caller: &Principal,
@@ -138,6 +138,7 @@ impl Admission {
     ) -> S3Result<Admitted<'_>> {
         let delay_max = QUEUE_DELAY_MAX
             * (1 + body_bytes.min(DISCARD_BYTES) / BODY_BYTES_PER_QUEUE_DELAY) as u32;
+
         let places = &self.places[class as usize];
         let share = Share::of(caller);
         match places.acquire_within(share, 1, delay_max).await {
@@ -153,9 +154,9 @@ impl Admission {
     /// Waits until a request may propose a command. Hold the permit until the outcome is known.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`]. The wait is long because the request's work is done.
-    /// Meanwhile the request keeps its place, so newer requests of its key are shed before they
-    /// have cost anything.
+    /// Returns `SlowDown` after [`QUEUE_TIMEOUT`]. The timeout is long because the request has already done its work.
+    /// The request keeps its place while it waits, so newer requests of its key are shed before they have cost
+    /// anything.
     pub(crate) async fn admit_command(
         &self,
         share: Share,
@@ -173,11 +174,12 @@ impl Admission {
     ) -> S3Result<FairPermit> {
         if self.debt_delay(share).is_none() {
             let permit = self.acquire_command_bytes(share, bytes).await?;
-            // The commands that it has queued behind may have been expensive.
+            // Check again, because the key's commands ahead of this one in the queue may have been expensive.
             if self.debt_delay(share).is_none() {
                 return Ok(permit);
             }
         }
+
         Box::pin(self.admit_throttled_command(share)).await
     }
 
@@ -216,8 +218,8 @@ impl Admission {
     /// Waits until a request may scan the metadata. Hold the permit until the scan has ended.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`]. Meanwhile the request keeps its place, so newer requests
-    /// of its key are shed first.
+    /// Returns `SlowDown` after [`QUEUE_TIMEOUT`]. The request keeps its place while it waits, so newer requests of its
+    /// key are shed first.
     pub(crate) async fn admit_scan(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| {
@@ -229,7 +231,7 @@ impl Admission {
     /// has ended.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`].
+    /// Returns `SlowDown` after [`QUEUE_TIMEOUT`].
     pub(crate) async fn admit_lookup(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self.lookups.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| {
@@ -240,7 +242,7 @@ impl Admission {
     /// Admits a request that listens for changes. Hold the permit until its response has ended.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_DELAY_MAX`].
+    /// Returns `SlowDown` after [`QUEUE_DELAY_MAX`].
     pub(crate) async fn admit_listener(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self
             .listeners
@@ -251,11 +253,10 @@ impl Admission {
         })
     }
 
-    /// Waits until a request may read a document of `bytes`. Hold the permit as long as the
-    /// document.
+    /// Waits until a request may read a document of `bytes`. Hold the permit for as long as the document is in memory.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`].
+    /// Returns `SlowDown` after [`QUEUE_TIMEOUT`].
     pub(crate) async fn admit_document(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
         let permit = self
             .documents
@@ -272,7 +273,7 @@ impl Admission {
     /// sent.
     ///
     /// # Errors
-    /// `SlowDown` after [`QUEUE_TIMEOUT`].
+    /// Returns `SlowDown` after [`QUEUE_TIMEOUT`].
     pub(crate) async fn admit_reply(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
         let permit = self
             .replies
@@ -281,11 +282,12 @@ impl Admission {
         permit.ok_or_else(too_many_replies)
     }
 
-    /// Admits the reply of a read that has built it without a reservation. Returns `None` for a
-    /// short one. Hold the permit until the reply is sent.
+    /// Admits a reply that a read has already built without a reservation. Returns `None` for a short reply, which
+    /// needs no permit. Hold the permit until the reply is sent.
     ///
     /// # Errors
-    /// `SlowDown` if the share holds too much already. To wait would keep the reply in memory.
+    /// Returns `SlowDown` if the share already holds too many bytes. This function does not wait, because waiting would
+    /// keep the reply in memory.
     pub(crate) fn admit_built_reply(
         &self,
         share: Share,
@@ -336,8 +338,8 @@ impl Admitted<'_> {
         self.permit = None;
     }
 
-    /// Runs the request's handler. A request that has begun never queues again: it may hold memory
-    /// that others wait for.
+    /// Runs the request's handler. A request that has begun never queues for a place again, because it may hold memory
+    /// that other requests are waiting for.
     pub(crate) async fn run<F: Future>(
         mut self,
         client: &BudgetHolder,
@@ -346,7 +348,8 @@ impl Admitted<'_> {
         let is_counted = self.permit.is_some();
         poll_fn(|cx| {
             let polled = handler.as_mut().poll(cx);
-            // A request does not count while it waits for its client.
+
+            // Give up the place while the request waits for its client, and take it back afterwards.
             if client.is_waiting() {
                 self.permit = None;
             } else if is_counted && polled.is_pending() && self.permit.is_none() {

@@ -1,8 +1,8 @@
-//! What the access log says about a request beyond its bucket and key: the versions that it read,
-//! wrote or deleted, and the credentials that it claimed.
+//! The details that the access log reports about a request in addition to its bucket and key: the versions that it
+//! read, wrote or deleted, and the credentials that it claimed.
 //!
-//! Handlers note only what the head does not show. The rest is parsed from the head, and only if
-//! the log is on.
+//! Handlers record only the details that the request head does not show. The rest is parsed from the head, and only if
+//! the log is enabled.
 
 use std::borrow::Cow;
 
@@ -15,16 +15,16 @@ use crate::operation::Operation;
 use crate::request::copy_source::CopySource;
 use crate::request::object_lock;
 
-/// The notes of a request's handler.
+/// The details that a request's handler records for the access log.
 #[derive(Debug, Default)]
 pub struct Audit {
     /// The id of the version that was read, written or deleted, unless it is the null version.
     pub(crate) version: Option<Bytes16>,
     /// The id of the version that a copy read, unless it is the null version.
     pub(crate) source_version: Option<Bytes16>,
-    /// The source of a copy as MinIO compatibility has resolved it. The request uses it in place of its header.
+    /// The source of a copy, as resolved for MinIO compatibility. The request uses this source in place of its header.
     pub(crate) copy_source: Option<Box<CopySource>>,
-    /// The access key id that a form names.
+    /// The access key id in the fields of a form.
     pub(crate) form_access_key: Option<String>,
     /// The objects that a DeleteObjects lists.
     pub listed: Vec<ListedDelete>,
@@ -35,7 +35,7 @@ pub struct Audit {
 pub struct ListedDelete {
     /// The key as sent, which may be invalid.
     pub key: String,
-    /// The version that the client named, or else the delete marker that was added.
+    /// The version that the client specified, or else the delete marker that was added.
     pub version_id: Option<String>,
     /// Why the object was not deleted.
     pub error: Option<Code>,
@@ -68,6 +68,7 @@ impl RequestRecord<'_> {
         ) {
             return None;
         }
+
         let source = match self.audit.copy_source.as_deref() {
             Some(resolved) => resolved.clone(),
             None => CopySource::from_head(self.head?).ok()?,
@@ -76,7 +77,7 @@ impl RequestRecord<'_> {
         Some((source.canonical(), version_read.or(source.version_id)))
     }
 
-    /// Whether the request asked to bypass retentions in governance mode, in an operation that can.
+    /// Whether the request asked to bypass retention in governance mode, and its operation supports that.
     pub fn bypasses_governance(&self) -> bool {
         use Operation::{DeleteObject, DeleteObjects, PutObjectRetention};
         matches!(
@@ -108,6 +109,7 @@ fn unverified_access_key(head: &RequestHead) -> Option<String> {
         let credential = rest.split([',', ' ']).next()?;
         return access_key_of(credential).map(str::to_owned);
     }
+
     if let Some(credential) = head.query().get("X-Amz-Credential").ok()? {
         return access_key_of(&credential).map(str::to_owned);
     }
@@ -117,8 +119,7 @@ fn unverified_access_key(head: &RequestHead) -> Option<String> {
         .map(Cow::into_owned)
 }
 
-/// Returns the start of `access-key/day/region/service/aws4_request`. The access key id may contain
-/// slashes itself.
+/// Returns the access key id from `access-key/day/region/service/aws4_request`. The id may itself contain slashes.
 pub(crate) fn access_key_of(credential: &str) -> Option<&str> {
     credential.trim_end_matches('/').rsplitn(5, '/').nth(4)
 }

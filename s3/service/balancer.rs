@@ -1,22 +1,21 @@
 //! Balances client connections across cores: assigns each new connection to the least loaded core.
 //!
-//! The kernel spreads connections over the listeners of one address by a hash, so four connections
-//! may all land on one core. The accepting core therefore picks the core with the fewest active
-//! connections, breaks ties by total connections and then in its own favour, and hands the
-//! connection over before its first byte is read.
+//! The kernel spreads connections over the listeners of one address by a hash, so four connections may all land on one
+//! core. The accepting core therefore picks the core with the fewest active connections. It breaks ties by total
+//! connections, and then in its own favour. It hands the connection over before the first byte is read.
 //!
-//! A connection is *active* as soon as it is assigned. It becomes inactive once it has waited
-//! between two requests for a while (`deadline` checks every second), and its next request makes it
-//! active again. So a burst is spread evenly before any of it has sent a request, the short pauses
-//! of a busy client do not count, and a pool of idle connections does not hide which core is
-//! working. Consecutive requests touch no shared memory.
+//! A connection is *active* as soon as it is assigned. It becomes inactive once it has waited between two requests for
+//! a while (`deadline` checks every second), and its next request makes it active again. As a result:
+//! - A burst of connections is spread evenly before any of them has sent a request.
+//! - The short pauses of a busy client do not count.
+//! - A pool of idle connections does not hide which core is working.
+//! - Consecutive requests touch no shared memory.
 //!
-//! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores it gets
-//! half as many connections as each other core. With eight or more, it gets only those for which no
-//! other core has room.
+//! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores, it gets half as many
+//! connections as each other core. With eight or more, it gets only the connections for which no other core has room.
 //!
-//! Choosing a core and counting the connection there is one step under a lock: cores that accept at
-//! the same time would otherwise all pick the same one.
+//! Choosing a core and counting the connection on that core happen under one lock. Otherwise, cores that accept at the
+//! same time would all pick the same core.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ struct Load {
     connections: AtomicUsize,
 }
 
-/// A snapshot of a core's [`Load`].
+/// The values of a core's [`Load`] at one moment.
 #[derive(Clone, Copy)]
 struct ConnectionCounts {
     active: usize,
@@ -68,6 +67,7 @@ impl Loads {
         let _guard = self.assign_lock.lock();
         let loads: Vec<_> = self.cores.iter().map(Load::current).collect();
         let core = choose(&loads)?;
+
         self.cores[core].active.fetch_add(1, Ordering::Relaxed);
         self.cores[core].connections.fetch_add(1, Ordering::Relaxed);
         Some(ConnectionPermit {
@@ -88,6 +88,7 @@ fn choose(
     let cores_with_room = (0..loads.len()).filter(|core| loads[*core].total < connections_max);
     let raft_core_weight = (loads.len() / 2).max(1);
     let is_reserved = is_raft_core_reserved(loads.len());
+
     cores_with_room.min_by_key(|&core| {
         let weight = if core == 0 { raft_core_weight } else { 1 };
         let ConnectionCounts { active, total } = loads[core];
@@ -168,6 +169,7 @@ impl Balancer {
             assign_lock: Mutex::new(()),
         };
         let loads = Arc::new(loads);
+
         let (senders, receivers) = mailboxes(cores, HANDED_CONNECTIONS);
         let inboxes: Arc<[_]> = senders.into();
         let mut balancers = Vec::with_capacity(cores);
@@ -182,7 +184,7 @@ impl Balancer {
         balancers
     }
 
-    /// The number of connections at which a core begins to evict.
+    /// The number of connections at which a core begins to evict connections.
     pub(crate) fn open_connections_max(&self) -> usize {
         let max = self.loads.connections_max;
         max - (max / 4).min(CLOSING_CONNECTIONS)
@@ -197,6 +199,7 @@ impl Balancer {
 
     /// Finds a core for a connection that this core accepted.
     pub(crate) fn assign(&self, connection: Accepted, port: Port) -> Destination {
+        // Prefer a core that need not evict a connection to make room.
         let permit = self.loads.acquire(|loads| {
             choose(loads, self.core, self.open_connections_max())
                 .or_else(|| choose(loads, self.core, self.loads.connections_max))
@@ -204,6 +207,7 @@ impl Balancer {
         let Some(permit) = permit else {
             return Destination::Refused;
         };
+
         if permit.core == self.core {
             return Destination::Local(Assigned {
                 connection,
@@ -211,6 +215,7 @@ impl Balancer {
                 permit,
             });
         }
+
         let Err(refused) = self.inboxes[permit.core].try_send(Assigned {
             connection,
             port,
@@ -218,6 +223,7 @@ impl Balancer {
         }) else {
             return Destination::OtherCore;
         };
+
         // The chosen core's inbox is full or closed: serve the connection here if this core has
         // room.
         match self.acquire_own() {

@@ -20,7 +20,7 @@ pub struct Counters {
     pub connections_refused: Cell<u64>,
     /// Requests with wrong credentials, excluding throttled requests.
     pub auth_failures: Cell<u64>,
-    /// Requests that were refused because their address had sent too many wrong credentials.
+    /// Requests that were rejected because their address had sent too many wrong credentials.
     pub auth_throttled: Cell<u64>,
     /// TLS handshakes that failed or timed out.
     pub tls_handshake_failures: Cell<u64>,
@@ -67,7 +67,8 @@ impl Counters {
         *requests.entry((operation, record.status)).or_default() += 1;
         self.bytes_in.set(self.bytes_in.get() + record.bytes_in);
         self.bytes_out.set(self.bytes_out.get() + record.bytes_out);
-        // A listener stays for as long as it likes.
+
+        // Leave listeners out of the latencies, because their clients decide how long they last.
         if record.head.is_some() && record.operation != Some(Operation::ListenBucketNotification) {
             let micros = u64::try_from(record.duration.as_micros()).unwrap_or(LATENCY_MAX_US);
             let class = record

@@ -1,9 +1,9 @@
 //! Connection timeouts, without a timer per read or write.
 //!
-//! Each connection has a [`Deadline`]. One task per core checks all deadlines every second and
-//! wakes the expired connections, so a request costs two memory writes and no timer. A connection
-//! that timed out may set a new deadline, so that it can still send the timeout error to its
-//! client. The same list ends idle connections at shutdown, and marks them for the balancer.
+//! Each connection has a [`Deadline`]. One task per core checks all deadlines every second and wakes the expired
+//! connections, so a request costs two memory writes and no timer. A connection that timed out may set a new deadline,
+//! so that it can still send the timeout error to its client. The list of deadlines also serves to close idle
+//! connections at shutdown, and to mark them as inactive for the balancer.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -38,7 +38,7 @@ pub(crate) struct Deadline {
     expires_at: Cell<Instant>,
     expiry: Cell<Expiry>,
     idle: Cell<bool>,
-    /// The connection was idle at the previous check, too.
+    /// Whether the connection was already idle at the previous check.
     was_idle: Cell<bool>,
     permit: ConnectionPermit,
     pub(crate) slot: Arc<Slot>,
@@ -74,7 +74,7 @@ impl Deadline {
         }
     }
 
-    /// Fails the connection's current and further waits.
+    /// Makes the connection's current wait and all later waits fail.
     pub(crate) fn evict(&self) {
         self.expire(Expiry::Stopped);
     }
@@ -108,6 +108,7 @@ impl Deadline {
             if self.expiry.get() != Expiry::Pending {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
+
             let result = io(cx);
             // Only a connection that waits for I/O can time out: a handler may run for any time.
             *self.waker.borrow_mut() = result.is_pending().then(|| cx.waker().clone());
@@ -146,8 +147,9 @@ impl Deadlines {
                 let Some(deadlines) = deadlines.upgrade() else {
                     return;
                 };
+
                 let now = eio::now();
-                // The same pass forgets the connections that have closed.
+                // The same pass removes the connections that have closed from the list.
                 deadlines.borrow_mut().retain(|entry| {
                     let Some(deadline) = entry.upgrade() else {
                         return false;

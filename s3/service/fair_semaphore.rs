@@ -2,13 +2,13 @@
 //!
 //! A *share* is a group of callers that count as one, such as a key and its sessions. A share
 //! without competitors may take all units. When several shares compete:
-//! - A share that stays within an equal part of the limit never waits, even if others hold
-//!   everything and never release it. The limit is then exceeded until they do, by at most such a
-//!   part, or one acquisition, for each share.
+//! - A share that stays within an equal part of the limit never waits, even if other shares hold all units and never
+//!   release them. The total then exceeds the limit until units are released. The excess for each share is at most one
+//!   equal part, or one acquisition.
 //! - Released units go to the waiting share that holds the fewest, and within a share to its oldest
 //!   waiter.
 //!
-//! So only a share that wants more than its part waits, and times out.
+//! So only a share that wants more than its equal part has to wait, and only such a share can time out.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +22,10 @@ use raft::consensus::debts::Debtor;
 
 use crate::iam::principal::Principal;
 
-/// The callers that count as one when a resource is divided: a key or a role with all its sessions and self-made
-/// service accounts, the root credential with its sessions, or all anonymous callers.
+/// A group of callers that count as one when a resource is divided. A share is one of:
+/// - a key or a role, with all its sessions and the service accounts that it has created for itself
+/// - the root credential with its sessions
+/// - all anonymous callers
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Share(pub(crate) u64);
 
@@ -96,15 +98,17 @@ impl Account {
 }
 
 impl Ledger {
-    /// Changes an account, and keeps the total and the order in step with it.
+    /// Changes an account, and updates the total `held` and the queue `order` to match.
     fn change<T>(&mut self, share: Share, change: impl FnOnce(&mut Account) -> T) -> T {
         let account = self.accounts.entry(share).or_default();
         if let Some(rank) = account.rank(share) {
             self.order.remove(&rank);
         }
+
         self.held -= account.held;
         let result = change(account);
         self.held += account.held;
+
         match account.rank(share) {
             Some(rank) => {
                 self.order.insert(rank);
@@ -117,7 +121,7 @@ impl Ledger {
         result
     }
 
-    /// Whether a share that holds `held` units may have `units` more, whatever the others hold.
+    /// Whether a share that holds `held` units may have `units` more, regardless of what the other shares hold.
     fn is_within_equal_part(&self, held: usize, units: usize) -> bool {
         held == 0 || held + units <= self.limit / self.accounts.len()
     }
@@ -126,7 +130,7 @@ impl Ledger {
         self.held + units <= self.limit
     }
 
-    /// Whether a newcomer may have `units` without queueing.
+    /// Whether a new acquisition may have `units` without queueing.
     fn may_skip_queue(&self, share: Share, units: usize) -> bool {
         if self.order.is_empty() && self.is_free(units) {
             return true;
@@ -137,7 +141,7 @@ impl Ledger {
         })
     }
 
-    /// Removes the next waiter and books its units, if it may have them.
+    /// Removes the next waiter and adds its units to its account, if the waiter may have them.
     fn next_to_serve(&mut self) -> Option<(Share, Waiter)> {
         let Rank {
             held,
@@ -148,6 +152,7 @@ impl Ledger {
         if !self.is_free(units) && !self.is_within_equal_part(held, units) {
             return None;
         }
+
         let waiter = self.change(share, |account| {
             account.held += units;
             account.waiters.remove(&first_ticket)
@@ -171,8 +176,8 @@ impl FairSemaphore {
         }
     }
 
-    /// Takes `units` at once, ahead of the waiters and beyond any limit. They count against the
-    /// share like any others.
+    /// Takes `units` immediately, ahead of the waiters and regardless of the limit. They count against the share like
+    /// any other units.
     pub(crate) fn overdraw(&self, share: Share, units: usize) -> FairPermit {
         self.ledger
             .borrow_mut()
@@ -198,8 +203,8 @@ impl FairSemaphore {
         Box::pin(self.wait(share, units, timeout)).await
     }
 
-    /// Takes `units` without waiting, unless the share would then hold more than twice the limit.
-    /// This suits a caller that already uses what it asks for.
+    /// Takes `units` without waiting, unless the share would then hold more than twice the limit. This suits a caller
+    /// that is already using the resource that it asks for.
     pub(crate) fn try_overdraw(&self, share: Share, units: usize) -> Option<FairPermit> {
         let ledger = self.ledger.borrow();
         let held = ledger
@@ -222,7 +227,8 @@ impl FairSemaphore {
     async fn wait(&self, share: Share, units: usize, timeout: Duration) -> Option<FairPermit> {
         let (sender, permit) = oneshot();
         let _queued = self.enqueue(share, Waiter { units, sender });
-        // This share may hold less than the others that wait.
+
+        // This share may hold fewer units than the other waiting shares, and so be served immediately.
         self.serve();
         match io::timeout(timeout, permit).await {
             Ok(Ok(permit)) => Some(permit),
@@ -258,7 +264,7 @@ impl FairSemaphore {
     }
 }
 
-/// A waiter's place in the queue. Dropping it ends the wait.
+/// A waiter's place in the queue. Dropping it cancels the wait.
 struct Queued<'a> {
     semaphore: &'a FairSemaphore,
     share: Share,

@@ -1,9 +1,8 @@
 //! Health checks on the S3 port, for load balancers that can reach no other port: `PATH/live` and
 //! `PATH/ready`.
 //!
-//! A health check is a GET or HEAD without a signature, query or body, on a host that names no
-//! bucket. Everything else under these paths is S3, so signed requests can still reach a bucket of
-//! that name.
+//! A health check is a GET or HEAD without a signature, query or body, whose host does not contain a bucket name. Every
+//! other request under these paths is an S3 request, so signed requests can still reach a bucket of the same name.
 
 use crate::http::head::{Method, RequestHead};
 use crate::name::BucketName;

@@ -58,14 +58,15 @@ pub type TlsSource = Box<dyn Fn(Port) -> Option<Arc<rustls::ServerConfig>>>;
 /// Receives each finished request, for the access log.
 pub type LogSink = Box<dyn Fn(&RequestRecord<'_>)>;
 
-/// Asks a rule's replica at a target whether a bucket can replicate to it. Returns the reason if it certainly cannot.
+/// Checks with a target whether a bucket can replicate to the replica of a rule. Returns the reason if replication is
+/// certain to fail.
 pub type ReplicaCheck =
     Box<dyn Fn(Arc<BucketRecord>, TargetRecord, ReplicationRule) -> BoxedLocal<Result<(), String>>>;
 
 /// Returns whether the node is ready for requests.
 pub type Readiness = Box<dyn Fn() -> bool>;
 
-/// Returns the node's metrics in the Prometheus text format. Anyone can cause a call, so it must be cheap.
+/// Returns the node's metrics in the Prometheus text format. Any client can trigger a call, so it must be cheap.
 pub type MetricsSource = Box<dyn Fn() -> String>;
 
 /// A node's S3 settings, validated once and shared by all cores.
@@ -75,7 +76,7 @@ pub struct Settings {
     pub region: String,
     /// Whether requests may name any region. Otherwise they must name `region`.
     pub accepts_any_region: bool,
-    /// Where a browser on the S3 port is told to go.
+    /// The console address to which a browser on the S3 port is directed.
     pub console: ConsoleLink,
     /// Domains whose subdomains name buckets.
     pub domains: Vec<String>,
@@ -112,8 +113,7 @@ pub struct ServiceConfig {
     pub settings: Arc<Settings>,
     /// This core's number.
     pub core: usize,
-    /// When the process started, in milliseconds since 1970: the core generates no id older than
-    /// this.
+    /// When the process started, in milliseconds since 1970. The core generates no id older than this.
     pub started_ms: u64,
     /// This core's handle to the connection balancer.
     pub balancer: Balancer,
@@ -139,8 +139,8 @@ pub struct ServiceConfig {
     pub minio_admin: minio::admin::Handler,
     /// Runs the requests of the IAM API that change a user.
     pub change_iam_user: crate::iam_users::Handler,
-    /// Set while `credentials` lacks the cluster's root credential. Requests are then refused,
-    /// because the credential that signed them may have been revoked.
+    /// Set while `credentials` does not include the cluster's root credential. Requests are then rejected, because the
+    /// credential that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
     /// Set while the stages of requests are timed.
     pub is_traced: Arc<AtomicBool>,
@@ -194,12 +194,14 @@ impl Service {
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
         ids.next(config.started_ms, 0);
+
         let mut verifier = Verifier::with_keys(
             &config.settings.region,
             config.credentials,
             metadata.keys().clone(),
         );
         verifier.accepts_any_region = config.settings.accepts_any_region;
+
         let admission = Admission::new(shard_store.budget().memory(), metadata.debts().clone());
         let connections = Connections::new("S3", config.balancer.open_connections_max());
         Rc::new(Service {
@@ -219,7 +221,7 @@ impl Service {
             balancer: config.balancer,
             connections: RefCell::new(connections),
             dates: RefCell::default(),
-            // Within a process, ids differ by core and count; between processes, by the random
+            // Within a process, request ids differ by core and count. Between processes, they differ by the random
             // part.
             request_prefix: ((io::random_u64() << 8) | config.core as u64) << 32,
             requests: Cell::new(0),
@@ -238,17 +240,19 @@ impl Service {
         })
     }
 
-    /// Stops accepting, closes each connection after its current request, and waits until all are
-    /// closed or `limit` has passed; then aborts the rest. Returns whether all closed in time.
+    /// Stops accepting connections, closes each connection after its current request, and waits until all are closed or
+    /// `limit` has passed. Then aborts the remaining connections. Returns whether all of them closed in time.
     pub async fn drain(&self, limit: Duration) -> bool {
         self.draining.set(true);
         self.drain.notify();
+
         let deadline = io::now() + limit;
         while self.counters.connections.get() > 0 && io::now() < deadline {
             // An idle connection has nothing to wait for.
             self.deadlines.expire_idle();
             io::sleep(Duration::from_millis(10)).await;
         }
+
         self.deadlines.expire_all();
         self.counters.connections.get() == 0
     }
@@ -259,7 +263,7 @@ impl Service {
         self.starting.set(starting);
     }
 
-    /// Returns the reason why the node currently refuses S3 requests, if it does.
+    /// Returns the reason why the node currently rejects S3 requests, if it does.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
         if self.starting.get() {
             return Some("The node is starting. Try again.");
@@ -309,8 +313,7 @@ impl Service {
             .probe(head, &self.settings.domains)
     }
 
-    /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says
-    /// so.
+    /// Whether a request from `peer` arrived over TLS: either at this port, or at a trusted proxy that reports so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
         match self.forwarded_protocol(peer, head) {
             Some(protocol) => protocol.eq_ignore_ascii_case(b"https"),
@@ -318,7 +321,7 @@ impl Service {
         }
     }
 
-    /// Returns the protocol between the client and `peer`, if that is a trusted proxy that states it.
+    /// Returns the protocol between the client and `peer`, if `peer` is a trusted proxy and reports the protocol.
     pub(crate) fn forwarded_protocol<'a>(
         &self,
         peer: Peer,
@@ -364,7 +367,7 @@ impl Service {
         *self.dates.borrow_mut().at(io::unix_ms() / 1000)
     }
 
-    /// A new UUIDv7, later than all that this core has issued.
+    /// Returns a new UUIDv7, which is greater than all that this core has issued.
     pub(crate) fn new_id(&self, now_ms: u64) -> [u8; 16] {
         self.ids.borrow_mut().next(now_ms, io::random_u128())
     }
@@ -375,7 +378,8 @@ impl Service {
         RequestId::new(self.request_prefix.wrapping_add(count & 0xffff_ffff))
     }
 
-    /// Counts a finished request for its key and its bucket. `authorised_bucket` is the bucket that its authorisation has loaded.
+    /// Counts a finished request for its key and its bucket. `authorised_bucket` is the bucket that was loaded to
+    /// authorise the request.
     pub(crate) fn count_traffic(
         &self,
         record: &RequestRecord<'_>,
@@ -384,8 +388,8 @@ impl Service {
     ) {
         let bucket = match authorised_bucket {
             Some(bucket) => Some(bucket.record.name.as_str()),
-            // The request has created its bucket, or was refused early, as under overload. A bucket that is in use is cached, and
-            // a refusal must not cost a read of the store.
+            // The request created its bucket, or was rejected early, for example under overload. Consult only the
+            // cache: a bucket that is in use is cached, and a rejection must not cost a read of the store.
             None => {
                 let name = record.bucket.as_deref();
                 name.filter(|name| self.metadata.cached_bucket(name).is_some())
@@ -430,7 +434,7 @@ pub struct RequestRecord<'a> {
     pub head: Option<&'a RequestHead>,
     /// The client's address.
     pub peer: Option<SocketAddr>,
-    /// The caller, once its signature was valid.
+    /// The caller, once its signature has been verified.
     pub principal: Principal,
     /// Why the request, or an object that it lists, was denied.
     pub denial: Option<String>,

@@ -1,11 +1,11 @@
 //! Divides the time of a core between shares (groups of callers that count as one, such as a key
 //! and its sessions), by deficit round robin (Shreedhar and Varghese, SIGCOMM '95).
 //!
-//! The executor runs ready tasks in order, so a caller with 10,000 busy connections would get
-//! 10,000 turns for each turn of another. Here every poll of a request is timed and charged to its
-//! share. A share that has used up its credit waits, outside the executor's queue, for the next
-//! round. A round ends as soon as the executor has been through its queue, so the core never idles
-//! while a request waits, and a share that is alone gets all of the core's time.
+//! The executor runs ready tasks in order, so a caller with 10,000 busy connections would get 10,000 turns for each
+//! turn of a caller with one. To prevent that, every poll of a request is timed and charged to the request's share. A
+//! share that has used up its credit waits, outside the executor's queue, for the next round. A round ends as soon as
+//! the executor has been through its queue. So the core never idles while a request waits, and a share without
+//! competitors gets all of the core's time.
 //!
 //! A request runs freely until its caller is known, and that time is charged afterwards. Tasks that
 //! a request spawns, and its work on other cores, are not charged.
@@ -22,16 +22,15 @@ use engine::io;
 
 use super::fair_semaphore::Share;
 
-/// The credit of all busy shares in one round. A request waits for about this long each time that
-/// it becomes ready.
+/// The total credit that the busy shares divide in one round. Each time that a request becomes ready, it waits for
+/// about this long.
 const ROUND: Duration = Duration::from_millis(10);
-/// The least credit of one share in one round.
+/// The minimum credit of one share in one round.
 const QUANTUM_MIN: Duration = Duration::from_micros(100);
-/// The most time that one poll is charged. A longer poll must have been preempted by the kernel,
-/// since requests yield much sooner.
+/// The most time that one poll is charged for. A longer poll must have been preempted by the kernel, since requests
+/// yield much sooner.
 const CHARGE_MAX: Duration = Duration::from_millis(50);
-/// A round wakes this many waiting requests of a share, and two more for each that ran in the last
-/// round.
+/// A round wakes this many waiting requests of a share, plus two for each poll that the share had in the last round.
 const WAKE_MIN: usize = 8;
 
 /// The scheduler of one core.
@@ -44,7 +43,7 @@ pub(crate) struct Scheduler {
 struct Rounds {
     /// The shares that have requests, or a debt, or have run in this round.
     accounts: RefCell<BTreeMap<Share, Rc<Account>>>,
-    /// The task that starts new rounds is running. It is needed only while requests wait.
+    /// Whether the task that starts new rounds is running. The task is needed only while requests wait.
     is_task_running: Cell<bool>,
 }
 
@@ -103,6 +102,7 @@ impl Scheduler {
         if self.rounds.is_task_running.replace(true) {
             return;
         }
+
         let rounds = self.rounds.clone();
         io::spawn(async move {
             while rounds.next_round() {
@@ -124,7 +124,10 @@ impl Rounds {
         {
             return false;
         }
+
+        // Drop the accounts of idle shares to which no request refers.
         accounts.retain(|_, account| Rc::strong_count(account) > 1 || account.is_busy());
+
         let busy_shares = accounts
             .values()
             .filter(|account| account.is_busy())
@@ -155,6 +158,7 @@ impl Account {
         if self.credit_ns.get() <= 0 {
             return;
         }
+
         // It is not known in advance how many requests the credit will cover. A request that is
         // woken after the credit has run out keeps its place in the queue.
         for (ticket, waker) in self.waiting.borrow().iter().take(WAKE_MIN + 2 * polls) {
@@ -172,6 +176,7 @@ impl Turns<'_> {
             if !self.has_turn(cx.waker()) {
                 return Poll::Pending;
             }
+
             let began = io::now();
             let polled = request.as_mut().poll(cx);
             self.charge(began.elapsed());
@@ -184,8 +189,9 @@ impl Turns<'_> {
     /// request whose credentials are in its body joins twice: first the anonymous share, then its
     /// caller's share.
     pub(crate) async fn join(&self, share: Share) -> Duration {
-        // A running request has no ticket, so it leaves nothing behind in its former share.
+        // A running request has no ticket, so there is nothing to remove from its former share's queue.
         self.account.replace(Some(self.scheduler.account(share)));
+
         let mut waits_since = None;
         poll_fn(|cx| match waits_since {
             None if self.has_turn(cx.waker()) => Poll::Ready(Duration::ZERO),
@@ -205,6 +211,7 @@ impl Turns<'_> {
         let Some(account) = &*self.account.borrow() else {
             return true;
         };
+
         let mut waiting = account.waiting.borrow_mut();
         let is_next = match self.ticket.get() {
             Some(ticket) => ticket < account.woken_below.get(),
@@ -216,6 +223,7 @@ impl Turns<'_> {
             }
             return true;
         }
+
         let ticket = self.ticket.get().unwrap_or_else(|| account.take_ticket());
         self.ticket.set(Some(ticket));
         waiting.insert(ticket, waker.clone());

@@ -1,7 +1,9 @@
 //! Counts the requests of one core by bucket and by key, until the node collects the counts about a second later.
 //!
-//! - Only existing buckets and verified keys are named, so a stranger cannot invent names.
-//! - A request counts for one key and for at most one bucket, and never for the pair.
+//! - Only the names of existing buckets and verified keys are recorded, so an unauthenticated client cannot invent
+//!   names.
+//! - A request counts for one key and for at most one bucket. There are no counts for a combination of a key and a
+//!   bucket.
 //! - Counting takes no lock. It allocates only when a core sees more names between two collections than ever before.
 
 use std::hash::{BuildHasher, Hasher};
@@ -15,7 +17,7 @@ use crate::error::Code;
 use crate::iam::principal::ANONYMOUS_NAME;
 use crate::limits::TALLY_NAMES_MAX;
 
-/// Stands for the key of the reads with which a node replicates. No key can have this name.
+/// The key name under which a node's own reads for replication are counted. No key can have this name.
 pub const REPLICATION_NAME: &str = "(replication)";
 
 /// The traffic of some finished requests.
@@ -59,15 +61,15 @@ impl AddAssign for Counts {
 /// A core's traffic since the last collection.
 #[derive(Default)]
 pub struct Tallies {
-    /// By the name of the bucket. A view counts for its bucket.
+    /// The counts by bucket name. Requests to a view of a bucket's history count for that bucket.
     pub buckets: Tally,
-    /// By the name of the key. Temporary credentials count for the key or the role whose permissions they have, and requests without
-    /// a valid signature for [`ANONYMOUS_NAME`].
+    /// The counts by key name. Temporary credentials count for the key or the role whose permissions they have.
+    /// Requests without a valid signature count for [`ANONYMOUS_NAME`].
     pub keys: Tally,
 }
 
 impl Tallies {
-    /// Counts a finished request. `bucket` is the existing bucket that it has addressed.
+    /// Counts a finished request. `bucket` is the bucket that the request addressed, if that bucket exists.
     pub(super) fn count(&mut self, record: &RequestRecord<'_>, port: Port, bucket: Option<&str>) {
         let counts = Counts::of(record);
         let key = if port == Port::Replication {
@@ -91,9 +93,10 @@ pub struct Tally {
     entries: Vec<(Range<usize>, Counts)>,
     /// Positions in `entries`, by the hash of the name.
     positions: HashTable<usize>,
-    /// The position of the last request's name. Requests come in runs, so this usually saves the hash.
+    /// The position of the last request's name. Consecutive requests often have the same name, so this usually avoids
+    /// computing the hash.
     last_position: usize,
-    /// Keeps a tenant from choosing names whose hashes collide.
+    /// A random seed, which prevents a tenant from choosing names whose hashes collide.
     seed: u64,
     /// The counts of the names that did not fit.
     overflow: Counts,

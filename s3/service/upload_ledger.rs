@@ -1,5 +1,6 @@
-//! Limits the bytes of a node's large uploads in progress. Those under one quota together take at most the size of that quota,
-//! or [`UPLOADING_BYTES_MIN`] if that is more. A single upload is always admitted.
+//! Limits the bytes of a node's large uploads in progress. The uploads under one quota together take at most the size
+//! of that quota, or [`UPLOADING_BYTES_MIN`] if that is more. An upload is always admitted if it is the only one under
+//! its quotas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ impl Reservation {
         &self.quotas
     }
 
-    /// The reserved bytes; `u64::MAX` once it is known that no quota applies.
+    /// The reserved bytes, or `u64::MAX` once it is known that no quota applies.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
