@@ -59,9 +59,11 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("AccessControlPolicy");
     owner.write("Owner", &mut xml);
+
     xml.open("AccessControlList");
     let grantee = [("ID", owner.id), ("DisplayName", owner.account_id)];
     write_grant("CanonicalUser", &grantee, "FULL_CONTROL", &mut xml);
+
     for (uri, shift) in GROUPS {
         // FULL_CONTROL comes first, and stands for all four permissions.
         let mut unwritten_bits = (grants >> shift) & FULL_CONTROL;
@@ -72,6 +74,7 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
             }
         }
     }
+
     xml.close("AccessControlList");
     xml.close("AccessControlPolicy");
 }
@@ -95,6 +98,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
     let root = Element::parse(document, "AccessControlPolicy", SETTING_XML_BYTES_MAX).await?;
     root.only(&["Owner", "AccessControlList"])?;
     let list = root.child("AccessControlList")?;
+
     // A bucket without ACLs accepts only a list with one grant: full control for the owner.
     let mut acl = Acl {
         grants: 0,
@@ -103,6 +107,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
     let Some(list) = list else {
         return Ok(acl);
     };
+
     for grant in list.only(&["Grant"])?.all("Grant") {
         grant.only(&["Grantee", "Permission"])?;
         let grantee = grant.required("Grantee")?;
@@ -111,6 +116,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
             .into_iter()
             .find(|(candidate, ..)| *candidate == name)
             .ok_or_else(malformed)?;
+
         let id: Option<String> = grantee.value_of("ID")?;
         let uri: Option<String> = grantee.value_of("URI")?;
         acl.grant(&id.or(uri).unwrap_or_default(), permission)?;

@@ -1,4 +1,4 @@
-//! Parses and writes the documents of S3 Control, which has its own namespace and form of errors.
+//! Parses and writes the documents of S3 Control, which has its own namespace and its own error format.
 
 use raft::state::record::{Tag, Tags};
 
@@ -40,7 +40,8 @@ pub fn write_tags(tags: &[Tag], out: &mut Vec<u8>) {
     xml.close("ListTagsForResourceResult");
 }
 
-/// Appends the body of an error. Clients find no code in the form that S3 itself uses.
+/// Appends the body of an error in S3 Control's format. Clients of S3 Control cannot find the error code in the format
+/// that S3 itself uses.
 pub fn write_error(error: &S3Error, request_id: &str, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.open("ErrorResponse");

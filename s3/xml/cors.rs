@@ -21,6 +21,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Cors> {
             "A CORS configuration must have 1 to {RULES_MAX} rules."
         )));
     }
+
     Ok(Cors {
         rules: root
             .all("CORSRule")
@@ -52,6 +53,7 @@ fn parse_rule(rule: &Element) -> S3Result<CorsRule> {
             "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
         )));
     }
+
     let headers = parse_list(rule, "AllowedHeader", 1)?;
     let exposed = parse_list(rule, "ExposeHeader", 0)?;
     Ok(CorsRule {

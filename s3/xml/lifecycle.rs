@@ -18,7 +18,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 const RULES_MAX: usize = 1000;
 const ID_CHARS_MAX: usize = 255;
 const NONCURRENT_KEPT_MAX: u32 = 100;
-/// Later expiry dates could not be written as HTTP dates.
+/// The maximum number of days. Later expiry dates could not be written as HTTP dates.
 const DAYS_MAX: u32 = 1_000_000;
 const DAY_MS: u64 = 86_400_000;
 const PREDICATES: [&str; 4] = [
@@ -40,10 +40,12 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
             "A lifecycle configuration must have 1 to {RULES_MAX} rules."
         )));
     }
+
     let rules = root
         .all("Rule")
         .map(parse_rule)
         .collect::<S3Result<Vec<_>>>()?;
+
     let mut ids = BTreeSet::new();
     for rule in &rules {
         if !rule.id.is_empty() && !ids.insert(&rule.id) {
@@ -91,6 +93,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         "Transition",
         "NoncurrentVersionTransition",
     ])?;
+
     let mut rule = LifecycleRule {
         id: element.text_of("ID")?.unwrap_or_default(),
         ..LifecycleRule::default()
@@ -100,6 +103,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         Some("Disabled") => false,
         _ => return Err(malformed()),
     };
+
     match (element.text_of("Prefix")?, element.child("Filter")?) {
         (Some(_), Some(_)) => return Err(malformed()),
         (None, Some(filter)) => parse_filter(filter, &mut rule)?,
@@ -107,7 +111,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
             rule.is_legacy = true;
             rule.prefix = Some(prefix);
         }
-        // A forgotten filter must not expire every object.
+        // Require a filter, so that a rule whose filter was forgotten does not expire every object.
         (None, None) => {
             return Err(Code::MalformedXML.with(
                 "A lifecycle rule needs a Filter. To apply it to the whole bucket, give an \
@@ -115,6 +119,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
             ));
         }
     }
+
     if let Some(expiration) = element.child("Expiration")? {
         parse_expiration(expiration, &mut rule)?;
     }
@@ -132,6 +137,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         let days = parse_count(abort, "DaysAfterInitiation", DAYS_MAX)?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
+
     for transition in element.all("Transition") {
         rule.transitions.push(parse_transition(transition)?);
     }
@@ -139,6 +145,7 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         rule.transitions
             .push(parse_noncurrent_transition(transition)?);
     }
+
     check(&rule)?;
     check_transitions(&rule)?;
     Ok(rule)
@@ -150,6 +157,7 @@ fn parse_expiration(expiration: &Element, rule: &mut LifecycleRule) -> S3Result<
         return Err(Code::MalformedXML
             .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
     }
+
     rule.days = parse_count(expiration, "Days", DAYS_MAX)?;
     rule.date_ms = parse_date(expiration)?;
     rule.removes_markers = expiration.value_of("ExpiredObjectDeleteMarker")?;
@@ -218,7 +226,7 @@ fn parse_target(transition: &Element) -> S3Result<String> {
     }
 }
 
-/// Refuses the transitions of a rule that could never take effect, as AWS does.
+/// Rejects a rule with duplicate transitions, or with a transition that could never take effect, as AWS does.
 fn check_transitions(rule: &LifecycleRule) -> S3Result<()> {
     let mut seen = BTreeSet::new();
     for action in &rule.transitions {
@@ -228,6 +236,7 @@ fn check_transitions(rule: &LifecycleRule) -> S3Result<()> {
                 "A rule has two transitions to {class}: each must have a different StorageClass."
             )));
         }
+
         let expires_first = if action.is_for_noncurrent {
             action.noncurrent_kept >= rule.noncurrent_kept
                 && is_no_later(rule.noncurrent_days, action.days)
@@ -267,6 +276,7 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
         return Err(Code::MalformedXML
             .with("A Filter with several predicates must wrap them in an And element."));
     }
+
     if filter.child("And")?.is_some_and(|and| and.len() == 0) {
         return Err(Code::MalformedXML.with(
             "The And element must not be empty. To apply a rule to the whole bucket, give an \
@@ -305,6 +315,7 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
              exceed {KEY_BYTES_MAX} bytes."
         )));
     }
+
     if let Some(larger) = rule.larger_than
         && let Some(smaller) = rule.smaller_than
         && larger >= smaller
@@ -313,6 +324,7 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
             "ObjectSizeGreaterThan must be less than ObjectSizeLessThan.",
         ));
     }
+
     let has_action = has_expiration(rule)
         || has_noncurrent_expiration(rule)
         || rule.abort_days.is_some()
@@ -322,6 +334,7 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
             Code::InvalidRequest.with("At least one action needs to be specified in a rule")
         );
     }
+
     let filters_objects = !rule.tags.is_empty() || rule.larger_than.or(rule.smaller_than).is_some();
     if filters_objects && (rule.abort_days.is_some() || rule.removes_markers == Some(true)) {
         return Err(Code::InvalidRequest.with(
@@ -350,6 +363,7 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
             "Disabled"
         };
         xml.text("Status", status);
+
         if has_expiration(rule) {
             xml.open("Expiration");
             xml.optional_number("Days", rule.days);
@@ -361,17 +375,20 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
             }
             xml.close("Expiration");
         }
+
         if has_noncurrent_expiration(rule) {
             xml.open("NoncurrentVersionExpiration");
             xml.optional_number("NoncurrentDays", rule.noncurrent_days);
             xml.optional_number("NewerNoncurrentVersions", rule.noncurrent_kept);
             xml.close("NoncurrentVersionExpiration");
         }
+
         if let Some(days) = rule.abort_days {
             xml.open("AbortIncompleteMultipartUpload");
             xml.number("DaysAfterInitiation", days.into());
             xml.close("AbortIncompleteMultipartUpload");
         }
+
         for action in &rule.transitions {
             write_transition(action, &mut xml);
         }
@@ -386,6 +403,7 @@ fn write_transition(action: &TransitionAction, xml: &mut Xml<'_>) {
     } else {
         ("Transition", "Days")
     };
+
     xml.open(element);
     xml.optional_number(days, action.days);
     if let Some(ms) = action.date_ms {
@@ -401,6 +419,7 @@ fn write_filter(rule: &LifecycleRule, xml: &mut Xml<'_>) {
         + rule.tags.len()
         + usize::from(rule.larger_than.is_some())
         + usize::from(rule.smaller_than.is_some());
+
     xml.open("Filter");
     if predicates > 1 {
         xml.open("And");

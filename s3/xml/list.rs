@@ -1,7 +1,7 @@
 //! Writes the XML responses of ListBuckets, GetBucketLocation, ListObjects, ListObjectsV2 and
 //! ListObjectVersions.
 //!
-//! Each function takes the request parameters that the response echoes, and the page. Those that
+//! Each function takes the request parameters that the response echoes, and the page of results. The functions that
 //! list keys yield to other tasks, because a page can take several MiB.
 
 use engine::io::yield_now;
@@ -20,12 +20,13 @@ use crate::request::object_lock::{hold_name, mode_name};
 const YIELD_BYTES: usize = 64 << 10;
 /// The usual length of an entry's XML, in bytes.
 const ENTRY_BYTES: usize = 384;
-/// The most bytes of an entry's XML besides its key, headers and tags.
+/// The maximum length of an entry's XML without its key, headers and tags, in bytes.
 const MARKUP_BYTES_MAX: usize = 768;
-/// The length of a key that is taken to have only the longest entities, because a look at its bytes would cost more.
+/// For a key of up to this length, the size estimate assumes that every byte becomes the longest entity. Examining the
+/// key's bytes would cost more.
 const SHORT_KEY_BYTES: usize = 64;
 
-/// Returns the most bytes that the entries of [`buckets`] take.
+/// Returns an upper bound on the bytes that the entries of [`buckets`] take.
 pub fn buckets_bytes_max(region: &str, buckets: &[ListedBucket]) -> usize {
     const BUCKET_MARKUP_BYTES: usize = 128;
 
@@ -34,8 +35,8 @@ pub fn buckets_bytes_max(region: &str, buckets: &[ListedBucket]) -> usize {
     buckets.iter().map(entry_bytes).sum()
 }
 
-/// Returns the most bytes that the entries of a listing of keys take. `parts_of` returns the key of a row, and its version if the
-/// document has the headers or the tags of that version.
+/// Returns an upper bound on the bytes that the entries of a listing of keys take. `parts_of` returns the key of a row.
+/// It also returns the row's version if the document includes the headers or the tags of that version.
 pub fn entries_bytes_max<T>(
     echo: ListEcho<'_>,
     entries: &[Listed<T>],
@@ -47,6 +48,7 @@ pub fn entries_bytes_max<T>(
             Listed::Row(row) => parts_of(row),
             Listed::CommonPrefix(prefix) => (prefix.as_str(), None),
         };
+
         let key_bytes = if echo.is_url_encoded {
             3 * key.len()
         } else if key.len() <= SHORT_KEY_BYTES {
@@ -59,7 +61,7 @@ pub fn entries_bytes_max<T>(
     bytes
 }
 
-/// Returns the most bytes that [`write_metadata`] writes.
+/// Returns an upper bound on the bytes that [`write_metadata`] writes.
 fn metadata_bytes_max(version: &VersionRecord) -> usize {
     const PAIR_MARKUP_BYTES: usize = 32;
 
@@ -93,6 +95,7 @@ pub fn buckets(
     let mut xml = Xml::document(out);
     xml.root("ListAllMyBucketsResult");
     owner.write("Owner", &mut xml);
+
     xml.open("Buckets");
     for bucket in buckets {
         xml.open("Bucket");
@@ -102,6 +105,7 @@ pub fn buckets(
         xml.close("Bucket");
     }
     xml.close("Buckets");
+
     xml.optional("Prefix", prefix);
     xml.optional("ContinuationToken", next_token);
     xml.close("ListAllMyBucketsResult");
@@ -171,9 +175,11 @@ pub(super) async fn entries<T>(
     row: impl Fn(&mut Xml<'_>, &T),
 ) {
     xml.reserve(entries.len() * ENTRY_BYTES);
+
     let is_row = |entry: &&Listed<T>| matches!(entry, Listed::Row(_));
     let rows = entries.iter().filter(is_row);
     let prefixes = entries.iter().filter(|entry| !is_row(entry));
+
     let mut yielded_at_bytes = xml.written_bytes();
     for entry in rows.chain(prefixes) {
         match entry {
@@ -184,6 +190,7 @@ pub(super) async fn entries<T>(
                 xml.close("CommonPrefixes");
             }
         }
+
         if xml.written_bytes() - yielded_at_bytes >= YIELD_BYTES {
             yielded_at_bytes = xml.written_bytes();
             yield_now().await;
@@ -213,6 +220,7 @@ async fn objects(
             xml.etag_of(version.md5, version.part_count);
             write_spec(version.checksum, xml);
             xml.number("Size", version.size);
+
             if let Some(owner) = owner {
                 owner.write("Owner", xml);
             }
@@ -227,7 +235,7 @@ async fn objects(
     .await;
 }
 
-/// Appends `ListBucketResult` of ListObjects, which names the owner of each object.
+/// Appends `ListBucketResult` of ListObjects, which includes the owner of each object.
 pub async fn objects_v1(
     echo: ListEcho<'_>,
     marker: &str,
@@ -246,6 +254,7 @@ pub async fn objects_v1(
         xml.key("NextMarker", next, echo.is_url_encoded);
     }
     echo.write_rest(page.next.is_some(), &mut xml);
+
     objects(&mut xml, echo, Some(owner), &page.entries).await;
     xml.close("ListBucketResult");
 }
@@ -259,8 +268,7 @@ pub struct Continuation<'a> {
     pub next_token: Option<&'a str>,
 }
 
-/// Appends `ListBucketResult` of ListObjectsV2. It names the owner of each object if `owner` is
-/// given.
+/// Appends `ListBucketResult` of ListObjectsV2. It includes the owner of each object if `owner` is given.
 pub async fn objects_v2(
     echo: ListEcho<'_>,
     continuation: Continuation<'_>,
@@ -277,6 +285,7 @@ pub async fn objects_v2(
     xml.optional("ContinuationToken", continuation.token);
     xml.optional("NextContinuationToken", continuation.next_token);
     echo.write_rest(continuation.next_token.is_some(), &mut xml);
+
     objects(&mut xml, echo, owner, page_entries).await;
     xml.number("KeyCount", page_entries.len() as u64);
     xml.close("ListBucketResult");
@@ -300,6 +309,7 @@ pub async fn versions(
         xml.optional("NextVersionIdMarker", version.map(marker_text).as_deref());
     }
     echo.write_rest(page.next.is_some(), &mut xml);
+
     entries(
         &mut xml,
         echo.is_url_encoded,
@@ -318,6 +328,7 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
     } else {
         "Version"
     };
+
     xml.open(element);
     xml.key("Key", &listed.key, echo.is_url_encoded);
     xml.text("VersionId", &version.public_id());
@@ -327,6 +338,7 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
     } else {
         xml.second("LastModified", version.modified_ms);
     }
+
     if !version.is_delete_marker() {
         write_content_fields(version, xml);
         echo.write_restore_status(version.storage_class.as_deref(), xml);
@@ -337,6 +349,7 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
             write_lock(version.lock.unwrap_or_default(), xml);
         }
     }
+
     owner.write("Owner", xml);
     xml.close(element);
 }
@@ -352,8 +365,8 @@ fn write_lock(lock: ObjectLock, xml: &mut Xml<'_>) {
     xml.close("ObjectLock");
 }
 
-/// Writes the version's headers and tags as MinIO does, if it has any. Each header is an element of
-/// its own name.
+/// Writes the version's headers and tags, if it has any, as MinIO does. Each header becomes an element that is named
+/// after the header.
 fn write_metadata(version: &VersionRecord, xml: &mut Xml<'_>) {
     if let Some(headers) = &version.headers {
         xml.open("UserMetadata");
@@ -367,13 +380,14 @@ fn write_metadata(version: &VersionRecord, xml: &mut Xml<'_>) {
         }
         xml.close("UserMetadata");
     }
+
     if version.tags.is_some() {
         xml.text("UserTags", &tags_as_query(version));
     }
 }
 
-/// Returns the header of a name of user metadata with each word capitalised, which is how `mc` looks it
-/// up; `None` if that is not a valid name for an element.
+/// Returns the element name for an entry of user metadata: its header name with each word capitalised, which is how
+/// `mc` looks it up. Returns `None` if that is not a valid element name.
 fn metadata_element(name: &str) -> Option<String> {
     let mut element = String::from("X-Amz-Meta-");
     for character in name.chars() {

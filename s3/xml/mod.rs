@@ -1,13 +1,16 @@
 //! The XML documents of S3 requests and responses.
 //!
-//! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses.
-//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`],
-//! [`notification`], [`object_lock`], [`replication`], [`tags`] and [`website`] do both. A short document that belongs to one sub-resource, such as
-//! `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
+//! - [`mod@write`] is the writer. [`error`], [`list`], [`multipart`] and [`object`] write responses.
+//! - [`parse`] is the parser. [`request`] parses request bodies.
+//! - [`acl`], [`cors`], [`lifecycle`], [`notification`], [`object_lock`], [`replication`], [`tags`] and [`website`]
+//!   both parse and write.
 //!
-//! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`.
-//! Only lists of objects, parts and tags are read as a stream, because they can be too large for a
-//! tree, or arrive in a form, where a tree would not be charged to the memory budget.
+//! A short document that belongs to one sub-resource, such as `VersioningConfiguration`, is next to its handlers in
+//! `op/bucket/`.
+//!
+//! Every request body goes through [`parse`]. The document of a setting is read into a tree (see the module `tree`).
+//! Only lists of objects, parts and tags are read as a stream. They can be too large for a tree, or can arrive in a
+//! POST form, where a tree would not be charged to the memory budget.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};
@@ -73,7 +76,7 @@ fn write_spec(spec: Option<ChecksumSpec>, xml: &mut write::Xml<'_>) {
     }
 }
 
-/// Writes a storage class; records omit STANDARD.
+/// Writes a storage class. `None` stands for STANDARD, which records omit.
 fn write_storage_class(class: Option<&str>, xml: &mut write::Xml<'_>) {
     match class {
         None => xml.raw(&["<StorageClass>STANDARD</StorageClass>"]),

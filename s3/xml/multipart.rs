@@ -89,6 +89,7 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
     owner.write("Initiator", &mut xml);
     owner.write("Owner", &mut xml);
     write_storage_class(page.upload.storage_class.as_deref(), &mut xml);
+
     xml.number("PartNumberMarker", echo.marker.into());
     xml.number(
         "NextPartNumberMarker",
@@ -97,6 +98,7 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
     xml.number("MaxParts", echo.max.into());
     xml.boolean("IsTruncated", page.next.is_some());
     write_spec(page.upload.checksum, &mut xml);
+
     let algorithm = page.upload.checksum.and_then(|spec| spec.algorithm());
     for part in &page.parts {
         xml.open("Part");
@@ -131,6 +133,7 @@ pub async fn uploads(
         xml.key("NextKeyMarker", key, echo.is_url_encoded);
         xml.optional("NextUploadIdMarker", id.map(Bytes16::to_hex).as_deref());
     }
+
     xml.key("Prefix", echo.prefix, echo.is_url_encoded);
     if let Some(delimiter) = echo.delimiter {
         xml.key("Delimiter", delimiter, echo.is_url_encoded);
@@ -140,6 +143,7 @@ pub async fn uploads(
     }
     xml.number("MaxUploads", echo.max.into());
     xml.boolean("IsTruncated", page.next.is_some());
+
     entries(
         &mut xml,
         echo.is_url_encoded,

@@ -28,8 +28,8 @@ const ELEMENTS: [(RuleElement, &str, &str); 3] = [
     ),
 ];
 
-/// The families of events that are never sent. Hamster has no remote tiers and does not log reads, but `mc event add` asks for
-/// reads by default. So a rule may name these beside an event that is sent.
+/// The families of events that are never sent. Hamster has no remote tiers and does not log reads, but `mc event add`
+/// asks for reads by default. So a rule may list these events, provided that it also lists an event that is sent.
 const SILENT_FAMILIES: [&str; 5] = [
     "s3:IntelligentTiering",
     "s3:ObjectAccessed",
@@ -38,7 +38,7 @@ const SILENT_FAMILIES: [&str; 5] = [
     "s3:ReducedRedundancyLostObject",
 ];
 
-/// Returns the ARN by which notification rules name a target.
+/// Returns the ARN by which notification rules refer to a target.
 pub fn target_arn(region: &str, name: &str) -> String {
     format!("arn:aws:sqs:{region}:{ACCOUNT_ID}:{name}")
 }
@@ -55,6 +55,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<NotificationRule>> {
             "A notification configuration may have at most {RULES_MAX} rules."
         )));
     }
+
     let mut rules = Vec::new();
     let mut ids = BTreeSet::new();
     for (element, name, arn_name) in ELEMENTS {
@@ -82,6 +83,7 @@ fn parse_rule(rule: &Element, element: RuleElement, arn_name: &str) -> S3Result<
         )));
     }
     let arn = rule.required(arn_name)?.text()?.trim().to_owned();
+
     let mut names = Vec::new();
     let mut kinds = 0;
     for event in rule.all("Event") {
@@ -94,6 +96,7 @@ fn parse_rule(rule: &Element, element: RuleElement, arn_name: &str) -> S3Result<
             "A rule must name an event that Hamster sends, such as s3:ObjectCreated:*. Reads cause no events.".to_owned(),
         ));
     }
+
     let (prefix, suffix) = parse_filter(rule)?;
     Ok(NotificationRule {
         id,
@@ -116,6 +119,7 @@ fn kinds_of(name: &str) -> S3Result<u32> {
     if kinds == 0 {
         kinds = events::select(name, events::watched_name);
     }
+
     let is_silent = SILENT_FAMILIES
         .iter()
         .any(|family| name.starts_with(family));
@@ -128,7 +132,7 @@ fn kinds_of(name: &str) -> S3Result<u32> {
     Ok(kinds)
 }
 
-/// Returns the name of the target in an ARN. It is the last part, or in MinIO's form the one before.
+/// Returns the name of the target in an ARN. The name is the ARN's last part, or the second to last in MinIO's form.
 fn target_of(arn: &str) -> S3Result<&str> {
     let parts: Vec<&str> = arn.splitn(8, ':').collect();
     let name = match parts[..] {
@@ -137,6 +141,7 @@ fn target_of(arn: &str) -> S3Result<&str> {
         | ["arn", _, "lambda", _, _, "function", name] => name,
         _ => "",
     };
+
     if !is_valid_target_name(name) {
         return Err(Code::InvalidArgument
             .with("The ARN does not name a target. `hamster target list --json` shows the ARNs.")
@@ -165,6 +170,7 @@ fn parse_filter(rule: &Element) -> S3Result<(String, String)> {
                         .field("ArgumentValue", name));
                 }
             };
+
             let value = part.text_of("Value")?.unwrap_or_default();
             if value.len() > FILTER_BYTES_MAX {
                 return Err(malformed());
@@ -176,6 +182,7 @@ fn parse_filter(rule: &Element) -> S3Result<(String, String)> {
             }
         }
     }
+
     Ok((prefix.unwrap_or_default(), suffix.unwrap_or_default()))
 }
 
@@ -202,6 +209,7 @@ fn write_filter(rule: &NotificationRule, xml: &mut Xml<'_>) {
     if rule.prefix.is_empty() && rule.suffix.is_empty() {
         return;
     }
+
     xml.open("Filter");
     xml.open("S3Key");
     for (name, value) in [("prefix", &rule.prefix), ("suffix", &rule.suffix)] {

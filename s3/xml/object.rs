@@ -43,8 +43,9 @@ pub fn attributes(
 ) {
     let mut xml = Xml::document(out);
     xml.root("GetObjectAttributesResponse");
+
     if selection.etag {
-        // Without quotes, unlike everywhere else.
+        // This ETag has no quotes, unlike those of all other responses.
         xml.text("ETag", &version.etag());
     }
     if selection.checksum
@@ -66,6 +67,7 @@ pub fn attributes(
     if selection.size {
         xml.number("ObjectSize", version.size);
     }
+
     xml.close("GetObjectAttributesResponse");
 }
 
@@ -84,6 +86,7 @@ fn parts(
         .by_ref()
         .take(selection.max_parts as usize)
         .collect();
+
     xml.number("PartNumberMarker", selection.marker.into());
     xml.number(
         "NextPartNumberMarker",
@@ -91,6 +94,7 @@ fn parts(
     );
     xml.number("MaxParts", selection.max_parts.into());
     xml.boolean("IsTruncated", remaining_parts.next().is_some());
+
     for blob in page {
         xml.open("Part");
         xml.number("PartNumber", blob.part_number.into());
@@ -128,6 +132,7 @@ pub enum Deleted<'a> {
 pub fn deleted<'a>(quiet: bool, rows: impl IntoIterator<Item = Deleted<'a>>, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("DeleteResult");
+
     for row in rows {
         match row {
             Deleted::Done { .. } if quiet => {}
@@ -159,5 +164,6 @@ pub fn deleted<'a>(quiet: bool, rows: impl IntoIterator<Item = Deleted<'a>>, out
             }
         }
     }
+
     xml.close("DeleteResult");
 }

@@ -31,12 +31,14 @@ fn parse_rule(rule: &Element) -> S3Result<DefaultRetention> {
         .only(&["DefaultRetention"])?
         .required("DefaultRetention")?;
     default.only(&["Mode", "Days", "Years"])?;
+
     let mode = parse_mode(default)?;
     let days = parse_period(default, "Days", DAYS_MAX)?;
     let years = parse_period(default, "Years", YEARS_MAX)?;
     if days.is_some() == years.is_some() {
         return Err(malformed());
     }
+
     Ok(DefaultRetention {
         mode: mode.ok_or_else(malformed)?.into(),
         days: days.unwrap_or(0),

@@ -16,7 +16,7 @@ use crate::error::{Code, S3Error};
 /// The deepest nesting allowed; S3's documents need at most 4.
 const DEPTH_MAX: usize = 8;
 
-/// The number of events parsed between yields. They take up to 0.2 ms; a document of 10,000 parts
+/// The number of events parsed between yields. That many events take up to 0.2 ms, whereas a document of 10,000 parts
 /// takes 10 to 50 ms.
 const EVENTS_PER_YIELD: usize = 1000;
 
@@ -25,7 +25,7 @@ const EVENTS_PER_YIELD: usize = 1000;
 pub enum Node {
     /// An element begins; holds its local name.
     Open(String),
-    /// The innermost element ends; this is its text, including surrounding white space.
+    /// The innermost element ends; holds its text, including surrounding white space.
     Close(String),
     /// The document has ended, after its one root.
     End,
@@ -95,11 +95,13 @@ impl<'a> Elements<'a> {
         if std::mem::take(&mut self.pending_close) {
             return self.close();
         }
+
         loop {
             self.events += 1;
             if self.events.is_multiple_of(EVENTS_PER_YIELD) {
                 io::yield_now().await;
             }
+
             match self.reader.read_event().map_err(|_| malformed())? {
                 Event::Start(start) => {
                     return self.open(name_to_string(start.local_name().as_ref())?);
@@ -141,6 +143,7 @@ impl<'a> Elements<'a> {
         if follows_text || is_second_root || self.depth == DEPTH_MAX {
             return Err(malformed());
         }
+
         self.text.clear();
         self.depth += 1;
         self.seen_root = true;

@@ -1,7 +1,9 @@
 //! Parses and writes `ReplicationConfiguration` (AWS, "PutBucketReplication").
 //!
-//! `Role` names the target of all rules, and a rule's `Destination/Account` another one. `DeleteReplication` is MinIO's
-//! extension. The AWS SDKs cannot send it, so a rule's id may also end with [`DELETES_SUFFIX`].
+//! `Role` identifies the target of all rules, unless a rule specifies another target in `Destination/Account`.
+//!
+//! `DeleteReplication` is MinIO's extension. The AWS SDKs cannot send it, so a rule can also enable it with an id that
+//! ends with [`DELETES_SUFFIX`].
 
 use raft::limits::CONSUMERS_PER_BUCKET_MAX;
 use raft::state::record::{Replication, ReplicationRule, RuleWording, is_valid_target_name};
@@ -18,15 +20,15 @@ const DOCUMENT_BYTES_MAX: usize = 64 << 10;
 /// AWS's limits.
 const ID_BYTES_MAX: usize = 255;
 const PREFIX_BYTES_MAX: usize = 1024;
-/// A rule whose id ends with this deletes versions at the replica.
+/// A rule whose id ends with this suffix also deletes versions at the replica.
 pub const DELETES_SUFFIX: &str = "+delete-versions";
 
-/// Returns the ARN by which a replication configuration names a target.
+/// Returns the ARN by which a replication configuration refers to a target.
 pub fn role_arn(name: &str) -> String {
     format!("arn:aws:iam::{ACCOUNT_ID}:role/{name}")
 }
 
-/// Returns the name of the target in a `Role`: the end of its ARN, or all of it.
+/// Returns the name of the target in a `Role`: the last part of the ARN, or the whole text if it is not an ARN.
 fn target_of(role: &str) -> &str {
     role.rsplit_once(":role/").map_or(role, |(_, name)| name)
 }
@@ -49,6 +51,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Replication> {
             "A replication configuration must have 1 to {CONSUMERS_PER_BUCKET_MAX} rules."
         )));
     }
+
     let mut rules: Vec<ReplicationRule> = Vec::new();
     for (number, element) in (1..).zip(root.all("Rule")) {
         let mut rule = parse_rule(element, target_of(&role))?;
@@ -67,6 +70,7 @@ fn check_pair(first: &ReplicationRule, second: &ReplicationRule) -> S3Result<()>
     if first.id == second.id {
         return Err(invalid(format!("Two rules have the ID \"{}\".", first.id)));
     }
+
     let has_same_replica = first.target == second.target && first.bucket == second.bucket;
     let overlaps =
         first.prefix.starts_with(&second.prefix) || second.prefix.starts_with(&first.prefix);
@@ -88,7 +92,8 @@ fn is_enabled(element: &Element) -> S3Result<bool> {
     }
 }
 
-/// Returns the `Status` of a child that has nothing else.
+/// Parses a child that contains only a `Status`, and returns whether it is enabled. Returns `None` if the child is
+/// absent.
 fn switch(parent: &Element, name: &str) -> S3Result<Option<bool>> {
     match parent.child(name)? {
         Some(child) => is_enabled(child.only(&["Status"])?).map(Some),
@@ -116,6 +121,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
     if switch(rule, "ExistingObjectReplication")? == Some(false) {
         return Err(not_implemented("rules that leave out existing objects"));
     }
+
     let id = rule.text_of("ID")?.unwrap_or_default();
     let filter = rule.child("Filter")?;
     let prefix = match (filter, rule.text_of("Prefix")?) {
@@ -128,6 +134,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
             "The ID of a rule may have at most {ID_BYTES_MAX} bytes, and its Prefix {PREFIX_BYTES_MAX}."
         )));
     }
+
     let deletes_versions = match (
         switch(rule, "DeleteReplication")?,
         id.ends_with(DELETES_SUFFIX),
@@ -139,6 +146,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
         }
         (element, has_suffix) => element.unwrap_or(has_suffix),
     };
+
     let (target, bucket) = parse_destination(rule.required("Destination")?, default_target)?;
     let is_first_schema = filter.is_none();
     Ok(ReplicationRule {
@@ -147,7 +155,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
         prefix,
         target,
         bucket,
-        // At AWS, delete markers follow by default only under the first schema.
+        // At AWS, delete markers are replicated by default only under the first schema, which has no `Filter`.
         copies_markers: switch(rule, "DeleteMarkerReplication")?.unwrap_or(is_first_schema),
         deletes_versions,
         priority: rule.value_of("Priority")?,
@@ -157,7 +165,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
     })
 }
 
-/// Notes the optional elements of a valid rule.
+/// Records which optional elements a valid rule has, so that the rule can be written back in the same form.
 fn parse_wording(rule: &Element) -> S3Result<RuleWording> {
     let filter = rule.child("Filter")?.unwrap_or(rule);
     let and = filter.child("And")?;
@@ -190,6 +198,7 @@ fn parse_filter(filter: &Element) -> S3Result<String> {
         Some(and) => filter.only(&["And"]).and(Ok(and))?,
         None => filter,
     };
+
     if conditions.all("Tag").next().is_some() {
         return Err(not_implemented("filters by tag"));
     }
@@ -210,12 +219,14 @@ fn parse_destination(destination: &Element, default_target: &str) -> S3Result<(S
             return Err(not_implemented(name));
         }
     }
-    // Every rule has metrics.
+
+    // `Metrics` is accepted but changes nothing, because every rule has metrics.
     destination.only(&["Bucket", "Account", "StorageClass", "Metrics"])?;
     let class: Option<String> = destination.value_of("StorageClass")?;
     if class.is_some_and(|class| class != "STANDARD") {
         return Err(not_implemented("a change of the storage class"));
     }
+
     let arn = destination.required("Bucket")?.text()?;
     let bucket = arn.trim().strip_prefix(S3_ARN).unwrap_or_default();
     if BucketName::parse(bucket).is_err() {
@@ -223,6 +234,7 @@ fn parse_destination(destination: &Element, default_target: &str) -> S3Result<(S
             "The Bucket of a Destination must have the form {S3_ARN}NAME."
         )));
     }
+
     let target = destination
         .value_of("Account")?
         .unwrap_or_else(|| default_target.to_owned());

@@ -12,6 +12,7 @@ use crate::request::tags;
 pub async fn parse(document: &[u8], max: usize) -> Result<Tags, S3Error> {
     let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("Tagging").await?;
+
     let mut set = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
@@ -20,6 +21,7 @@ pub async fn parse(document: &[u8], max: usize) -> Result<Tags, S3Error> {
         }
     }
     elements.end().await?;
+
     tags::check(set.unwrap_or_default(), max)
 }
 
@@ -30,6 +32,7 @@ pub(super) async fn parse_set(elements: &mut Elements<'_>) -> Result<Tags, S3Err
         if name != "Tag" {
             return Err(malformed());
         }
+
         let mut key = None;
         let mut value = None;
         while let Some(name) = elements.child().await? {
@@ -39,6 +42,7 @@ pub(super) async fn parse_set(elements: &mut Elements<'_>) -> Result<Tags, S3Err
                 _ => return Err(malformed()),
             }
         }
+
         set.all.push(Tag {
             key: key.ok_or_else(malformed)?,
             value: value.ok_or_else(malformed)?,

@@ -9,10 +9,9 @@ use crate::error::{Code, S3Error, S3Result};
 
 /// The maximum size of any document that is parsed into a tree, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
-/// A document may have one element for this many bytes of its maximum size. The elements of valid
-/// documents are longer on average:
-/// `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes for
-/// each.
+/// A document may have one element per this many bytes of its maximum size. The elements of valid documents are longer
+/// on average. For example, `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes
+/// per element.
 const BYTES_PER_ELEMENT: usize = 16;
 
 /// Returns an upper bound on the memory of the tree of a document, in bytes.
@@ -20,7 +19,7 @@ pub fn memory_bytes(document: &[u8]) -> usize {
     let elements = memchr::memchr_iter(b'>', document)
         .count()
         .min(DOCUMENT_BYTES_MAX / BYTES_PER_ELEMENT);
-    // A list of children may be half empty.
+    // Count each element twice, because up to half of the capacity of a list of children may be unused.
     document.len().min(DOCUMENT_BYTES_MAX) + 2 * elements * size_of::<Element>()
 }
 
@@ -43,6 +42,7 @@ impl Element {
         let mut open_elements = vec![Element::default()];
         debug_assert!(max <= DOCUMENT_BYTES_MAX);
         let mut elements_left = max / BYTES_PER_ELEMENT;
+
         loop {
             match elements.node().await? {
                 Node::Open(name) => {
@@ -58,9 +58,10 @@ impl Element {
                         ..open_elements.pop().ok_or_else(malformed)?
                     };
                     closed.children.shrink_to_fit();
+
                     let siblings = &mut open_elements.last_mut().ok_or_else(malformed)?.children;
                     if siblings.is_empty() {
-                        // Many elements have one child, and a list would begin with room for four.
+                        // Many elements have one child, and a `Vec` would start with room for four.
                         siblings.reserve_exact(1);
                     }
                     siblings.push(closed);

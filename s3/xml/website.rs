@@ -17,7 +17,8 @@ const REDIRECT_STATUSES: [u32; 7] = [301, 302, 303, 304, 305, 307, 308];
 /// Parses and validates `WebsiteConfiguration`.
 ///
 /// # Errors
-/// MalformedXML for a document of another shape, and InvalidArgument or InvalidRequest for a value that AWS refuses too.
+/// Returns MalformedXML for a document of the wrong shape, and InvalidArgument or InvalidRequest for a value that AWS
+/// rejects too.
 pub async fn parse(document: &[u8]) -> S3Result<Website> {
     let root = Element::parse(document, "WebsiteConfiguration", DOCUMENT_BYTES_MAX).await?;
     root.only(&[
@@ -26,6 +27,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
         "ErrorDocument",
         "RoutingRules",
     ])?;
+
     if let Some(target) = root.child("RedirectAllRequestsTo")? {
         if root.len() > 1 {
             return Err(invalid_argument(
@@ -34,6 +36,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
             )
             .field("ArgumentValue", "not null"));
         }
+
         target
             .only(&["HostName", "Protocol"])?
             .required("HostName")?;
@@ -42,6 +45,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
             ..Website::default()
         });
     }
+
     let Some(index) = root.child("IndexDocument")? else {
         return Err(invalid_argument(
             "IndexDocument",
@@ -57,6 +61,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Website> {
         )
         .field("ArgumentValue", suffix));
     }
+
     Ok(Website {
         index_suffix: Some(suffix),
         error_key: root
@@ -112,6 +117,7 @@ fn parse_rule(element: &Element) -> S3Result<RoutingRule> {
     if redirect.len() == 0 {
         return Err(Code::InvalidRequest.with("A Redirect must have at least one element."));
     }
+
     let mut rule = RoutingRule {
         redirect: parse_redirect(redirect)?,
         ..RoutingRule::default()
@@ -127,6 +133,7 @@ fn parse_rule(element: &Element) -> S3Result<RoutingRule> {
         rule.prefix = bounded_text(condition, "KeyPrefixEquals")?;
         rule.error_status = condition.value_of("HttpErrorCodeReturnedEquals")?;
     }
+
     if let Some(status) = rule.error_status
         && !(400..=599).contains(&status)
     {
@@ -145,6 +152,7 @@ fn parse_redirect(element: &Element) -> S3Result<Redirect> {
         new_key: bounded_text(element, "ReplaceKeyWith")?,
         status: element.value_of("HttpRedirectCode")?,
     };
+
     if !matches!(redirect.protocol.as_deref(), None | Some("http" | "https")) {
         return Err(Code::InvalidRequest.with(
             "Invalid protocol, protocol can be http or https. If not defined the protocol will be selected automatically.",
@@ -160,6 +168,7 @@ fn parse_redirect(element: &Element) -> S3Result<Redirect> {
             "The HostName must be a name such as example.com, without a protocol.",
         ));
     }
+
     if redirect.new_prefix.is_some() && redirect.new_key.is_some() {
         return Err(Code::InvalidRequest
             .with("You can only define ReplaceKeyPrefix or ReplaceKey but not both."));
@@ -174,7 +183,8 @@ fn parse_redirect(element: &Element) -> S3Result<Redirect> {
     Ok(redirect)
 }
 
-/// Whether a URL with this host has the host that the text begins with. As at AWS, a path may follow it.
+/// Whether the text can follow the protocol in a URL, so that the URL's host is the beginning of the text. As at AWS, a
+/// path may follow the host.
 fn is_valid_host(host: &str) -> bool {
     host.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
         && host.bytes().all(|byte| byte.is_ascii_graphic())
@@ -203,6 +213,7 @@ pub fn write(website: &Website, out: &mut Vec<u8>) {
         xml.optional("Protocol", target.protocol.as_deref());
         xml.close("RedirectAllRequestsTo");
     }
+
     if let Some(suffix) = &website.index_suffix {
         xml.open("IndexDocument");
         xml.text("Suffix", suffix);
@@ -213,6 +224,7 @@ pub fn write(website: &Website, out: &mut Vec<u8>) {
         xml.text("Key", key);
         xml.close("ErrorDocument");
     }
+
     if !website.rules.is_empty() {
         xml.open("RoutingRules");
         for rule in &website.rules {
@@ -231,6 +243,7 @@ fn write_rule(rule: &RoutingRule, xml: &mut Xml<'_>) {
         xml.optional_number("HttpErrorCodeReturnedEquals", rule.error_status);
         xml.close("Condition");
     }
+
     let redirect = &rule.redirect;
     xml.open("Redirect");
     xml.optional("Protocol", redirect.protocol.as_deref());

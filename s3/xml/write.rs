@@ -1,8 +1,8 @@
 //! A minimal XML writer for the small, flat documents of S3 responses.
 //!
-//! It appends to the caller's buffer and allocates nothing else: a list page of 1,000 keys has
-//! 10,000 elements, and building events for a general-purpose writer costs more than writing the
-//! bytes. Element names are our own and trusted; text is escaped.
+//! It appends to the caller's buffer and allocates nothing else. A list page of 1,000 keys has 10,000 elements, and
+//! building events for a general-purpose writer costs more than writing the bytes. Element names are our own and
+//! trusted; text is escaped.
 //!
 //! Guarantee: the document is well-formed XML 1.0 for any text. Characters that XML 1.0 forbids,
 //! even as numeric references, are written as U+FFFD. (AWS writes the references, and parsers then
@@ -171,7 +171,8 @@ pub fn is_xml_char(character: char) -> bool {
 /// U+FFFD.
 pub fn escape(text: &str, out: &mut Vec<u8>) {
     let bytes = text.as_bytes();
-    // Without branches, the compiler tests many bytes at a time.
+    // Check first whether anything needs escaping. The check has no branches, so the compiler can test many bytes at a
+    // time.
     let may_need_escaping = bytes.iter().fold(false, |found, &byte| {
         let is_markup = (byte == b'&') | (byte == b'<') | (byte == b'>') | (byte == b'"');
         found | is_markup | (byte < 0x20) | (byte == 0xef)
@@ -180,6 +181,7 @@ pub fn escape(text: &str, out: &mut Vec<u8>) {
         out.extend_from_slice(bytes);
         return;
     }
+
     let mut copied_up_to = 0;
     for (offset, &byte) in bytes.iter().enumerate() {
         let (length, replacement): (usize, &[u8]) = match byte {
@@ -190,7 +192,7 @@ pub fn escape(text: &str, out: &mut Vec<u8>) {
             b'\r' => (1, b"&#13;"),
             b'\t' | b'\n' | 0x20..=0x7f => continue,
             ..0x20 => (1, REPLACEMENT),
-            // U+FFFE and U+FFFF are the other two that XML 1.0 forbids.
+            // U+FFFE and U+FFFF are the only other characters that XML 1.0 forbids.
             0xef if matches!(bytes[offset..], [_, 0xbf, 0xbe | 0xbf, ..]) => (3, REPLACEMENT),
             0x80.. => continue,
         };
@@ -201,7 +203,7 @@ pub fn escape(text: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(&bytes[copied_up_to..]);
 }
 
-/// Returns the most bytes that [`escape`] can turn `text` into. The longest entity, `&quot;`, has six.
+/// Returns an upper bound on the length of `text` after [`escape`]. The longest entity, `&quot;`, has six bytes.
 pub fn escaped_bytes_max(text: &str) -> usize {
     let is_escaped = |byte: &u8| matches!(byte, ..0x20 | b'&' | b'<' | b'>' | b'"');
     text.len() + 5 * text.bytes().filter(is_escaped).count()

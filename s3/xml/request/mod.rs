@@ -24,8 +24,10 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
     if document.is_empty() {
         return Ok((None, None));
     }
+
     let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("CreateBucketConfiguration").await?;
+
     let mut location = None;
     let mut tags = None;
     while let Some(name) = elements.child().await? {
@@ -41,6 +43,7 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
         }
     }
     elements.end().await?;
+
     let tags = tags
         .map(|tags| tags::check(tags, tags::BUCKET_TAGS_MAX))
         .transpose()?;
@@ -83,6 +86,7 @@ impl DeleteObject {
 pub async fn delete(document: &[u8]) -> Result<Delete, S3Error> {
     let mut elements = bounded_parser(document, DELETE_XML_BYTES_MAX)?;
     elements.root("Delete").await?;
+
     let mut objects = Vec::new();
     let mut quiet = None;
     while let Some(name) = elements.child().await? {
@@ -95,6 +99,7 @@ pub async fn delete(document: &[u8]) -> Result<Delete, S3Error> {
         }
     }
     elements.end().await?;
+
     if objects.is_empty() {
         return Err(malformed());
     }
@@ -110,6 +115,7 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
     let mut etag = None;
     let mut size = None;
     let mut modified_s = None;
+
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
@@ -123,6 +129,7 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
             _ => return Err(malformed()),
         }
     }
+
     Ok(DeleteObject {
         key: key.ok_or_else(malformed)?,
         version_id,
@@ -147,6 +154,7 @@ pub struct CompletePart {
 pub async fn complete(document: &[u8]) -> Result<Vec<CompletePart>, S3Error> {
     let mut elements = bounded_parser(document, XML_BODY_BYTES_MAX)?;
     elements.root("CompleteMultipartUpload").await?;
+
     let mut parts: Vec<CompletePart> = Vec::new();
     while let Some(name) = elements.child().await? {
         if name != "Part" || parts.len() == PART_NUMBER_MAX as usize {
@@ -155,6 +163,7 @@ pub async fn complete(document: &[u8]) -> Result<Vec<CompletePart>, S3Error> {
         parts.push(complete_part(&mut elements).await?);
     }
     elements.end().await?;
+
     if parts.is_empty() {
         return Err(malformed());
     }
@@ -171,6 +180,7 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
     let mut number = None;
     let mut etag = None;
     let mut part_checksum = None;
+
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
@@ -189,6 +199,7 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
             }
         }
     }
+
     Ok(CompletePart {
         number: number.ok_or_else(malformed)?,
         etag: etag.ok_or_else(malformed)?,
