@@ -62,7 +62,7 @@ impl Policy {
         has_futile_allow.then(|| {
             format!(
                 "the policy allows no listing, because s3:ListBucket needs the resource \
-                 {S3_ARN}BUCKET beside {S3_ARN}BUCKET/*"
+                 {S3_ARN}BUCKET in addition to {S3_ARN}BUCKET/*"
             )
         })
     }

@@ -235,7 +235,8 @@ impl Admission {
     pub(crate) async fn admit_lookup(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self.lookups.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| {
-            Code::SlowDown.with("This access key reads too many versions at once. Try again.")
+            Code::SlowDown
+                .with("This access key has too many reads of versions in progress. Try again.")
         })
     }
 
