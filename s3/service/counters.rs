@@ -37,8 +37,7 @@ pub struct Counters {
 }
 
 fn latency_histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, 2)
-        .unwrap_or_else(|_| unreachable!("valid bounds"))
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, 2).expect("the bounds are valid")
 }
 
 impl Default for Counters {

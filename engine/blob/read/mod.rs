@@ -393,10 +393,7 @@ impl BlobReader {
 
     /// Verifies a block of the piece, and appends its part of the range to the verified bytes.
     fn verify(&mut self, block: u64) -> Result<()> {
-        let piece = self
-            .piece
-            .as_mut()
-            .unwrap_or_else(|| unreachable!("the block is loaded"));
+        let piece = self.piece.as_mut().expect("the block is loaded");
 
         // The cache holds only verified plaintext.
         let index = (block - piece.blocks.start) as usize;

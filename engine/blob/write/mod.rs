@@ -281,10 +281,7 @@ impl BlobWriter {
         if !self.has_buffer() {
             self.open_buffer(bytes_left).await?;
         }
-        let filling = self
-            .filling
-            .as_mut()
-            .unwrap_or_else(|| unreachable!("opened above"));
+        let filling = self.filling.as_mut().expect("the buffer was opened above");
         let room = (BLOCK_PAYLOAD_BYTES - filling.fill)
             .min(usize::try_from(bytes_left).unwrap_or(usize::MAX));
         let from = filling.start + filling.fill;
