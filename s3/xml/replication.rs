@@ -94,7 +94,7 @@ fn is_enabled(element: &Element) -> S3Result<bool> {
 
 /// Parses a child that contains only a `Status`, and returns whether it is enabled. Returns `None` if the child is
 /// absent.
-fn switch(parent: &Element, name: &str) -> S3Result<Option<bool>> {
+fn parse_status_of(parent: &Element, name: &str) -> S3Result<Option<bool>> {
     match parent.child(name)? {
         Some(child) => is_enabled(child.only(&["Status"])?).map(Some),
         None => Ok(None),
@@ -118,7 +118,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
         "DeleteReplication",
         "ExistingObjectReplication",
     ])?;
-    if switch(rule, "ExistingObjectReplication")? == Some(false) {
+    if parse_status_of(rule, "ExistingObjectReplication")? == Some(false) {
         return Err(not_implemented("rules that leave out existing objects"));
     }
 
@@ -136,7 +136,7 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
     }
 
     let deletes_versions = match (
-        switch(rule, "DeleteReplication")?,
+        parse_status_of(rule, "DeleteReplication")?,
         id.ends_with(DELETES_SUFFIX),
     ) {
         (Some(false), true) => {
@@ -156,7 +156,8 @@ fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule>
         target,
         bucket,
         // At AWS, delete markers are replicated by default only under the first schema, which has no `Filter`.
-        copies_markers: switch(rule, "DeleteMarkerReplication")?.unwrap_or(is_first_schema),
+        copies_markers: parse_status_of(rule, "DeleteMarkerReplication")?
+            .unwrap_or(is_first_schema),
         deletes_versions,
         priority: rule.value_of("Priority")?,
         is_first_schema,

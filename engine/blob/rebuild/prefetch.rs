@@ -108,7 +108,8 @@ impl Move {
 /// # Errors
 /// Returns [`Error::Busy`] if no memory is available.
 pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetched>> {
-    let need = |one: &Move| working_bytes(&one.blob, Move::shard_bytes(one.blob) as usize);
+    let need =
+        |planned: &Move| working_bytes(&planned.blob, Move::shard_bytes(planned.blob) as usize);
     let holder = store.budget().background_holder();
     let memory = Rc::new(
         holder
@@ -118,8 +119,8 @@ pub async fn prefetch(store: &ShardStore, moves: &[Move]) -> Result<Vec<Prefetch
 
     // Group the source shards by drive, and remember each shard's move by its position in `moves`.
     let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ExpectedShard>, Vec<usize>)> = BTreeMap::new();
-    for (position, one) in moves.iter().enumerate() {
-        for (drive, shard) in one
+    for (position, planned) in moves.iter().enumerate() {
+        for (drive, shard) in planned
             .sources()
             .filter(|(drive, shard)| drive.seeks() && shard.bytes() > 0)
         {
