@@ -1,8 +1,10 @@
-//! Limits the connections of a listener. A new connection is never refused: one of whoever holds the most is closed, an idle one before
-//! a busy one, and otherwise the oldest.
+//! Limits the number of connections of a listener. A new connection is never refused. Instead, the listener closes
+//! connections of the holder that has the most: idle connections before busy ones, and older connections before newer
+//! ones.
 //!
-//! "The most" is decided in four steps. The [groups](Group) are compared first, with all keys as one, so that no number of addresses can
-//! take more than an equal part from the keys. Then come the keys, their addresses, and the clients at an address.
+//! A *holder* has four levels, which are compared in this order: the [group](Group), the access key, the network
+//! address, and the client at that address. All access keys form a single group, so that unauthenticated clients get no
+//! more than an equal share of the connections, however many addresses they use.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,36 +13,37 @@ use std::sync::{Arc, Weak};
 
 use super::network;
 
-/// Finding whom to evict takes a pass over all connections, so each pass frees this fraction of the limit.
+/// Choosing connections to evict takes a pass over all of them, so each pass frees 1/`EVICTION_DIVISOR` of the limit.
 const EVICTION_DIVISOR: usize = 64;
 
 /// A connection's group, key, network and fingerprint.
 type Holder = [u64; 4];
 
-/// On whose behalf a connection is open.
+/// The kind of client on whose behalf a connection is open.
 #[derive(Clone, Copy)]
 pub enum Group {
-    /// Anyone who has shown no valid credential.
+    /// Clients that have presented no valid credentials.
     Strangers,
-    /// Anyone on the website port.
+    /// Clients of the website port.
     Visitors,
-    /// The key or the person with this hash.
+    /// The access key or the person with this hash.
     Key(u64),
-    /// Anyone with a presigned URL, a form or temporary credentials of the key with this hash.
+    /// Clients with a presigned URL, an upload form or temporary credentials of the access key with this hash.
     Delegates(u64),
 }
 
-/// What is known of one connection. It counts against its listener's limit until it is dropped.
+/// The state of one connection. The connection counts against its listener's limit until its slot is dropped.
 #[derive(Default)]
 pub struct Slot {
     holder: [AtomicU64; 4],
     is_idle: AtomicBool,
-    /// Identifies the last client that was right about a short secret on this connection, for the [`Throttle`](super::Throttle).
+    /// Identifies the last client that proved its knowledge of a short secret on this connection. The
+    /// [`Throttle`](super::Throttle) uses it.
     pub(super) proof: AtomicU64,
 }
 
 impl Slot {
-    /// Counts the connection towards a group. A new slot is one of the strangers'.
+    /// Counts the connection towards a group. A new slot belongs to [`Group::Strangers`].
     pub fn set_group(&self, group: Group) {
         let (group, key) = match group {
             Group::Strangers => (0, 0),
@@ -57,12 +60,14 @@ impl Slot {
         self.holder[2].store(network(address), Ordering::Relaxed);
     }
 
-    /// Counts the connection towards one of the clients at its address. The connections that have sent nothing are one client.
+    /// Counts the connection towards one of the clients at its address. All connections from an address that have sent
+    /// nothing yet count as one client.
     pub fn set_fingerprint(&self, fingerprint: u64) {
         self.holder[3].store(fingerprint, Ordering::Relaxed);
     }
 
-    /// Sets whether the connection has answered a request and awaits the next. A new one is not idle, so that it can send its first.
+    /// Sets whether the connection has answered a request and awaits the next. A new connection does not count as idle,
+    /// so that it has time to send its first request.
     pub(crate) fn set_idle(&self, is_idle: bool) {
         self.is_idle.store(is_idle, Ordering::Relaxed);
     }
@@ -78,7 +83,7 @@ impl Slot {
 pub struct Connections<T> {
     port: &'static str,
     limit: usize,
-    /// Oldest first. Some may have closed.
+    /// The connections, oldest first. Some may have closed already.
     entries: Vec<(Weak<Slot>, T)>,
 }
 
@@ -92,10 +97,12 @@ impl<T> Connections<T> {
         }
     }
 
-    /// Adds a connection. Returns the handles of those that the caller must close.
+    /// Adds a connection. Returns the handles of the evicted connections, which the caller must close.
     #[must_use]
     pub fn add(&mut self, slot: &Arc<Slot>, handle: T) -> Vec<T> {
         let mut evicted = Vec::new();
+
+        // Forget closed connections whenever the table reaches its limit or would have to grow.
         if self.entries.len() >= self.limit.min(self.entries.capacity()) {
             self.entries.retain(|(slot, _)| slot.strong_count() > 0);
             let kept_max = self.limit - self.limit.div_ceil(EVICTION_DIVISOR);
@@ -104,6 +111,7 @@ impl<T> Connections<T> {
             }
             self.entries.reserve(self.entries.len());
         }
+
         self.entries.push((Arc::downgrade(slot), handle));
         evicted
     }
@@ -114,16 +122,19 @@ impl<T> Connections<T> {
             port = self.port,
             "a port has too many connections; closing those of whoever holds the most"
         );
+
         let (holders, is_idle): (Vec<Holder>, Vec<bool>) = self
             .entries
             .iter()
             .map(|(slot, _)| slot.upgrade().unwrap_or_default())
             .map(|slot| (slot.holder(), slot.is_idle.load(Ordering::Relaxed)))
             .unzip();
+
         let mut is_evicted = vec![false; holders.len()];
         for index in &by_claim(&holders, &is_idle)[kept_count..] {
             is_evicted[*index] = true;
         }
+
         let mut is_evicted = is_evicted.into_iter();
         self.entries
             .extract_if(.., |_| is_evicted.next() == Some(true))
@@ -132,12 +143,18 @@ impl<T> Connections<T> {
     }
 }
 
-/// Returns the indexes of the connections, which are given oldest first, from the best claim to the worst. The clients of an address take
-/// turns to name their newest connection, busy ones first, and so do the addresses of a key, the keys of a group, and the groups.
+/// Ranks connections by their claim to stay open. The arguments list the connections oldest first. Returns their
+/// indexes, from the strongest claim to the weakest.
+///
+/// The ranking is a round robin at each level. The clients of an address take turns to pick one of their connections:
+/// busy ones first, and then the newest. The addresses of a key, the keys of a group, and finally the groups take turns
+/// in the same way.
 fn by_claim(holders: &[Holder], is_idle: &[bool]) -> Vec<usize> {
     // Each connection's turn, and its index.
     let mut order: Vec<(usize, usize)> = (0..holders.len()).rev().map(|index| (0, index)).collect();
     order.sort_by_key(|(_, index)| is_idle[*index]);
+
+    // Go from the clients up to the groups. The sort is stable, so each level keeps the order of the levels below it.
     for depth in (1..=Holder::default().len()).rev() {
         let mut counts: BTreeMap<&[u64], usize> = BTreeMap::new();
         for (turn, index) in &mut order {
@@ -147,5 +164,6 @@ fn by_claim(holders: &[Holder], is_idle: &[bool]) -> Vec<usize> {
         }
         order.sort_by_key(|(turn, _)| *turn);
     }
+
     order.into_iter().map(|(_, index)| index).collect()
 }

@@ -1,11 +1,13 @@
-//! How every listener treats those who connect to it. The S3 and website ports run on the cores, and the admin and metrics ports on
-//! threads of their own, so each has its own loop around these parts:
+//! Protects the listeners from abusive clients, and finds the address of the client behind a proxy.
 //!
-//! 1. [`Connections`] makes room for a new connection, at the cost of whoever holds the most.
-//! 2. [`Peer`] takes the address in the PROXY header of a trusted proxy, and finds the client of each request.
+//! The S3 and website ports run on the cores, and the admin and metrics ports on threads of their own. Each therefore
+//! has its own accept loop, built from these parts:
+//!
+//! 1. [`Connections`] makes room for a new connection by closing connections of the holder that has the most.
+//! 2. [`Peer`] accepts the address in the PROXY header of a trusted proxy, and finds the client of each request.
 //! 3. [`Throttle`] slows down the guessing of secrets.
 //!
-//! The cluster port has no proxies and no secrets to guess, and uses only the first.
+//! The cluster port has no proxies and no secrets to guess, so it uses only [`Connections`].
 
 mod connections;
 mod throttle;
@@ -21,9 +23,10 @@ pub use throttle::{Client, Throttle};
 
 use crate::http::proxies::{TrustedProxies, forwarded_address};
 
-/// The headers in which proxies name their clients. Only the first is believed.
+/// The headers in which proxies report their client's address. The address is only ever taken from `X-Forwarded-For`;
+/// the other two are checked for contradictions.
 const ADDRESS_HEADERS: [&str; 3] = ["x-forwarded-for", "x-real-ip", "forwarded"];
-/// The other headers that show that a request has passed a proxy.
+/// The other headers which show that a request has passed through a proxy.
 const PROXY_HEADERS: [&str; 3] = ["x-forwarded-proto", "x-forwarded-host", "via"];
 
 /// Whether a header takes part in finding the client of a request.
@@ -38,26 +41,27 @@ pub enum Port {
     S3,
     /// The public objects of buckets with a website configuration.
     Website,
-    /// The admin port or the metrics port. The cores get the S3 requests of its console sessions, over a socket pair.
+    /// The admin port or the metrics port. It forwards the S3 requests of console sessions to the cores over a socket
+    /// pair.
     Admin,
-    /// The reads of this node's replication, over a socket pair. They are not signed.
+    /// The unsigned read requests of this node's replication, which arrive over a socket pair.
     Replication,
 }
 
 /// Why policies cannot use the address of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnknownSource {
-    /// It has a proxy's headers, but has not come from a trusted proxy.
+    /// The request has a proxy's headers, but did not come from a trusted proxy.
     Untrusted,
-    /// The last address that is known is that of a trusted proxy.
+    /// The client's address is unknown: the last known address is that of a trusted proxy.
     Unnamed,
-    /// A trusted proxy has named the client, but the headers name someone else too.
+    /// A trusted proxy has reported the client's address, but the headers also contain a different address.
     Ambiguous,
 }
 
 /// The other end of a connection.
 ///
-/// The parameter `headers` of its methods returns the values of one header of a request, in order.
+/// Its methods take a function `headers`, which returns the values of the request header with a given name, in order.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     /// The port to which the peer has connected.
@@ -81,20 +85,21 @@ impl Peer {
         }
     }
 
-    /// Whether the peer may send a PROXY header, and name its client in the headers of a request.
+    /// Whether the peer may send a PROXY header, and report its client's address in the headers of a request.
     pub fn is_trusted(&self, proxies: &TrustedProxies) -> bool {
         self.address
             .is_some_and(|address| proxies.is_trusted(address.ip()))
     }
 
-    /// Takes the client in a trusted peer's PROXY header.
+    /// Adopts the client address from the PROXY header of a trusted peer.
     pub fn take_proxy_header(&mut self, client: Option<SocketAddr>) {
         self.address = client.or(self.address);
         self.is_relayed = true;
     }
 
-    /// Returns the address of a request that logs and limits use: the first that is not a trusted proxy. Nobody else can forge it, but
-    /// it may be that of an undeclared proxy.
+    /// Returns the client address of a request for use in logs and limits: the nearest address that is not a trusted
+    /// proxy. Only a trusted proxy could forge this address, but it may belong to a proxy that the operator has not
+    /// declared.
     pub fn client<'a, I: Iterator<Item = &'a [u8]>>(
         &self,
         proxies: &TrustedProxies,
@@ -103,10 +108,10 @@ impl Peer {
         Some(proxies.client(self.address?, headers("x-forwarded-for")))
     }
 
-    /// Returns the address of a request that policies use.
+    /// Returns the client address of a request for use in policies.
     ///
     /// # Errors
-    /// If anything shows that [`Peer::client`] only forwards the request for someone else.
+    /// Fails if there is any sign that [`Peer::client`] is a proxy, which only forwards the request for someone else.
     pub fn source_ip<'a, I: Iterator<Item = &'a [u8]>>(
         &self,
         proxies: &TrustedProxies,
@@ -117,6 +122,7 @@ impl Peer {
             .map(|client| client.ip().to_canonical())
             .filter(|client| !proxies.is_trusted(*client))
             .ok_or(UnknownSource::Unnamed)?;
+
         if self.is_relayed || self.is_trusted(proxies) {
             let is_accounted_for =
                 |address: IpAddr| address == client || proxies.is_trusted(address);
@@ -129,6 +135,7 @@ impl Peer {
                 return Err(UnknownSource::Untrusted);
             }
         }
+
         Ok(client)
     }
 }
@@ -159,7 +166,8 @@ fn unquoted(value: &[u8]) -> &[u8] {
     }
 }
 
-/// Returns the number under which an address is limited. One IPv6 client can use any address of its /64.
+/// Returns the number under which limits count an address. An IPv6 client can use any address of its /64, so only that
+/// prefix counts.
 pub fn network(address: Option<SocketAddr>) -> u64 {
     match address.map(|address| address.ip().to_canonical()) {
         None => 0,
@@ -168,17 +176,22 @@ pub fn network(address: Option<SocketAddr>) -> u64 {
     }
 }
 
-/// Returns a hash of what tells the clients at one address apart: their software, the address that the nearest proxy has seen, and
-/// the random id of a console's browser. A client chooses its own fingerprint, so no limit may grow with their number.
+/// Returns a hash that distinguishes the clients at one address. It covers their software, the address that the nearest
+/// proxy has seen, and the random id that the console gives a browser.
+///
+/// A client can choose its own fingerprint, so no limit may grow with the number of fingerprints.
 pub fn fingerprint<'a, I: Iterator<Item = &'a [u8]>>(headers: impl Fn(&'static str) -> I) -> u64 {
     let agent = headers("user-agent").next().unwrap_or_default();
-    // From here on, AWS's SDKs list the features that this one request has used.
+    // After " m/", AWS's SDKs list the features that the request has used, which differ between the requests of one
+    // client.
     let software_bytes = memchr::memmem::find(agent, b" m/").unwrap_or(agent.len());
+
     let forwarded = ["x-forwarded-for", "x-real-ip"].map(|name| {
         let entry = headers(name).last()?.rsplit(|byte| *byte == b',').next()?;
         Some(forwarded_address(entry)?.ip())
     });
     let device = headers("x-hamster-device").next();
+
     FixedState.hash_one((&agent[..software_bytes], forwarded, device))
 }
 

@@ -1,15 +1,21 @@
 //! Slows down the guessing of secrets, without locking out their owners. The admin port and the S3 port each have a [`Throttle`].
 //!
-//! A long secret cannot be guessed, so the right one is always accepted. An address that fails too often only gets a late `SlowDown` in
-//! place of each further error, which makes its flood cheap.
+//! A long secret cannot be guessed, so a request with the right long secret is always accepted. If an address fails too
+//! often, each of its further failures is answered with a delayed `SlowDown` instead of the real error. That makes a
+//! flood cheap for the server.
 //!
-//! A short secret can be guessed, so a right attempt may be answered no sooner than a wrong one: nothing that an attacker can observe
-//! may depend on the result of an attempt before its turn. Once an address has failed too often on such a secret, its attempts therefore
-//! queue. The owner can share that address, and is protected in three ways:
+//! A short secret can be guessed, so a right attempt must not be answered sooner than a wrong attempt. Once an address
+//! has failed too often on a short secret, all its attempts on that secret therefore wait in a queue. Until an
+//! attempt's turn has come, nothing that an attacker can observe may depend on its result.
 //!
-//! - An attempt is refused only if the queue is long, so a guesser who waits for each answer only delays the others.
-//! - A client with an attempt in the queue may fill only its front, so a flood under one fingerprint leaves room for other clients.
-//! - Each [`Standing`] has a queue of its own, so no flood from a stranger reaches those who have proved the secret before.
+//! The owner of the secret may share the attacker's address, and is protected in three ways:
+//!
+//! - An attempt is rejected only if the queue is long. An attacker who waits for each answer can therefore only delay
+//!   other clients.
+//! - A client that already has an attempt in the queue may add more only while the queue is short. A flood under one
+//!   fingerprint therefore leaves room for other clients.
+//! - Each [`Standing`] has its own queue, so a stranger's flood does not affect clients that have proved the secret
+//!   before.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -35,17 +41,17 @@ const KNOWN_MAX: usize = 4096;
 /// The sender of a request that has not been authenticated yet.
 #[derive(Clone, Copy)]
 pub struct Client<'a> {
-    /// The port of its connection.
+    /// The port to which the client has connected.
     pub port: Port,
     /// See [`Peer::client`](super::Peer::client).
     pub address: Option<SocketAddr>,
     /// See [`fingerprint`](super::fingerprint).
     pub fingerprint: u64,
-    /// Its connection.
+    /// The slot of the client's connection.
     pub slot: &'a Slot,
 }
 
-/// What a right attempt shows.
+/// What a client proves with a right attempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Proof {
     /// The client has a presigned URL, a form or temporary credentials, which an owner may give to strangers.
@@ -55,7 +61,7 @@ pub(crate) enum Proof {
 }
 
 impl Proof {
-    /// Returns what a request with valid credentials has shown.
+    /// Returns the proof that a request with valid credentials gives.
     pub(crate) fn of(principal: &Principal, signature: Option<Signature>) -> Proof {
         let is_presigned =
             signature.is_some_and(|signature| signature.auth_type != AuthType::Header);
@@ -67,24 +73,25 @@ impl Proof {
     }
 }
 
-/// What a client has shown of a short secret before.
+/// How far a client has already proved that it knows a short secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     Stranger,
     /// A client with this address and fingerprint has given this proof.
     Known(Proof),
-    /// It has proved the secret on this connection.
+    /// The client has proved the secret on this connection.
     Connected,
-    /// It has signed in on another port, which forwards its request.
+    /// The client has signed in on another port, which forwards its request.
     SignedIn,
 }
 
-/// A network, and the hash of the access key id with a short secret; `None` for all other credentials.
+/// The network that attempts come from, and the credentials that they try: the hash of an access key id if its secret
+/// is short, and `None` for all other credentials.
 type Target = (u64, Option<u64>);
 /// A target, and the fingerprint of one of its clients.
 type ClientId = (Target, u64);
 
-/// A time for each of at most `MAX` keys. Beyond that, the half with the earliest times is forgotten.
+/// A map from at most `MAX` keys to times. When it is full, the half with the earliest times is forgotten.
 struct Times<K, const MAX: usize = ENTRIES_MAX>(BTreeMap<K, Instant>);
 
 impl<K: Ord, const MAX: usize> Times<K, MAX> {
@@ -97,18 +104,20 @@ impl<K: Ord, const MAX: usize> Times<K, MAX> {
         self.0.insert(key, time);
     }
 
-    /// Returns how long it is until a key's time; zero if that has passed, or the key has none.
+    /// Returns the duration until a key's time; zero if that time has passed, or if the key is not in the map.
     fn remaining(&self, key: &K, now: Instant) -> Duration {
         self.0.get(key).map_or(Duration::ZERO, |time| *time - now)
     }
 }
 
 struct Tables {
-    /// When the last failure in each queue will be forgotten.
+    /// The time at which each queue's failures will all be forgotten. The duration until then is the queue's *debt*, to
+    /// which each failure adds one `interval`.
     debts: Times<(Target, Standing)>,
-    /// The turn of each client's last attempt.
+    /// The time at which each client's latest queued attempt has its turn.
     turns: Times<(ClientId, Standing)>,
-    /// When each client last gave a proof. Each key has a table for each proof, so a client can displace only its equals.
+    /// When each client last gave a proof. There is one table for each key and kind of proof, so a client can only
+    /// displace clients that have given the same proof.
     known: BTreeMap<(Option<u64>, Proof), Times<ClientId, KNOWN_MAX>>,
 }
 
@@ -117,8 +126,8 @@ pub struct Throttle {
     port: Port,
     limits: ThrottleLimits,
     tables: Mutex<Tables>,
-    /// The time from which no attempt has to wait, in nanoseconds. A right attempt on a connection that was right before then
-    /// need not take the lock.
+    /// The time after which no attempt has to wait, in nanoseconds. After that time, a right attempt need not take the
+    /// lock if its connection has already given a proof.
     waits_until: AtomicU64,
 }
 
@@ -158,10 +167,12 @@ impl Throttle {
         }
     }
 
-    /// Counts a wrong credential that nobody can guess. `began` is the time before it was verified.
+    /// Counts a failed attempt on credentials that cannot be guessed. `began` is the time at which their verification
+    /// began.
     ///
     /// # Errors
-    /// A `SlowDown` that must be sent [`THROTTLED_DELAY`] after `began`, if the client's address has failed too often.
+    /// Returns `SlowDown` if the client's address has failed too often. That error must be sent [`THROTTLED_DELAY`]
+    /// after `began`.
     pub fn count_failure(&self, client: Client<'_>, began: Instant) -> S3Result<()> {
         let id = ((network(client.address), None), client.fingerprint);
         match self.enqueue(id, None, Attempt::Wrong, io::now()) {
@@ -174,7 +185,7 @@ impl Throttle {
     /// attempt was wrong.
     ///
     /// # Errors
-    /// As for [`Throttle::count_failure`], if the queue is too long.
+    /// Returns a delayed `SlowDown`, like [`Throttle::count_failure`], if the queue is too long.
     pub(crate) async fn await_turn(
         &self,
         client: Client<'_>,
@@ -193,10 +204,13 @@ impl Throttle {
         } else {
             Some(Standing::SignedIn)
         };
+
+        // Skip the lock if the attempt is right, its proof is already recorded, and no attempt is waiting.
         let is_recorded = proof.is_some_and(|proof| standing.is_some() || marked == mark(proof));
         if is_recorded && began.as_nanos() >= self.waits_until.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let attempt = match proof {
             Some(_) => Attempt::Right,
             None => Attempt::Wrong,
@@ -208,6 +222,8 @@ impl Throttle {
             self.warn(client);
             Box::pin(io::sleep(turn.wait)).await;
         }
+
+        // Record a success only after the wait, so that other attempts cannot observe it early.
         if let Some(proof) = proof {
             self.succeed(id, proof, &turn, io::now());
             if standing.is_none() {
@@ -221,8 +237,11 @@ impl Throttle {
         self.tables.lock()
     }
 
-    /// Gives an attempt the next turn in its queue; `None` if that is too far away. An attempt that has to wait counts as a failure
-    /// until its turn, or later attempts would reveal its result. `standing` is that of its connection, if that has one.
+    /// Gives an attempt the next turn in its queue. Returns `None` if the wait would be too long. `standing` is the
+    /// standing of the attempt's connection, if it has one.
+    ///
+    /// An attempt that has to wait counts as a failure until its turn, even if it is right. Otherwise the waits of
+    /// later attempts would reveal its result.
     fn enqueue(
         &self,
         id: ClientId,
@@ -234,6 +253,7 @@ impl Throttle {
         let (target, _) = id;
         let (_, credential) = target;
         let mut tables = self.tables();
+
         let known = [Proof::Secret, Proof::Delegated].into_iter().find(|proof| {
             let clients = tables.known.get(&(credential, *proof));
             clients.is_some_and(|clients| clients.0.contains_key(&id))
@@ -241,6 +261,8 @@ impl Throttle {
         let standing = standing
             .or(known.map(Standing::Known))
             .unwrap_or(Standing::Stranger);
+
+        // Attempts on long secrets never queue. A client that is already waiting gets the shorter limit.
         let wait_max = match target {
             (_, None) => Duration::ZERO,
             _ if tables.turns.remaining(&(id, standing), now).is_zero() => limits.wait_max,
@@ -252,6 +274,7 @@ impl Throttle {
         if wait > wait_max {
             return None;
         }
+
         if attempt == Attempt::Wrong || !wait.is_zero() {
             let debt = debt + limits.interval;
             tables.debts.insert((target, standing), now + debt);
@@ -262,10 +285,12 @@ impl Throttle {
         if !wait.is_zero() {
             tables.turns.insert((id, standing), now + wait);
         }
+
         Some(Turn { standing, wait })
     }
 
-    /// Remembers a client whose attempt was right, and takes back the failure that its wait has counted.
+    /// Remembers a client whose attempt was right. If the attempt had to wait, it was counted as a failure, which is
+    /// now undone.
     fn succeed(&self, id: ClientId, proof: Proof, turn: &Turn, now: Instant) {
         let (target, _) = id;
         let (_, credential) = target;
@@ -275,6 +300,7 @@ impl Throttle {
             .entry((credential, proof))
             .or_insert_with(|| Times(BTreeMap::new()))
             .insert(id, now);
+
         if !turn.wait.is_zero()
             && let Some(expiry) = tables.debts.0.get_mut(&(target, turn.standing))
         {

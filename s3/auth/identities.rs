@@ -1,9 +1,9 @@
 //! Finds the secret and the identity of an access key id: a root credential, an access key, or a
 //! session.
 //!
-//! Sessions are not stored. The session token describes the session, and ends with a MAC. The MAC
-//! and the session's secret derive from the secret of its key and from a salt that only the cluster
-//! knows. So only the cluster makes tokens, and a session ends with its key.
+//! Sessions are not stored. The session token describes the session, and ends with a MAC. The MAC and the session's
+//! secret derive from the secret of the session's access key, and from a salt that only the cluster knows. Therefore
+//! only the cluster can issue tokens, and a session becomes invalid together with its access key.
 
 use std::cell::Cell;
 use std::hash::BuildHasher;
@@ -63,7 +63,8 @@ pub struct SessionToken {
     /// The subject of the web identity token.
     #[prost(string, optional, tag = "8")]
     pub subject: Option<String>,
-    /// The names in that token. Since generation 8, because it changes the value of `aws:userid`.
+    /// The person's names from the web identity token. Set only since generation 8, because it changes the value of
+    /// `aws:userid`.
     #[prost(message, optional, tag = "9")]
     pub person: Option<Person>,
 }
@@ -96,8 +97,8 @@ pub struct Identities {
     roots: Credentials,
     snapshot: Snapshot,
     keys: KeyTable,
-    /// Identities, keyed by access key id or session token. They are valid while `keys` has the
-    /// version `cached_version`.
+    /// Parsed identities, keyed by access key id or session token. They are valid as long as `keys` has the version
+    /// `cached_version`.
     cache: LruCache<CachedIdentity>,
     cached_version: u64,
     /// See [`Identities::take_guessable`].
@@ -128,8 +129,7 @@ impl Identities {
         }
     }
 
-    /// Empties the cache if any credential has changed. Returns the root credentials if those have
-    /// changed.
+    /// Empties the cache if any credentials have changed. Returns the new root credentials if the change affects them.
     pub(super) fn refresh(&mut self) -> Option<&CredentialTable> {
         let has_new_roots = self.roots.refresh(&mut self.snapshot);
         let version = self.keys.version();
@@ -143,10 +143,11 @@ impl Identities {
     /// Finds the signer of a request with this access key id and session token.
     ///
     /// # Errors
-    /// The id is unknown, revoked or expired, or the token does not belong to it.
+    /// Fails if the id is unknown, revoked or expired, or if the token does not belong to the id.
     pub fn find(&mut self, access_key: &str, token: Option<&[u8]>, now_s: u64) -> S3Result<Signer> {
         self.refresh();
         self.guessable.set(None);
+
         let token = token.filter(|token| !token.is_empty());
         if token.is_none()
             && let Some((access_key, secret)) = self.snapshot.table.get(access_key)
@@ -157,6 +158,7 @@ impl Identities {
                 principal: Principal::Root(access_key),
             });
         }
+
         let cache_key = token.unwrap_or(access_key.as_bytes());
         let CachedIdentity {
             secret,
@@ -182,6 +184,7 @@ impl Identities {
             }
         };
         self.guessable.set(guessable);
+
         let is_expired = identity.expires_ms.is_some_and(|ms| ms <= now_s * 1000);
         match token {
             Some(_) if identity.session.is_none() || *identity.access_key != *access_key => {
@@ -199,9 +202,11 @@ impl Identities {
         }
     }
 
-    /// Returns and forgets the hash of the access key id of the last [`Identities::find`], if its
-    /// secret is short enough to be guessed. The answer to that request tests a guess of the
-    /// secret, even if it only says whether a session token is valid.
+    /// If the last [`Identities::find`] used a secret that is short enough to be guessed, returns the hash of its
+    /// access key id, and forgets it.
+    ///
+    /// The response to such a request lets the client test a guess of the secret, even if it only says whether a
+    /// session token is valid.
     pub fn take_guessable(&self) -> Option<u64> {
         self.guessable.take()
     }
@@ -213,10 +218,10 @@ impl Identities {
         }
     }
 
-    /// Returns the text of a session's token.
+    /// Encodes and signs a session token, and returns its text.
     ///
     /// # Errors
-    /// A key of the session is unknown.
+    /// Fails if an access key on which the session depends is unknown.
     pub fn issue(&self, token: &SessionToken) -> S3Result<String> {
         let bytes = [&[TOKEN_VERSION][..], &token.encode_to_vec()].concat();
         let mac = sign(&self.session_key(token, &bytes)?[..], b"token");
@@ -226,7 +231,7 @@ impl Identities {
     /// Returns the credentials of a new session, and the text of its token.
     ///
     /// # Errors
-    /// A key of the session is unknown, has expired or cannot be decrypted.
+    /// Fails if an access key on which the session depends is unknown, has expired or cannot be decrypted.
     pub fn begin_session(&mut self, token: &SessionToken) -> S3Result<(Signer, String)> {
         self.refresh();
         let text = self.issue(token)?;
@@ -244,6 +249,7 @@ impl Identities {
             self.note_use(access_key, secret);
             return Ok((secret.clone(), Vec::new()));
         }
+
         let key = self
             .keys
             .with_id(access_key)
@@ -253,6 +259,7 @@ impl Identities {
             .iter()
             .find(|pair| pair.access_key_id == access_key)
             .ok_or_else(|| unknown_key(access_key))?;
+
         let Some(secret) = self.snapshot.table.root_keys().decrypt_pair(pair) else {
             return Err(Code::InvalidAccessKeyId.with(
                 "The server cannot decrypt this key's secret. An operator should run \
@@ -268,11 +275,13 @@ impl Identities {
         if let Some((access_key, _)) = self.snapshot.table.get(access_key) {
             return Ok((Identity::of_root(access_key), 0));
         }
+
         let key = self
             .keys
             .with_id(access_key)
             .ok_or_else(|| unknown_key(access_key))?;
-        // Each entry of `--read` and `--write` is twice in the generated policy.
+
+        // Each entry of `--read` and `--write` appears twice in the generated policy.
         let entries = key.read.iter().chain(&key.write);
         let shorthand_bytes: usize = entries.map(|entry| 64 + 2 * entry.len()).sum();
         let text_bytes = key.policy.len() + shorthand_bytes;
@@ -293,8 +302,8 @@ impl Identities {
         Ok((secret, identity, policy_bytes))
     }
 
-    /// Derives the key of one session from the encoded token, and from the keys on which it
-    /// depends.
+    /// Derives the cryptographic key of one session from its encoded token, and from the secrets of the access keys on
+    /// which the session depends.
     fn session_key(&self, token: &SessionToken, encoded: &[u8]) -> S3Result<Zeroizing<[u8; 32]>> {
         let mut key = sign(b"hamster session", encoded);
         for id in [&token.key_id].into_iter().chain(&token.caller_id) {
@@ -312,6 +321,7 @@ impl Identities {
         if text.len() > TOKEN_BYTES_MAX {
             return Err(Code::InvalidToken.into());
         }
+
         let decoded = URL_SAFE_NO_PAD
             .decode(text)
             .map_err(|_| Code::InvalidToken)?;
@@ -322,13 +332,15 @@ impl Identities {
             .strip_prefix(&[TOKEN_VERSION])
             .and_then(|bytes| SessionToken::decode(bytes).ok());
         let token = token.ok_or(Code::InvalidToken)?;
+
         // Verify the MAC first, so that a forged token cannot make the server parse policies.
         let key = self.session_key(&token, encoded)?;
         if !bool::from(sign(&key[..], b"token")[..MAC_BYTES].ct_eq(mac)) {
             return Err(Code::InvalidToken.into());
         }
+
         let (mut identity, bytes) = self.identity(&token.key_id)?;
-        // The key that asked for the session, if that is not the key whose permissions it has.
+        // The key that requested the session, if it differs from the key whose permissions the session has.
         let assuming_key = match &token.caller_id {
             Some(id) => {
                 let (caller, _policy_bytes) = self.identity(id)?;
@@ -337,13 +349,15 @@ impl Identities {
             None => None,
         };
         let caller = assuming_key.as_ref().unwrap_or(&identity);
-        // A session ends no later than either key.
+
+        // A session expires no later than either of these keys.
         let expiry_times = [
             identity.expires_ms,
             caller.expires_ms,
             Some(token.expires_ms),
         ];
         let expires_ms = expiry_times.into_iter().flatten().min();
+
         let trust = self
             .keys
             .with_id(&token.key_id)
@@ -363,6 +377,7 @@ impl Identities {
         }
         identity.access_key = token.access_key_id.into();
         identity.expires_ms = expires_ms;
+
         let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));
         Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))
     }

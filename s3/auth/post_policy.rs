@@ -9,7 +9,7 @@ use crate::iam::PolicyError;
 use crate::iam::json::Json;
 use crate::request::checksum::base64_decode;
 
-/// The fields that need no condition.
+/// The form fields that are allowed without a condition in the policy.
 const EXEMPT: [&str; 5] = [
     "awsaccesskeyid",
     "file",
@@ -44,7 +44,7 @@ fn parse_size(text: &str) -> Result<u64, PolicyError> {
         .map_err(|_| PolicyError::new(format!("\"{text}\" is not a size")))
 }
 
-/// Returns the longest prefix that all items of a comma-separated list have.
+/// Returns the longest prefix that all items of a comma-separated list have in common.
 fn common_prefix(list: &str) -> &[u8] {
     let mut items = list.split(',').map(|item| item.trim_start().as_bytes());
     let mut prefix = items.next().unwrap_or_default();
@@ -70,12 +70,14 @@ impl PostPolicy {
         let text = base64_decode(&encoded)
             .and_then(|bytes| String::from_utf8(bytes).ok())
             .ok_or_else(|| PolicyError::new("it is not base64"))?;
-        // AWS adds the escape `\$` to JSON.
+
+        // AWS extends JSON with the escape `\$`.
         let text = text
             .split("\\\\")
             .map(|piece| piece.replace("\\$", "$"))
             .collect::<Vec<_>>()
             .join("\\\\");
+
         let json = Json::parse(text.as_bytes())?;
         let mut members = json.object("the policy")?;
         let expiration = members
@@ -87,6 +89,7 @@ impl PostPolicy {
         let Some(Json::List(conditions)) = members.remove("conditions") else {
             return Err(PolicyError::new("it has no list of conditions"));
         };
+
         let mut policy = PostPolicy {
             expires_ms,
             conditions: Vec::new(),
@@ -95,6 +98,7 @@ impl PostPolicy {
         for condition in conditions {
             policy.add(condition)?;
         }
+
         if let Some(name) = members.keys().next() {
             return Err(PolicyError::new(format!(
                 "the element \"{name}\" is unknown"
@@ -135,6 +139,7 @@ impl PostPolicy {
                 }
             }
         };
+
         self.conditions.push(Condition {
             field: field.to_ascii_lowercase(),
             value: value.to_owned(),
@@ -149,6 +154,7 @@ impl PostPolicy {
         if now_ms > self.expires_ms {
             return Err(denied("Policy expired.".to_owned()));
         }
+
         // A browser uses the last type of a list, so every item of the list must have the prefix.
         let type_prefix = common_prefix(fields.get("content-type").map_or("", String::as_str));
         for Condition {
@@ -172,6 +178,7 @@ impl PostPolicy {
                 )));
             }
         }
+
         for name in fields.keys() {
             let is_exempt = EXEMPT.contains(&name.as_str()) || name.starts_with("x-ignore-");
             let mut conditions = self.conditions.iter();

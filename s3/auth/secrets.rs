@@ -1,10 +1,11 @@
-//! Encrypts the secrets of access keys and targets for the metadata, with AES-256-GCM and a key that is derived from the
-//! root credential. The root credential is the one secret that every node which serves S3 has, and that neither the
-//! metadata nor its backups contain.
+//! Encrypts the secrets of access keys and targets before they are stored in the metadata. It uses AES-256-GCM, with a
+//! key that is derived from the root credentials. Those are the only secret that every node serving S3 has, but that
+//! neither the metadata nor its backups contain.
 //!
-//! Whoever holds a copy of the metadata can test guesses of the root secret against a ciphertext or a fingerprint. So
-//! both derive from the *stretched* secret, which costs a run of Argon2 for each guess. Versions 0.3 and 0.4 derived them
-//! with one hash. Those *legacy* values are always read, but written only before [`STRETCHED_ROOT_GENERATION`].
+//! Anyone with a copy of the metadata can test guesses of the root secret against a ciphertext or a fingerprint. Both
+//! therefore derive from the *stretched* secret, its Argon2 hash, so that each guess costs a run of Argon2. Versions
+//! 0.3 and 0.4 derived them with a single fast hash. These *legacy* values can always be read, but are only written
+//! before [`STRETCHED_ROOT_GENERATION`].
 
 use aes_gcm::{AeadInOut, Aes256Gcm, KeyInit};
 use engine::crypto::KEY_BYTES;
@@ -57,7 +58,7 @@ impl RootKey {
         }
     }
 
-    /// Returns the number by which members compare their credentials.
+    /// Returns the fingerprint by which members compare their root credentials.
     pub fn fingerprint(&self) -> u64 {
         self.stretched.fingerprint
     }
@@ -67,7 +68,7 @@ impl RootKey {
         self.legacy.fingerprint
     }
 
-    /// Whether the record names this credential, in either way.
+    /// Whether the record refers to this credential, by its stretched or its legacy fingerprint.
     pub fn matches(&self, signing: &SigningRecord) -> bool {
         if signing.is_stretched {
             signing.credential == self.stretched.fingerprint
@@ -76,7 +77,7 @@ impl RootKey {
         }
     }
 
-    /// Returns what encrypts secrets in a cluster of this generation.
+    /// Returns a writer that encrypts secrets for a cluster of this generation.
     pub fn writer(&self, generation: u32) -> SecretWriter {
         SecretWriter {
             root: self.clone(),
@@ -91,23 +92,23 @@ impl std::fmt::Debug for RootKey {
     }
 }
 
-/// The keys of a node's root credentials: the current one, and during a change the previous one.
+/// The keys derived from a node's current root credentials and, while those are being changed, from the previous ones.
 #[derive(Clone, Debug, Default)]
 pub struct RootKeys(pub Vec<RootKey>);
 
 impl RootKeys {
-    /// Returns the key of the credential that the record names.
+    /// Returns the key of the root credential to which the record refers.
     pub fn find(&self, signing: &SigningRecord) -> Option<&RootKey> {
         self.0.iter().find(|root| root.matches(signing))
     }
 
-    /// Returns the secret of a pair; `None` if another root credential has encrypted it.
+    /// Decrypts the secret of an access key. Returns `None` if it was encrypted under other root credentials.
     pub fn decrypt_pair(&self, pair: &KeyPair) -> Option<Secret> {
         self.decrypt(&pair.access_key_id, &pair.encrypted_secret)
     }
 
-    /// Reverses [`SecretWriter::encrypt`] with the same `owner`; `None` if another root credential has encrypted the
-    /// secret.
+    /// Reverses [`SecretWriter::encrypt`] with the same `owner`. Returns `None` if the secret was encrypted under other
+    /// root credentials.
     pub fn decrypt(&self, owner: &str, encrypted: &[u8]) -> Option<Secret> {
         let roots = self.0.iter();
         let mut keys = roots.flat_map(|root| [&root.stretched, &root.legacy]);
@@ -115,7 +116,7 @@ impl RootKeys {
     }
 }
 
-/// Encrypts secrets for one root credential, in the way that every member of the cluster can read.
+/// Encrypts secrets under one root credential, in the format that every member of the cluster can read.
 pub struct SecretWriter {
     root: RootKey,
     generation: u32,
@@ -132,7 +133,8 @@ impl SecretWriter {
         }
     }
 
-    /// Whether a secret is encrypted for this root credential, and at least as well as [`SecretWriter::encrypt`] does it.
+    /// Whether a secret is encrypted under this root credential, and at least as strongly as [`SecretWriter::encrypt`]
+    /// would encrypt it.
     pub fn is_up_to_date(&self, owner: &str, encrypted: &[u8]) -> bool {
         self.root.stretched.decrypt(owner, encrypted).is_some()
             || (!self.is_stretching() && self.root.legacy.decrypt(owner, encrypted).is_some())

@@ -2,14 +2,13 @@
 //! in us-east-1, and in the Authorization header, which s3-benchmark, libs3 and git-annex send. Source:
 //! AWS, "Signing and authenticating REST requests" (version 2).
 //!
-//! The signature covers the method, the path, Content-MD5, Content-Type, `x-amz-*` headers and a fixed
-//! list of parameters. An unlisted parameter that would select another operation, or reveal more of
-//! each listed object, is rejected, so that the holder of a signed request cannot add it.
+//! The signature covers the method, the path, Content-MD5, Content-Type, `x-amz-*` headers and a fixed list of
+//! parameters. The holder of a signed request could add any other parameter. This module therefore rejects unsigned
+//! parameters that would select another operation, or reveal more about each listed object.
 //!
-//! The string to sign does not escape its separators. A value that contains a separator could
-//! therefore swallow the fields after it, which would then be signed but have no effect.
-//! [`RequestHead`] refuses line feeds in headers, and this module refuses a parameter value in
-//! which `&` introduces another signed parameter.
+//! The string to sign does not escape its separators. A value that contains a separator could therefore swallow the
+//! fields after it, which would then be signed but have no effect. To prevent this, [`RequestHead`] rejects line feeds
+//! in headers, and this module rejects a parameter value in which `&` introduces another signed parameter.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
@@ -80,6 +79,7 @@ pub fn verify_query(
     let id = query.get("AWSAccessKeyId")?.ok_or_else(missing_parameter)?;
     let expires_text = query.get("Expires")?.ok_or_else(missing_parameter)?;
     let signature = query.get("Signature")?.ok_or_else(missing_parameter)?;
+
     let expires: u64 = expires_text.parse().map_err(|_| {
         Code::AccessDenied.with("Invalid date (should be seconds since epoch): Expires")
     })?;
@@ -90,6 +90,7 @@ pub fn verify_query(
             .field("ServerTime", iso8601_string(now_s * 1000)));
     }
     refuse_unsigned_parameters(head)?;
+
     let signer = identities.find(&id, head.header("x-amz-security-token"), now_s)?;
     let text = string_to_sign(head, host_bucket, head.path(), expires_text.as_bytes())?;
     if matches(&signer.secret, &text, &signature) {
@@ -116,25 +117,29 @@ pub fn verify_header(
                 .with("AWS authorization header is invalid.  Expected AwsAccessKeyId:signature")
                 .field("ArgumentName", "Authorization")
         })?;
-    // `x-amz-date` is signed among the other headers, and leaves the line of the time empty.
+
+    // If there is an `x-amz-date`, it is signed with the other `x-amz-*` headers, and the line for the time stays
+    // empty.
     let (date, time_line) = match (head.header("x-amz-date"), head.header("date")) {
         (Some(date), _) => (date, &b""[..]),
         (None, Some(date)) => (date, date),
         (None, None) => return Err(no_valid_date()),
     };
-    // s3-benchmark writes the time as version 4 does.
+    // s3-benchmark sends the time in the format of version 4.
     let signed_s = parse_http_date(date)
         .or_else(|| parse_amz_date(date))
         .ok_or_else(no_valid_date)?;
     check_skew(date, signed_s, now_s)?;
     refuse_unsigned_parameters(head)?;
+
     let signer = identities.find(id, head.header("x-amz-security-token"), now_s)?;
     let is_signed = |path: &[u8]| {
         let text = string_to_sign(head, host_bucket, path, time_line)?;
         Ok::<_, S3Error>(matches(&signer.secret, &text, signature))
     };
+
     let path = head.path();
-    // botocore sends `/bucket` and signs `/bucket/`, which names the same resource.
+    // botocore sends `/bucket` but signs `/bucket/`, which refers to the same resource.
     let is_bare_bucket =
         host_bucket.is_none() && matches!(path, [b'/', name @ ..] if !name.contains(&b'/'));
     if is_signed(path)? || (is_bare_bucket && is_signed(&[path, b"/"].concat())?) {
@@ -149,6 +154,7 @@ fn refuse_unsigned_parameters(head: &RequestHead) -> Result<(), S3Error> {
     if query.raw().is_empty() {
         return Ok(());
     }
+
     let unsigned = route::selecting_parameters()
         .chain(REVEALING_PARAMETERS)
         .find(|name| query.has(name) && !SIGNED_PARAMETERS.contains(name));
@@ -195,6 +201,7 @@ fn string_to_sign(
         out.extend_from_slice(part);
         out.push(b'\n');
     }
+
     let mut amz_headers: SmallVec<(Vec<u8>, &[u8]), 8> = head
         .headers()
         .filter(|(name, _)| name.len() > 6 && name[..6].eq_ignore_ascii_case(b"x-amz-"))
@@ -215,11 +222,13 @@ fn string_to_sign(
         out.push(b'\n');
         previous_name = name;
     }
+
     if let Some(bucket) = host_bucket {
         out.push(b'/');
         out.extend_from_slice(bucket.as_bytes());
     }
     out.extend_from_slice(path);
+
     let mut separator = b'?';
     for name in SIGNED_PARAMETERS.iter() {
         let Some(value) = head.query().get_raw(name) else {
@@ -228,6 +237,7 @@ fn string_to_sign(
         out.push(separator);
         separator = b'&';
         out.extend_from_slice(name.as_bytes());
+
         let value = uri::decode(value, Plus::Space)?;
         if contains_signed_parameter(&value) {
             return Err(Code::AccessDenied.with(format!(

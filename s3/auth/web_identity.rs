@@ -28,7 +28,7 @@ use crate::iam::person::Person;
 
 /// The maximum number of keys in a key set.
 const KEYS_MAX: usize = 32;
-/// The maximum length of a subject, bytes (OpenID Connect Core 1.0, 2).
+/// The maximum length of a subject, in bytes (OpenID Connect Core 1.0, 2).
 const SUBJECT_BYTES_MAX: usize = 255;
 /// The tolerated skew between the clocks of the issuer and of this node, in seconds.
 const LEEWAY_S: f64 = 60.0;
@@ -55,7 +55,7 @@ impl RingVerifier {
         let DecodingKeyKind::RsaModulusExponent { n, e } = self.key.kind() else {
             return false;
         };
-        // Some issuers write a leading zero, which ring refuses.
+        // Some issuers write the modulus with a leading zero, which ring rejects.
         let n = n.strip_prefix(&[0]).unwrap_or(n);
         let key = RsaPublicKeyComponents { n, e: &e[..] };
         key.verify(parameters, message, signature).is_ok()
@@ -109,7 +109,7 @@ pub enum KeySetError {
     /// The text is not a key set.
     #[error("it is not a JSON Web Key Set: {0}")]
     Malformed(serde_json::Error),
-    /// The set has no public signature key, or too many. Holds their number.
+    /// The set has no public signature key, or too many. The field is the number that it has.
     #[error("it has {0} public signature keys, but must have 1 to {KEYS_MAX}")]
     KeyCount(usize),
 }
@@ -117,7 +117,7 @@ pub enum KeySetError {
 /// The claims of a verified token.
 #[derive(Deserialize)]
 pub struct Claims {
-    /// Requires the issuer to be one string. The library would also accept a list.
+    /// This field exists only to require that the issuer is a single string. The library would also accept a list.
     #[allow(dead_code)]
     iss: String,
     sub: String,
@@ -127,7 +127,7 @@ pub struct Claims {
     others: Map<String, Value>,
 }
 
-/// Returns the public signature keys of a JSON Web Key Set. Others are left out.
+/// Returns the public signature keys of a JSON Web Key Set, and ignores its other keys.
 fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, KeySetError> {
     #[derive(Deserialize)]
     struct Set {
@@ -153,12 +153,13 @@ fn public_key(json: Value) -> Option<(Jwk, DecodingKey)> {
 /// their certificates.
 ///
 /// # Errors
-/// `jwks` is not a key set, or has no public signature keys, or has too many.
+/// Fails if `jwks` is not a key set, or if it has no public signature keys or too many.
 pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
     let mut keys: Vec<Jwk> = public_keys(jwks)?.into_iter().map(|(jwk, _)| jwk).collect();
     if !(1..=KEYS_MAX).contains(&keys.len()) {
         return Err(KeySetError::KeyCount(keys.len()));
     }
+
     for key in &mut keys {
         key.common.x509_chain = None;
     }
@@ -179,7 +180,7 @@ pub fn has_all_keys(jwks: &str, other: &str) -> bool {
 /// Decides whether the holder of a token may assume a role, for STS and for the console alike.
 ///
 /// # Errors
-/// Those of [`Claims::verify`], or the role does not accept the token's subject or its other claims.
+/// Fails if [`Claims::verify`] fails, or if the role does not accept the token's subject or its other claims.
 pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims> {
     let claims = Claims::verify(trust, token, now_ms)?;
     if !claims.meet(trust) {
@@ -192,10 +193,10 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims>
 }
 
 impl Claims {
-    /// Verifies a token with the issuer, the audience and the keys of a trust.
+    /// Verifies a token against the issuer, the audience and the keys that a role trusts.
     ///
     /// # Errors
-    /// The token is invalid, expired, or for another issuer, audience or application.
+    /// Fails if the token is invalid, has expired, or is for another issuer, audience or application.
     pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims> {
         let token = token.trim();
         // Installing fails only if the provider is installed already.
@@ -203,12 +204,14 @@ impl Claims {
 
         let header = jsonwebtoken::decode_header(token).map_err(invalid)?;
         let mut validation = Validation::new(header.alg);
-        // The library would read the system's clock.
+        // The times are checked below against `now_ms`, because the library would read the system clock.
         validation.validate_exp = false;
         validation.validate_nbf = false;
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
         validation.set_issuer(&[&trust.issuer]);
         validation.set_audience(&[&trust.audience]);
+
+        // Try each key with the token's key id, or all keys if the token has no key id.
         let mut decoded = Err(invalid(
             "its key id (kid) matches none of the issuer's known keys",
         ));
@@ -218,6 +221,7 @@ impl Claims {
             }
         }
         let claims = decoded?.claims;
+
         let now_s = now_ms as f64 / 1000.0;
         if claims.exp + LEEWAY_S < now_s {
             return Err(Code::ExpiredTokenException.into());
@@ -225,7 +229,8 @@ impl Claims {
         if claims.nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
             return Err(invalid("its not-before time (nbf) is in the future"));
         }
-        // A role that has a rule for the authorised party decides by that rule.
+
+        // The authorised party (`azp`) must be the audience, unless the role has its own rule for that claim.
         let names_party = trust.claims.iter().any(|rule| rule.name == "azp");
         let party = claims.others.get("azp").filter(|party| !party.is_null());
         if !names_party && party.is_some_and(|party| *party != *trust.audience) {
@@ -263,12 +268,15 @@ impl Claims {
                 .iter()
                 .any(|pattern| matches_wildcard(pattern, &self.sub))
         };
+
+        // Several rules for the same claim are alternatives: each claim must match at least one of its rules.
         let matched: BTreeSet<&str> = trust
             .claims
             .iter()
             .filter(|rule| self.matches(rule))
             .map(|rule| rule.name.as_str())
             .collect();
+
         (1..=SUBJECT_BYTES_MAX).contains(&self.sub.len())
             && has_subject
             && trust
@@ -277,7 +285,8 @@ impl Claims {
                 .all(|rule| matched.contains(rule.name.as_str()))
     }
 
-    /// Some providers let people enter any address, and some write the flag as a string.
+    /// Whether the issuer has verified the email address. Some issuers let people enter any address, and some write the
+    /// flag as a string.
     fn has_verified_email(&self) -> bool {
         self.others
             .get("email_verified")
@@ -291,6 +300,7 @@ impl Claims {
         if rule.name == "email" && !self.has_verified_email() {
             return false;
         }
+
         let values = match self.find(&rule.name) {
             Some(Value::Array(items)) => items.as_slice(),
             Some(value) => std::slice::from_ref(value),
@@ -307,7 +317,8 @@ impl Claims {
         })
     }
 
-    /// Returns the claim with this name, or else the one at this path of names and dots. A name can be a URL, with dots.
+    /// Returns the claim with this name. If there is none, treats the name as a dotted path into nested claims. The
+    /// whole name is tried first because it can be a URL, which contains dots.
     fn find(&self, name: &str) -> Option<&Value> {
         if let Some(value) = self.others.get(name) {
             return Some(value);

@@ -11,10 +11,10 @@ use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
 use crate::http::uri::{self, EncodeSet, Plus};
 
-/// The most bytes of a header's name that an error shows.
+/// The maximum number of bytes of a header's name that an error shows.
 const SHOWN_NAME_BYTES_MAX: usize = 128;
 
-/// Converts the list in `SignedHeaders` to lower case, which it usually has already.
+/// Converts the list in `SignedHeaders` to lower case. It usually is in lower case already.
 pub(crate) fn lower_case(text: &[u8]) -> Cow<'_, [u8]> {
     // Without an early exit, the compiler tests many bytes at a time.
     let has_upper_case = text
@@ -43,7 +43,8 @@ pub(crate) fn check_signed_headers(
         names.push(name);
     }
     let names = names.as_mut_slice();
-    // Clients send the names in order.
+
+    // Clients usually send the names in order, which avoids the sort.
     let mut are_distinct = names.is_sorted_by(|a, b| a < b);
     if !are_distinct {
         names.sort_unstable();
@@ -53,6 +54,7 @@ pub(crate) fn check_signed_headers(
         return Err(Code::AccessDenied
             .with("SignedHeaders names a header twice or lists too many headers."));
     }
+
     let is_signed = |name: &[u8]| names.binary_search(&name).is_ok();
     if !names.contains(&b"host".as_slice()) {
         return Err(not_signed("host"));
@@ -63,8 +65,9 @@ pub(crate) fn check_signed_headers(
             return Err(not_signed(&String::from_utf8_lossy(name)));
         }
     }
-    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use
-    // it to lift that condition.
+
+    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2). The holder of a presigned URL could therefore add an
+    // unsigned If-Match to bypass a signed If-Unmodified-Since.
     let adds_if_match =
         presigned && head.sent_header_all("if-match").next().is_some() && !is_signed(b"if-match");
     if adds_if_match && head.header("if-unmodified-since").is_some() {
@@ -90,14 +93,15 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
         .is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
-/// A way in which clients build the canonical request.
+/// A variant of the rules by which clients build the canonical request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reading {
     /// As AWS specifies. A missing header has its [implied value](implied_value).
     Standard,
-    /// The values of a repeated parameter are not sorted, as minio-go signs the `events` of ListenBucketNotification.
+    /// The values of a repeated parameter are not sorted. minio-go signs the `events` of ListenBucketNotification this
+    /// way.
     UnsortedValues,
-    /// No missing header has an implied value, as curl signs `--header Expect:`.
+    /// Every missing header counts as empty. curl signs `--header Expect:` this way.
     NothingImplied,
 }
 
@@ -120,7 +124,7 @@ impl Reading {
 /// is omitted. `signed_headers` must be in lower case.
 ///
 /// # Errors
-/// SignatureDoesNotMatch if a signed condition, such as `If-Match`, is missing.
+/// Returns `SignatureDoesNotMatch` if a signed condition, such as `If-Match`, is missing.
 pub(crate) fn request(
     head: &RequestHead,
     signed_headers: &[u8],
@@ -138,6 +142,7 @@ pub(crate) fn request(
     out.push(b'\n');
     query(head, presigned, reading, out);
     out.push(b'\n');
+
     for name in signed_headers.split(|b| *b == b';') {
         out.extend_from_slice(name);
         out.push(b':');
@@ -153,6 +158,7 @@ pub(crate) fn request(
         out.push(b'\n');
     }
     out.push(b'\n');
+
     out.extend_from_slice(signed_headers);
     out.push(b'\n');
     out.extend_from_slice(payload);
@@ -168,10 +174,10 @@ pub(crate) fn first_missing<'a>(head: &RequestHead, signed_headers: &'a [u8]) ->
 
 /// The error for a signature that cannot be verified, because the header `name` did not arrive.
 ///
-/// The code is that of a wrong secret, and the throttle counts it as one. Otherwise whoever signs a missing header as
-/// empty could guess secrets without a limit.
+/// The error has the same code as for a wrong secret, so the throttle counts it as a failed attempt. Otherwise an
+/// attacker who signs a missing header as empty could guess secrets without a limit.
 pub(crate) fn missing_header(name: &[u8]) -> S3Error {
-    // The caller is not authenticated, and its text goes into the access log.
+    // The name comes from an unauthenticated client and goes into the access log, so truncate and escape it.
     let shown = name.get(..SHOWN_NAME_BYTES_MAX).unwrap_or(name);
     let shown = shown.escape_ascii().to_string();
     Code::SignatureDoesNotMatch
@@ -182,10 +188,10 @@ pub(crate) fn missing_header(name: &[u8]) -> S3Error {
         .field("MissingHeaderName", shown)
 }
 
-/// Returns what stands in the canonical request for a signed header that did not arrive.
+/// Returns the value that the canonical request uses for a signed header that did not arrive.
 ///
-/// curl and nginx drop empty headers, so a missing header counts as empty, as at AWS. A condition does not, because an
-/// empty `If-Match` still forbids a write.
+/// curl and nginx drop empty headers, so a missing header counts as empty, as at AWS. A missing condition is an error
+/// instead, because even an empty `If-Match` forbids a write.
 #[cold]
 fn value_of_missing(
     head: &RequestHead,
@@ -202,9 +208,9 @@ fn value_of_missing(
     Ok(implied_value(head, name).unwrap_or_default())
 }
 
-/// Caddy and Traefik drop `Content-Length: 0`, and nginx answers `Expect` itself. Like MinIO, we put these two back,
-/// because the request means the same without them. A chunked body can have any length, so it never passes for an
-/// empty one.
+/// Returns the value of a header that proxies are known to remove: Caddy and Traefik drop `Content-Length: 0`, and
+/// nginx answers `Expect` itself. Like MinIO, we restore these two, because the request means the same without them. A
+/// chunked body can have any length, so it is never assumed to be empty.
 fn implied_value(head: &RequestHead, name: &[u8]) -> Option<&'static [u8]> {
     match name {
         b"content-length" if !head.is_chunked() => Some(b"0"),
@@ -220,6 +226,7 @@ fn collapse_spaces(value: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(value);
         return;
     }
+
     let mut follows_space = false;
     for &byte in value {
         let is_space = matches!(byte, b' ' | b'\t');
@@ -235,8 +242,8 @@ fn query(head: &RequestHead, presigned: bool, reading: Reading, out: &mut Vec<u8
     if head.query().raw().is_empty() {
         return;
     }
-    // The parameters are written one after the other into one buffer, and their positions are
-    // sorted.
+
+    // Encode all parameters into one buffer, and sort only their positions.
     let mut text = Vec::with_capacity(head.query().raw().len() + 64);
     let mut spans: SmallVec<(usize, usize, usize), 16> = SmallVec::new();
     for (name, value) in head.query().pairs() {
@@ -249,6 +256,7 @@ fn query(head: &RequestHead, presigned: bool, reading: Reading, out: &mut Vec<u8
         uri::recode_into(value, EncodeSet::Unreserved, Plus::Space, &mut text);
         spans.push((start, value_start, text.len()));
     }
+
     spans.sort_by_key(|&(start, value_start, end)| {
         let value = (reading != Reading::UnsortedValues).then(|| &text[value_start..end]);
         (&text[start..value_start], value)

@@ -30,16 +30,19 @@ impl Verifier {
             return Err(Code::InvalidArgument
                 .with(format!("X-Amz-Algorithm only supports \"{ALGORITHM}\"")));
         }
+
         let policy = required(fields, "policy")?;
         let signature = required(fields, "X-Amz-Signature")?;
         let credential = required(fields, "X-Amz-Credential")?;
-        // AWS's SDK for .NET ends it with a slash.
+        // AWS's SDK for .NET appends a slash to the credential.
         let credential = credential.strip_suffix('/').unwrap_or(credential);
         let scope = scope(credential, Code::InvalidArgument)?;
+
         let date = required(fields, "X-Amz-Date")?.as_bytes();
         let signed_s = parse_amz_date(date)
             .ok_or_else(|| Code::InvalidArgument.with("X-Amz-Date is not valid."))?;
         self.check_scope(&scope, date, "s3", Code::InvalidArgument)?;
+
         let signer = self
             .identities
             .find(scope.access_key, session_token(fields), now_s)?;
@@ -50,6 +53,7 @@ impl Verifier {
         if !is_valid {
             return Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", scope.access_key));
         }
+
         Ok(signed_form(signer.principal, Version::V4, Some(signed_s)))
     }
 
@@ -57,6 +61,7 @@ impl Verifier {
         let policy = required(fields, "policy")?;
         let signature = required(fields, "Signature")?;
         let access_key = required(fields, "AWSAccessKeyId")?;
+
         let signer = self
             .identities
             .find(access_key, session_token(fields), now_s)?;

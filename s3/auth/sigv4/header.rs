@@ -8,8 +8,8 @@ use crate::http::head::RequestHead;
 use crate::http::time;
 
 impl Verifier {
-    /// Verifies a request by its Authorization header. `other_service` is set for a service other
-    /// than S3: its name, and the hash of the body in hexadecimal.
+    /// Verifies a request by its Authorization header. For a service other than S3, `other_service` holds the name of
+    /// the service and the hash of the body in hexadecimal.
     pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
@@ -21,6 +21,7 @@ impl Verifier {
         let scope = scope(credential, Code::AuthorizationHeaderMalformed)?;
         let mut date = [0u8; 16];
         let (timestamp, signed_s) = timestamp(head, &mut date, now_s)?;
+
         let (service, body_hash) = other_service.unzip();
         let payload_text = body_hash
             .or_else(|| head.header("x-amz-content-sha256"))
@@ -29,6 +30,7 @@ impl Verifier {
                     .with("Missing required header for this request: x-amz-content-sha256")
             })?;
         let content = ContentSha256::parse(payload_text)?;
+
         let token = head.header("x-amz-security-token");
         let service = service.unwrap_or("s3");
         let claim = Claim {
@@ -64,6 +66,7 @@ fn timestamp<'a>(
             (&buffer[..], unix_s)
         }
     };
+
     check_skew(text, unix_s, now_s)?;
     Ok((text, unix_s))
 }
@@ -111,6 +114,7 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
         return Err(Code::NotImplemented
             .with("The only version 4 signatures implemented are AWS4-HMAC-SHA256."));
     }
+
     let mut credential = None;
     let mut signed_headers = None;
     let mut signature = None;

@@ -56,7 +56,7 @@ pub struct CredentialTable {
 }
 
 impl CredentialTable {
-    /// Looks up an access key; returns a shared copy of the key, and its secret.
+    /// Looks up an access key id. Returns a shared copy of the id, and its secret.
     pub fn get(&self, access_key: &str) -> Option<(Arc<str>, &Secret)> {
         self.secrets
             .get_key_value(access_key)
@@ -94,14 +94,14 @@ pub struct Snapshot {
 }
 
 impl Credentials {
-    /// Creates a table from pairs of access key and secret.
+    /// Creates a table from access key ids and their secrets.
     pub fn new(pairs: impl IntoIterator<Item = (String, Secret)>) -> Credentials {
         let credentials = Credentials::default();
         credentials.replace(pairs);
         credentials
     }
 
-    /// Creates a table with a single pair.
+    /// Creates a table with a single access key.
     pub fn single(access_key: impl Into<String>, secret: Secret) -> Credentials {
         Credentials::new([(access_key.into(), secret)])
     }
@@ -114,7 +114,7 @@ impl Credentials {
         self
     }
 
-    /// Replaces all pairs atomically.
+    /// Replaces all access keys atomically.
     pub fn replace(&self, pairs: impl IntoIterator<Item = (String, Secret)>) {
         let secrets = pairs
             .into_iter()
@@ -149,9 +149,8 @@ impl Credentials {
     }
 }
 
-/// A signing key, kept as an HMAC that has already absorbed it: starting from there saves two of
-/// four SHA-256 blocks. It is wiped on drop by the `zeroize` feature of the hash crates, which a
-/// test below checks.
+/// A signing key, kept as an HMAC that has already absorbed the key. Starting from that state saves two of four SHA-256
+/// blocks. The `zeroize` feature of the hash crates wipes it on drop, which a test below checks.
 #[derive(Clone)]
 pub struct SigningKey(HmacSha256);
 
@@ -166,6 +165,7 @@ impl SigningKey {
         let mut seed = Zeroizing::new(Vec::with_capacity(4 + secret.expose().len()));
         seed.extend_from_slice(b"AWS4");
         seed.extend_from_slice(secret.expose());
+
         let mut key = sign(&seed, day.as_bytes());
         for part in [region.as_bytes(), service.as_bytes(), b"aws4_request"] {
             key = sign(&key[..], part);
@@ -186,7 +186,7 @@ impl std::fmt::Debug for SigningKey {
 }
 
 fn new_mac(key: &[u8]) -> HmacSha256 {
-    // HMAC takes keys of any length; the error type is there for other MACs.
+    // HMAC accepts keys of any length; the error type exists for other MACs.
     HmacSha256::new_from_slice(key)
         .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"))
 }
@@ -211,15 +211,18 @@ pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
     words(&computed_mac).ct_eq(&words(claimed)).into()
 }
 
-/// `subtle` compares one element at a time, so four words are quicker than 32 bytes.
+/// Converts a MAC to words for comparison. `subtle` compares one element at a time, so four words are quicker than 32
+/// bytes.
 fn words(bytes: &[u8; 32]) -> [u64; 4] {
     let (chunks, _) = bytes.as_chunks::<8>();
     std::array::from_fn(|index| u64::from_ne_bytes(chunks[index]))
 }
 
-/// A cache of signing keys: one per access key, day and region. A lookup must
-/// also match the secret from which the key was derived. Only known access keys and days within the
-/// lifetime of a presigned URL get an entry, but the cache is bounded anyway.
+/// A cache of signing keys, with one entry per access key, day and region. A lookup must also match the secret from
+/// which the key was derived.
+///
+/// Only known access keys get an entry, and only for days within the lifetime of a presigned URL. The cache is bounded
+/// nevertheless.
 #[derive(Debug, Default)]
 pub struct SigningKeyCache {
     recent: Vec<Entry>,
@@ -257,6 +260,7 @@ impl SigningKeyCache {
         if let Some(entry) = cached {
             return entry.key.clone();
         }
+
         let key = SigningKey::derive(secret, day, region);
         let entry = Entry {
             access_key: access_key.clone(),
@@ -265,6 +269,7 @@ impl SigningKeyCache {
             region: region.to_owned(),
             key: key.clone(),
         };
+
         if self.recent.len() < Self::MAX {
             self.recent.push(entry);
         } else {

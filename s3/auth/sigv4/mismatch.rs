@@ -1,16 +1,18 @@
-//! Explains a wrong signature with the texts that the server has signed, as AWS does.
+//! Builds the error for a wrong signature. As at AWS, it shows the canonical request and the string to sign that the
+//! server has computed.
 //!
-//! The caller is not authenticated, and chooses which headers are signed. It must not read back what others have added to its
-//! request, such as a browser's cookie or a proxy's credential. So only the values of known headers are shown, and no secret.
+//! The client is not authenticated, and it chooses which headers are signed. It must not be able to read what others
+//! have added to its request, such as a browser's cookie or a proxy's credentials. The error therefore shows only the
+//! values of known headers, and never a secret.
 
 use super::{ALGORITHM, Claim, canonical};
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 
-/// The most bytes of a canonical request that are shown.
+/// The maximum number of bytes of a canonical request that an error shows.
 const SHOWN_BYTES_MAX: usize = 4096;
 const HIDDEN: &str = "(hidden)";
-/// The beginnings of the names of headers that S3 clients sign.
+/// The name prefixes of the headers that S3 clients sign. The values of these headers may be shown.
 const SHOWN_HEADERS: [&str; 13] = [
     "accept",
     "amz-sdk-",
@@ -30,7 +32,8 @@ const SHOWN_HEADERS: [&str; 13] = [
 /// Returns SignatureDoesNotMatch for a claim whose canonical request has this SHA-256. If a signed header is missing,
 /// the message names it.
 ///
-/// AWS also returns the signature. That may be valid for the request as it was before a proxy changed it, so it is left out.
+/// AWS also returns the client's signature. We omit it, because it may be valid for the request as it was before a
+/// proxy changed it.
 pub(super) fn error(
     head: &RequestHead,
     claim: &Claim<'_>,
@@ -67,8 +70,8 @@ fn shortened(text: &[u8]) -> String {
     }
 }
 
-/// Hides values in a canonical request. Its lines are the method, the path, the query, the headers, an empty line, the names of
-/// the headers, and the hash of the payload.
+/// Hides the values in a canonical request that must not be shown. The lines of a canonical request are the method, the
+/// path, the query, the headers, an empty line, the names of the headers, and the hash of the payload.
 fn without_secrets(canonical_request: &str) -> String {
     let mut lines = canonical_request.split('\n');
     let mut shown: Vec<String> = lines.by_ref().take(2).map(str::to_owned).collect();

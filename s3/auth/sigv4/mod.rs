@@ -84,7 +84,7 @@ impl Signature {
         }
     }
 
-    /// The signature's age in milliseconds. One that does not state its time counts as made in 1970.
+    /// The signature's age in milliseconds. A signature that does not state its time counts as made in 1970.
     pub fn age_ms(self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.signed_s.unwrap_or(0) * 1000)
     }
@@ -256,10 +256,12 @@ impl Verifier {
         if let Some(roots) = self.identities.refresh() {
             self.keys.retain_current(roots);
         }
+
         let is_v4_presigned =
             head.query().has("X-Amz-Algorithm") || head.query().has("X-Amz-Signature");
         let is_v2_presigned =
             !is_v4_presigned && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
+
         let mut authorizations = head.header_all("authorization");
         match (authorizations.next(), is_v4_presigned || is_v2_presigned) {
             (Some(_), true) => Err(Code::InvalidArgument
@@ -306,7 +308,8 @@ impl Verifier {
         self.verify_header(head, authorization, Some((service, &body_hash)), now_s)
     }
 
-    /// Verifies the credentials of a console session: an access key id, its secret and, if they are temporary, their token.
+    /// Verifies the credentials of a console session: an access key id, its secret and, for temporary credentials, the
+    /// session token.
     pub fn verify_secret(
         &mut self,
         access_key: &str,
@@ -327,7 +330,8 @@ impl Verifier {
         })
     }
 
-    /// Checks that a scope is for the day of a valid `timestamp`, an accepted region and this service.
+    /// Checks that a scope has the same day as `timestamp`, an accepted region, and the given service. `timestamp` must
+    /// already have been validated.
     fn check_scope(
         &self,
         scope: &Scope<'_>,
@@ -345,7 +349,9 @@ impl Verifier {
                 scope.day
             )));
         }
-        // Clients sign for the other services with their default region, or with none.
+
+        // Clients sign requests to the other services with their default region, or with none, so check the region only
+        // for S3.
         if service == "s3" && !self.accepts_region(scope.region) {
             let fault = format!(
                 "the region '{}' is wrong; expecting '{}'",
@@ -355,6 +361,7 @@ impl Verifier {
                 malformed_credential(error_code, &fault).field("Region", self.region.clone())
             );
         }
+
         if scope.service != service {
             let fault = format!(
                 "incorrect service \"{}\". This endpoint belongs to \"{service}\".",
@@ -382,6 +389,7 @@ impl Verifier {
         } else {
             (Code::AuthorizationHeaderMalformed, AuthType::Header)
         };
+
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
         canonical::check_signed_headers(head, &claim.signed_headers, claim.presigned)?;
@@ -397,6 +405,7 @@ impl Verifier {
             _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
 
+        // If the signature does not match, the client may have built the canonical request by other rules.
         if let Err(mismatch) = self.check_signature(head, claim, &key) {
             let Some(reading) = Reading::alternative(head, &claim.signed_headers) else {
                 return Err(mismatch);
@@ -446,7 +455,9 @@ impl Verifier {
         let scope = &claim.scope;
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
         let canonical_bytes = self.scratch.len();
-        // One update of the MAC is much cheaper than one for each piece.
+
+        // Append the string to sign to the scratch space: one update of the MAC is much cheaper than one for each
+        // piece.
         let text = &mut self.scratch;
         text.extend_from_slice(b"AWS4-HMAC-SHA256\n");
         text.extend_from_slice(claim.timestamp);
@@ -457,6 +468,7 @@ impl Verifier {
         }
         text.extend_from_slice(b"aws4_request\n");
         text.extend_from_slice(&hex64(&hash));
+
         let (canonical_request, string_to_sign) = text.split_at(canonical_bytes);
         let mut mac = key.mac();
         keys::update(&mut mac, &[string_to_sign]);
@@ -533,7 +545,7 @@ fn scope(credential: &str, error_code: Code) -> Result<Scope<'_>, S3Error> {
     })
 }
 
-/// The error for a fault in a credential. `error_code` tells whether the credential is in a header.
+/// The error for a malformed credential. `error_code` shows whether the credential came from the Authorization header.
 fn malformed_credential(error_code: Code, fault: &str) -> S3Error {
     let place = match error_code {
         Code::AuthorizationHeaderMalformed => "The authorization header is malformed",
@@ -590,6 +602,7 @@ pub fn hex32(text: &[u8]) -> Option<[u8; 32]> {
         };
         all_good &= (number < 10) | (letter < 6);
     }
+
     let mut out = [0; 32];
     for (byte, pair) in out.iter_mut().zip(values.as_chunks::<2>().0) {
         *byte = (pair[0] << 4) | pair[1];

@@ -27,17 +27,20 @@ impl Verifier {
                 "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\"",
             ));
         }
+
         let credential = required(query, "X-Amz-Credential")?;
         let date = required(query, "X-Amz-Date")?;
         let expires = required(query, "X-Amz-Expires")?;
         let signed_headers = required(query, "X-Amz-SignedHeaders")?;
         let signature = required(query, "X-Amz-Signature")?;
         let token = query.get("X-Amz-Security-Token")?;
+
         let scope = scope(&credential, Code::AuthorizationQueryParametersError)?;
         let signed_s = time::parse_amz_date(date.as_bytes()).ok_or_else(|| {
             malformed("X-Amz-Date must be in the ISO8601 Long Format \"yyyyMMdd'T'HHmmss'Z'\"")
         })?;
         check_expiry(signed_s, &expires, now_s)?;
+
         let payload_value = query
             .get("X-Amz-Content-Sha256")?
             .or(query.get("x-amz-content-sha256")?);
@@ -53,6 +56,7 @@ impl Verifier {
             (None, None) => b"UNSIGNED-PAYLOAD",
         };
         let content = ContentSha256::parse(payload_text)?;
+
         let claim = Claim {
             scope,
             timestamp: date.as_bytes(),
@@ -82,6 +86,7 @@ fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error>
         }
         _ => return Err(malformed("X-Amz-Expires should be a number")),
     };
+
     if signed_s > now_s + SKEW_SECONDS_MAX {
         return Err(Code::AccessDenied.with("Request is not valid yet"));
     }

@@ -6,10 +6,10 @@
 //! trailer, as AWS documents it and minio-go writes it. No other form is accepted, and no bytes may
 //! follow the empty line that ends the body.
 //!
-//! The decoder never hashes content. It reports where each chunk ends, and the caller later passes
-//! the chunk's SHA-256 to [`AwsChunked::verify_chunk`], so that many chunks can be hashed in
-//! parallel. Content is returned before its chunk is verified; only the commit has to wait:
-//! [`AwsChunked::verify_end`] fails while any chunk is unverified.
+//! The decoder never hashes content. It reports where each chunk ends, and the caller later passes the chunk's SHA-256
+//! to [`AwsChunked::verify_chunk`], so that many chunks can be hashed in parallel. Content is therefore returned before
+//! its chunk is verified. Only the commit has to wait for that: [`AwsChunked::verify_end`] fails while any chunk is
+//! unverified.
 
 use std::collections::VecDeque;
 
@@ -57,6 +57,7 @@ impl ChunkVerifier {
         ] {
             context.extend_from_slice_copy(piece);
         }
+
         ChunkVerifier {
             key,
             context,
@@ -104,6 +105,7 @@ impl ChunkVerifier {
             keys::update(&mut mac, &[hash, b"\n"]);
         }
         keys::update(&mut mac, &[&hex64(sha256)]);
+
         if keys::matches(mac, signature) {
             self.previous = *signature;
             Ok(())
@@ -182,13 +184,14 @@ impl Coding {
     /// Determines the coding of a request whose signature has been verified.
     ///
     /// # Errors
-    /// If the aws-chunked headers are missing or invalid.
+    /// Fails if the aws-chunked headers are missing or invalid.
     pub fn of(mode: PayloadMode, head: &RequestHead) -> Result<Coding, S3Error> {
         let (chain, wants_trailer_signature) = match mode {
             PayloadMode::SignedChunks { chain, trailer } => (Some(chain), trailer),
             PayloadMode::UnsignedTrailer => (None, false),
             plain => return Ok(Coding::Plain(plain)),
         };
+
         let length = head
             .header_str("x-amz-decoded-content-length")
             .ok_or_else(|| {
@@ -198,6 +201,7 @@ impl Coding {
         let Some(decoded_length) = parse_decimal(length.as_bytes()) else {
             return Err(Code::InvalidArgument.with("x-amz-decoded-content-length is not a number."));
         };
+
         let mut announced = SmallVec::new();
         for value in head.header_all("x-amz-trailer") {
             let value = std::str::from_utf8(value)
@@ -212,6 +216,7 @@ impl Coding {
             return Err(Code::InvalidRequest
                 .with("x-amz-trailer needs an x-amz-content-sha256 that ends in -TRAILER."));
         }
+
         Ok(Coding::AwsChunked(Box::new(AwsChunked {
             state: Expecting::Size,
             line: LineBuffer::default(),
@@ -310,14 +315,14 @@ impl AwsChunked {
         }
     }
 
-    /// Takes one line of framing; returns the number of bytes consumed, or `None` if the line is
-    /// incomplete.
+    /// Consumes one line of framing. Returns the number of bytes consumed, or `None` if the line is incomplete.
     fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
         let max = if self.state == Expecting::Trailers {
             TRAILER_BYTES_MAX
         } else {
             LINE_BYTES_MAX
         };
+
         let mut buffer = std::mem::take(&mut self.line);
         let result = match buffer.take(rest, max) {
             Ok(None) => {
@@ -337,6 +342,7 @@ impl AwsChunked {
         if line.bare_lf && (self.state != Expecting::Trailers || line.text.is_empty()) {
             return Err(malformed("a line has no CR LF"));
         }
+
         match self.state {
             Expecting::Size => self.chunk_header(line.text),
             Expecting::DataEnd if line.text.is_empty() => {
@@ -372,6 +378,7 @@ impl AwsChunked {
         if size == 0 && self.remaining_length > 0 {
             return Err(wrong_length());
         }
+
         self.state = if size == 0 {
             Expecting::Ended { last: true }
         } else {
@@ -386,15 +393,17 @@ impl AwsChunked {
         if self.trailer_bytes > TRAILER_BYTES_MAX {
             return Err(malformed_trailer("The trailers are too large."));
         }
+
         let after_lf = std::mem::replace(&mut self.after_lf, line.bare_lf);
         if line.text.is_empty() {
-            // After a trailer that ends in LF, this CR LF belongs to the trailer, and the end is
-            // still to come.
+            // If the previous trailer ended in LF alone, this CR LF still belongs to that trailer, and does not end the
+            // body.
             if !after_lf {
                 self.state = Expecting::Done;
             }
             return Ok(());
         }
+
         let text = std::str::from_utf8(line.text)
             .map_err(|_| malformed_trailer("A trailer is not UTF-8."))?;
         let (name, value) = text
@@ -402,6 +411,7 @@ impl AwsChunked {
             .ok_or_else(|| malformed_trailer("A trailer has no colon."))?;
         let name = name.trim().to_ascii_lowercase();
         let value = value.trim();
+
         if name == "x-amz-trailer-signature"
             && self.wants_trailer_signature
             && self.trailer_signature.is_none()
@@ -414,6 +424,7 @@ impl AwsChunked {
             self.trailer_signature = Some(signature);
             return Ok(());
         }
+
         let is_repeated = self.trailers.iter().any(|(earlier, _)| *earlier == name);
         if is_repeated || self.trailer_signature.is_some() || !self.announced.contains(&name) {
             return Err(malformed_trailer(
@@ -445,6 +456,7 @@ impl AwsChunked {
             );
         }
         self.state = Expecting::Done;
+
         if self.trailers.len() != self.announced.len() {
             return Err(malformed_trailer(
                 "A trailer listed in x-amz-trailer is missing.",
@@ -465,6 +477,7 @@ impl AwsChunked {
         if self.state != Expecting::Done || !self.pending.is_empty() {
             return Err(Code::InternalError.with("A chunk's signature has not been verified."));
         }
+
         if let (Some(signature), Some(chain)) = (self.trailer_signature.take(), &mut self.chain) {
             let mut text = Vec::new();
             for (name, value) in &self.trailers {
@@ -474,6 +487,7 @@ impl AwsChunked {
             }
             chain.trailer(&text, &signature)?;
         }
+
         self.is_verified = true;
         Ok(())
     }
