@@ -41,15 +41,15 @@ enum Framing {
 pub(crate) enum UnreadBody {
     /// This many bytes, which may be read and dropped.
     Bytes(u64),
-    /// An unknown number of bytes, or the client did not send them in time.
+    /// An unknown number of bytes. This also covers a body that the client did not send in time.
     Unknown,
     /// The client is waiting for `100 Continue` and has not sent the body.
     AwaitingContinue,
 }
 
 impl UnreadBody {
-    /// Whether the rest can be read and discarded so that the connection can be reused. A client
-    /// that still waits for a 100 would mistake the next reply for it.
+    /// Whether the rest of the body can be read and discarded, so that the connection can be reused. That is not
+    /// possible while the client waits for `100 Continue`, because it would mistake the next reply for the 100.
     pub(crate) fn can_discard(self) -> bool {
         matches!(self, UnreadBody::Bytes(left) if left <= DISCARD_BYTES)
     }
@@ -93,7 +93,7 @@ impl<'a> Body<'a> {
     /// [`PayloadMode::Unsigned`] if the aws-chunked decoder verifies it.
     ///
     /// # Errors
-    /// If aws-chunked comes without a decoded length, or lengths contradict each other.
+    /// Fails if the headers of an aws-chunked body are missing or invalid, such as its decoded length.
     pub(crate) fn new(
         wire: &'a mut Wire,
         head: &RequestHead,
@@ -105,6 +105,7 @@ impl<'a> Body<'a> {
             let length = head.content_length().unwrap_or(0);
             (Framing::Length(length), Some(length))
         };
+
         let (aws, declared_length, mode) = match Coding::of(mode, head)? {
             Coding::AwsChunked(decoder) => {
                 let length = decoder.decoded_length();
@@ -112,6 +113,7 @@ impl<'a> Body<'a> {
             }
             Coding::Plain(mode) => (None, length, mode),
         };
+
         let body = Body {
             wire,
             framing,
@@ -167,6 +169,7 @@ impl<'a> Body<'a> {
         if complete || self.ended || !self.wire.buffered().is_empty() {
             return Ok(());
         }
+
         self.send_continue().await?;
         let ready = self.wire.readable().await;
         ready.map_err(|error| self.fail(&error))
@@ -177,13 +180,16 @@ impl<'a> Body<'a> {
         if self.ended {
             return Ok(BodyEvent::End);
         }
+
         self.send_continue().await?;
         if self.aws.is_some() {
             return self.read_aws(dst).await;
         }
+
         if let Some(event) = self.read_direct(dst, u64::MAX).await? {
             return Ok(event);
         }
+
         match self.fill_front().await? {
             Front::Content => {}
             Front::Shrink => return Ok(BodyEvent::Shrink),
@@ -192,6 +198,7 @@ impl<'a> Body<'a> {
                 return Ok(BodyEvent::End);
             }
         }
+
         let count = self.buffered_content.min(dst.len());
         dst[..count].copy_from_slice(&self.wire.buffered()[..count]);
         self.take_front(count);
@@ -207,6 +214,7 @@ impl<'a> Body<'a> {
         if self.buffered_content > 0 || !self.wire.buffered().is_empty() {
             return Ok(None);
         }
+
         let room = usize::try_from(max.min(*body_bytes_left))
             .unwrap_or(usize::MAX)
             .min(dst.len());
@@ -224,6 +232,7 @@ impl<'a> Body<'a> {
 
     /// Like [`Body::read`], for an aws-chunked body.
     async fn read_aws(&mut self, dst: &mut [u8]) -> S3Result<BodyEvent> {
+        // Within a chunk, read the content straight from the socket if possible.
         if let Some(chunk_bytes_left @ 1..) =
             self.aws.as_ref().map(|decoder| decoder.content_left())
             && let Some(event) = self.read_direct(dst, chunk_bytes_left).await?
@@ -233,6 +242,7 @@ impl<'a> Body<'a> {
             }
             return Ok(event);
         }
+
         loop {
             let has_more_input = match self.fill_front().await? {
                 Front::Shrink => return Ok(BodyEvent::Shrink),
@@ -242,6 +252,7 @@ impl<'a> Body<'a> {
             let Some(decoder) = self.aws.as_mut() else {
                 return Ok(BodyEvent::End);
             };
+
             let input = &self.wire.buffered()[..self.buffered_content];
             let step = decoder.feed(input, dst.len())?;
             let consumed_bytes = step.consumed(self.buffered_content);
@@ -313,9 +324,10 @@ impl<'a> Body<'a> {
     /// Ensures that content is at the front of the input buffer, unless the body ends or memory
     /// must be released.
     async fn fill_front(&mut self) -> S3Result<Front> {
-        // Buffer only the chunk header: the chunk's content is read straight into the caller's
-        // buffer.
+        // For aws-chunked with a Content-Length, buffer only the chunk header, because the chunk's content is read
+        // straight into the caller's buffer.
         let only_header = self.aws.is_some() && matches!(self.framing, Framing::Length(_));
+
         while self.buffered_content == 0 {
             let buffered = self.wire.buffered().len();
             match &mut self.framing {
@@ -346,6 +358,7 @@ impl<'a> Body<'a> {
             if self.buffered_content > 0 {
                 break;
             }
+
             match self.wire.fill_body(only_header).await {
                 Ok(Transfer::Shrink) => return Ok(Front::Shrink),
                 Ok(Transfer::Bytes(0)) => {

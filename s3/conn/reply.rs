@@ -45,8 +45,8 @@ pub(crate) struct Reply {
     /// Header lines beyond the common ones, each ended by CR LF.
     pub(crate) headers: Vec<u8>,
     pub(crate) body: ReplyBody,
-    /// Memory for the body from [`Reply::reserve`]. Without it, a long body may be refused for lack
-    /// of memory.
+    /// Memory for the body from [`Reply::reserve`]. Without a reservation, a long reply may be rejected for lack of
+    /// memory.
     pub(crate) reserved: Option<BudgetPermit>,
     /// The caller's share of that memory, which is held until the body is sent.
     pub(crate) share: Option<FairPermit>,
@@ -94,11 +94,11 @@ impl Reply {
         reply
     }
 
-    /// Reserves memory for a body of about `bytes`. A write whose reply can be long calls this
-    /// before its first command, because `SlowDown` promises that a request had no effect.
+    /// Reserves memory for a body of about `bytes`. A write whose reply can be long must call this before it proposes
+    /// its first Raft command, because `SlowDown` promises that a request had no effect.
     ///
     /// # Errors
-    /// `SlowDown` if the memory does not become free in time.
+    /// Returns `SlowDown` if the memory does not become free in time.
     pub(crate) async fn reserve(
         holder: &Rc<BudgetHolder>,
         bytes: usize,
@@ -153,6 +153,7 @@ impl Reply {
                 head.number("Content-Length", *length);
             }
         }
+
         if close {
             head.header("Connection", "close");
         }
@@ -162,8 +163,8 @@ impl Reply {
     /// Sends the head in `out` and the body.
     ///
     /// # Errors
-    /// If the object cannot be read, or there is no memory to send it from, and nothing has been
-    /// sent yet.
+    /// Fails only if nothing has been sent yet, and the object cannot be read or there is no memory from which to send
+    /// it.
     pub(crate) async fn send(self, wire: &mut Wire, out: &mut Vec<u8>) -> Result<Sent, S3Error> {
         let mut share = self.share;
         let sent = match self.body {
@@ -179,6 +180,7 @@ impl Reply {
                     }
                     None => charge_memory(wire.holder(), bytes.len())?,
                 };
+
                 if bytes.len() <= ONE_WRITE_BYTES {
                     out.extend_from_slice(&bytes);
                     drop(bytes);
@@ -191,12 +193,13 @@ impl Reply {
                 }
             }
             ReplyBody::Cached(length, blocks) => {
-                // This accounts for the copy in `out`.
+                // Charge the memory budget for the copy of the bytes in `out`.
                 let length = length as usize;
                 let _memory = match length {
                     0..=UNCHARGED_REPLY_BYTES => None,
                     _ => Some(wire.holder().acquire(Class::Small, length).await?),
                 };
+
                 out.reserve_exact(length);
                 for bytes in blocks {
                     out.extend_from_slice(&bytes);
@@ -222,7 +225,7 @@ impl Sent {
 /// Charges a body of `bytes` to the memory budget while it is sent. Small bodies are not charged.
 ///
 /// # Errors
-/// `SlowDown` if the memory is not free now.
+/// Returns `SlowDown` if the memory is not free immediately.
 pub(crate) fn charge_memory(
     holder: &Rc<BudgetHolder>,
     bytes: usize,
@@ -251,6 +254,7 @@ async fn send_object(
     out: &mut Vec<u8>,
     mut stream: Box<ObjectStream>,
 ) -> Result<Sent, S3Error> {
+    // A small object is sent in one write with its head.
     if stream.left() <= ONE_WRITE_BYTES as u64 {
         while stream.left() > 0 {
             let slice = stream.fill().await?;
@@ -262,6 +266,8 @@ async fn send_object(
         let _memory = stream.into_held();
         return Ok(Sent::of(wire.write_all(out).await));
     }
+
+    // Read the first slice before sending the head, so that a failure can still get an error response.
     stream.fill().await?;
     let mut head = &out[..];
     while stream.left() > 0 {
@@ -282,6 +288,7 @@ async fn send_object(
             },
             waited => waited,
         };
+
         match transfer {
             Ok(Transfer::Bytes(count)) => {
                 stream.consume(count.saturating_sub(head.len()));
@@ -294,6 +301,7 @@ async fn send_object(
             Err(error) => return Ok(Sent::of(Err(error))),
         }
     }
+
     Ok(Sent::of(wire.flush().await))
 }
 

@@ -77,8 +77,7 @@ impl ChunkedDecoder {
         }
     }
 
-    /// Takes one line of framing. Returns the number of bytes consumed, or `None` if the line is
-    /// incomplete.
+    /// Consumes one line of framing. Returns the number of bytes consumed, or `None` if the line is incomplete.
     fn take_line(&mut self, rest: &[u8]) -> Result<Option<usize>, S3Error> {
         let max = if self.state == Expecting::Trailers {
             EXTRA_BYTES_MAX
@@ -90,7 +89,8 @@ impl ChunkedDecoder {
             Ok(Some(line)) if !line.bare_lf => line,
             Ok(Some(_)) | Err(_) => return Err(malformed("a line is too long or has no CR LF")),
         };
-        // The bytes of an extension or a trailer, which are skipped.
+
+        // Extensions and trailers are skipped, but count towards a limit.
         let skipped_bytes = match self.state {
             Expecting::Size => {
                 memchr::memchr(b';', text).map_or(0, |semicolon| text.len() - semicolon)
@@ -102,6 +102,7 @@ impl ChunkedDecoder {
         if self.extra_bytes > EXTRA_BYTES_MAX {
             return Err(malformed("its extensions and trailers are too large"));
         }
+
         self.state = match self.state {
             Expecting::Size => match size(&text[..text.len() - skipped_bytes])? {
                 0 => Expecting::Trailers,
@@ -114,6 +115,7 @@ impl ChunkedDecoder {
             _ if text.is_empty() => Expecting::Done,
             state => state,
         };
+
         self.line.clear();
         Ok(Some(used))
     }

@@ -22,7 +22,7 @@ const FILENAME: &str = "${filename}";
 /// The fields of a form, by their names in lower case.
 pub type Fields = BTreeMap<String, String>;
 
-/// Returns a field that the form must have. `name` is spelt as in the error of AWS.
+/// Returns a field that the form must have. `name` must be spelt as it is in AWS's error.
 pub fn required<'a>(fields: &'a Fields, name: &'static str) -> S3Result<&'a str> {
     fields
         .get(&name.to_ascii_lowercase())
@@ -62,7 +62,7 @@ fn parameter<'a>(header: &'a str, parameter_name: &str) -> Option<&'a str> {
     }
 }
 
-/// What the parser waits for. Offsets are in the body.
+/// The part of the form that the parser expects next. Offsets count from the start of the body.
 enum Expecting {
     FirstDelimiter,
     /// The end of the head of the part that begins at this offset.
@@ -91,8 +91,8 @@ fn parse_part_head(head: &[u8]) -> S3Result<(String, &str)> {
     Ok((name.to_ascii_lowercase(), disposition))
 }
 
-/// Finds `needle` in `body` from `start` on, and returns its offset. Skips the first `searched`
-/// bytes of the body, in which an earlier call has not found it, and updates that count.
+/// Finds `needle` in `body` from `start` on, and returns its offset. Skips the first `searched` bytes of the body,
+/// which an earlier call has already searched, and updates that count.
 fn find_from(
     needle: &Finder<'_>,
     body: &[u8],
@@ -135,6 +135,7 @@ impl Form {
                 "Bucket POST must be of the enclosure-type multipart/form-data",
             ));
         }
+
         let boundary = parameter(content_type, "boundary")
             .filter(|boundary| (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len()))
             .ok_or_else(malformed)?;
@@ -149,7 +150,7 @@ impl Form {
         })
     }
 
-    /// Parses the fields in `body`, which is all that has arrived. Returns the offset of the file's
+    /// Parses the fields in `body`, which holds all bytes that have arrived so far. Returns the offset of the file's
     /// content, or `None` if more bytes are needed.
     pub fn parse_fields(&mut self, body: &[u8]) -> S3Result<Option<usize>> {
         let needle = self.delimiter.needle();
@@ -182,6 +183,7 @@ impl Form {
                     else {
                         return Ok(None);
                     };
+
                     let (name, disposition) = parse_part_head(&body[*start..end])?;
                     let start = end + HEAD_END.len();
                     if name == "file" {
@@ -200,6 +202,7 @@ impl Form {
                     else {
                         return Ok(None);
                     };
+
                     let value = std::str::from_utf8(&body[*start..end]).map_err(|_| malformed())?;
                     if self.fields.len() == FIELDS_MAX {
                         return Err(Code::MaxPostPreDataLengthExceededError.into());
@@ -208,6 +211,7 @@ impl Form {
                         return Err(Code::InvalidArgument
                             .with(format!("The form has the field \"{name}\" twice.")));
                     }
+
                     Expecting::Head {
                         start: end + needle.len(),
                     }
@@ -219,7 +223,7 @@ impl Form {
     /// Replaces `${filename}` in every field by the name of the file (AWS, "POST Object").
     ///
     /// # Errors
-    /// The fields would grow beyond [`FIELDS_BYTES_MAX`].
+    /// Fails if the fields would grow beyond [`FIELDS_BYTES_MAX`].
     pub fn expand_filename(&mut self) -> S3Result<()> {
         let mut bytes = 0;
         for value in self.fields.values_mut() {

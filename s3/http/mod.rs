@@ -60,8 +60,8 @@ pub(crate) struct LineBuffer {
 }
 
 impl LineBuffer {
-    /// Takes bytes up to and including the next LF; `None` if all of `input` was taken without
-    /// finding one. A line longer than `max` bytes, or with a CR in it, is an error.
+    /// Consumes bytes up to and including the next LF, and returns the line. Returns `None` if all of `input` was
+    /// consumed without finding an LF. A line that is longer than `max` bytes, or contains a CR, is an error.
     pub(crate) fn take<'a>(
         &'a mut self,
         input: &'a [u8],
@@ -74,6 +74,7 @@ impl LineBuffer {
             self.partial.extend_from_slice(input);
             return Ok(None);
         };
+
         let line = if self.partial.is_empty() {
             &input[..line_feed]
         } else {
@@ -83,6 +84,7 @@ impl LineBuffer {
             self.partial.extend_from_slice(&input[..line_feed]);
             self.partial.as_slice()
         };
+
         let text = line.strip_suffix(b"\r").unwrap_or(line);
         match memchr::memchr(b'\r', text) {
             Some(_) => Err(LineError),
@@ -94,7 +96,7 @@ impl LineBuffer {
         }
     }
 
-    /// Discards the line that was taken.
+    /// Discards the line that [`LineBuffer::take`] returned.
     pub(crate) fn clear(&mut self) {
         self.partial.clear();
     }

@@ -20,13 +20,14 @@ use crate::limits::PROXY_HOPS_MAX;
 pub struct Cidr(IpNet);
 
 impl Cidr {
-    /// Whether the network contains an address. An IPv4 address counts as IPv4 also in its
-    /// IPv6-mapped form, in which a dual-stack listener sees it.
+    /// Whether the network contains an address. A dual-stack listener sees an IPv4 address in its IPv6-mapped form,
+    /// which also counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }
 
-    /// Parses a network of a policy, which may have host bits or the prefix length 0.
+    /// Parses a network from a policy. Unlike a network of trusted proxies, it may have host bits or the prefix length
+    /// 0.
     pub(crate) fn parse_any(text: &str) -> Option<Cidr> {
         let (address, bits) = split_prefix(text);
         let address: IpAddr = address.parse().ok()?;
@@ -97,11 +98,13 @@ impl FromStr for Cidr {
             Some(bits) => parse_prefix(bits).ok_or(CidrError::Malformed)?,
             None => address_bits(address),
         };
+
         // `contains` compares an IPv4-mapped address as IPv4, so store such a network as IPv4 too.
         if address.is_ipv6() && address.to_canonical().is_ipv4() && prefix >= 96 {
             address = address.to_canonical();
             prefix -= 96;
         }
+
         if prefix == 0 {
             return Err(CidrError::MatchesEveryone);
         }
@@ -146,6 +149,7 @@ impl TrustedProxies {
         if !self.is_trusted(peer.ip()) {
             return client;
         }
+
         let values: SmallVec<&[u8], 4> = forwarded.collect();
         let entries = values
             .iter()
@@ -155,8 +159,7 @@ impl TrustedProxies {
             if !self.is_trusted(client.ip()) {
                 break;
             }
-            // An entry that is not an address (such as `unknown`) leaves the proxy that wrote it as
-            // the client.
+            // If an entry is not an address (such as `unknown`), the proxy that wrote it counts as the client.
             let Some(address) = forwarded_address(entry) else {
                 break;
             };
@@ -170,8 +173,7 @@ impl TrustedProxies {
 pub(crate) fn forwarded_address(entry: &[u8]) -> Option<SocketAddr> {
     let text = std::str::from_utf8(entry).ok()?.trim_matches([' ', '\t']);
     if text.contains('%') {
-        // A zone names an interface of the machine that wrote it and means nothing here (RFC 4007,
-        // 11).
+        // An IPv6 zone refers to an interface of the machine that wrote it, and means nothing here (RFC 4007, 11).
         return None;
     }
     if let Ok(with_port) = text.parse() {

@@ -62,6 +62,7 @@ impl<'a> ResponseHead<'a> {
         out.extend_from_slice(b"\r\nServer: Hamster\r\nDate: ");
         out.extend_from_slice(date);
         out.extend_from_slice(b"\r\n");
+
         let mut head = ResponseHead { out };
         head.own_header("x-amz-request-id", request_id.as_bytes());
         head
@@ -91,7 +92,7 @@ impl<'a> ResponseHead<'a> {
         self.own_header(name, value.as_bytes())
     }
 
-    /// Writes a header whose value this server has made, so that it has no control characters.
+    /// Writes a header whose value this server has generated, and which therefore has no control characters.
     #[inline]
     fn own_header(&mut self, name: &str, value: &[u8]) -> &mut Self {
         debug_assert!(!value.iter().any(u8::is_ascii_control), "{name}");
@@ -110,7 +111,7 @@ impl<'a> ResponseHead<'a> {
             let piece_start = self.out.len();
             self.out.extend_from_slice(piece);
             for byte in &mut self.out[piece_start..] {
-                // Storing every byte lets the compiler handle many at a time.
+                // Store every byte, even if it is unchanged, so that the compiler can vectorise the loop.
                 let is_control = byte.is_ascii_control() && *byte != b'\t';
                 *byte = if is_control { b' ' } else { *byte };
             }

@@ -6,8 +6,8 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// The maximum input per word: 45 bytes become 60 of base64, and with `=?UTF-8?B?` and `?=` 72 of
-/// the 75 allowed.
+/// The maximum input per encoded word. 45 bytes become 60 in base64. With `=?UTF-8?B?` and `?=`, that makes 72 of the
+/// 75 characters allowed.
 const WORD_BYTES_MAX: usize = 45;
 
 /// Encodes a value for a header. Printable ASCII that cannot be mistaken for encoded words is
@@ -17,6 +17,7 @@ pub fn encode(value: &str) -> Cow<'_, str> {
     if is_printable && (!value.contains("=?") || decode(value) == value) {
         return Cow::Borrowed(value);
     }
+
     let mut out = String::new();
     let mut rest = value;
     while !rest.is_empty() {
@@ -25,6 +26,7 @@ pub fn encode(value: &str) -> Cow<'_, str> {
             word_end -= 1;
         }
         let (word, after) = rest.split_at(word_end);
+
         if !out.is_empty() {
             out.push(' ');
         }
@@ -42,6 +44,7 @@ pub fn decode(value: &str) -> String {
     if !value.contains("=?") {
         return value.to_owned();
     }
+
     let mut out = String::with_capacity(value.len());
     let mut rest = value;
     let mut after_word = false;
@@ -52,6 +55,7 @@ pub fn decode(value: &str) -> String {
         if !separates_words {
             out.push_str(between);
         }
+
         match decoded {
             Some((text, word_bytes)) => {
                 out.push_str(&text);
@@ -79,6 +83,7 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     let charset = parts.next()?;
     let encoding = parts.next()?;
     let rest = parts.next()?;
+
     // The encoded text has no `?` (RFC 2047, 2). So the search stops before the next word, and
     // decoding takes linear time.
     let end = rest.find('?')?;
@@ -86,11 +91,13 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     if !rest[end..].starts_with("?=") || body.contains(' ') {
         return None;
     }
+
     let bytes = match encoding {
         "B" | "b" => STANDARD.decode(body).ok()?,
         "Q" | "q" => decode_q(body.as_bytes())?,
         _ => return None,
     };
+
     // A charset may be followed by '*' and a language (RFC 2231).
     let charset = charset.split('*').next().unwrap_or_default();
     let decoded =

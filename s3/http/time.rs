@@ -1,7 +1,9 @@
-//! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete
-//! formats, for parsing only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`.
-//! The calendar is jiff's. Its formatters would be slower, and a list page prints 1,000 dates. Its
-//! parsers accept other spellings than S3 does, and refuse the last day of the year 9999.
+//! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete formats, for parsing
+//! only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`.
+//!
+//! Only the calendar arithmetic comes from jiff. Its formatters would be slower, which matters because one page of a
+//! listing prints 1,000 dates. Its parsers accept different spellings from those of S3, and reject the last day of the
+//! year 9999.
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -20,7 +22,8 @@ pub const LAST_SECOND: u64 = 253_402_300_799;
 /// Converts seconds since 1970 to a date and time in UTC.
 #[inline]
 fn civil(unix_s: u64) -> DateTime {
-    // A `Timestamp` ends one offset before the year 9999 does, so go back by that offset first.
+    // The range of `Timestamp` ends `Offset::MAX` before the end of the year 9999. So subtract that offset here, and
+    // let the conversion add it again.
     let earlier_s = unix_s.min(LAST_SECOND).cast_signed() - i64::from(Offset::MAX.seconds());
     let earlier = Timestamp::from_second(earlier_s).unwrap_or(Timestamp::MAX);
     Offset::MAX.to_datetime(earlier)
@@ -153,9 +156,8 @@ pub fn parse_amz_date(text: &[u8]) -> Option<u64> {
     )
 }
 
-/// Parses an HTTP date in any of the three formats of RFC 9110, 5.6.7. The zone may also be `UTC`,
-/// `Z`, `+0000`, or `-0000` (RFC 5322, 3.3: UTC, from an unknown zone), which botocore writes and
-/// signs.
+/// Parses an HTTP date in any of the three formats of RFC 9110, 5.6.7. The zone may also be `UTC`, `Z`, `+0000` or
+/// `-0000`. botocore writes and signs `-0000`, which means UTC with an unknown local zone (RFC 5322, 3.3).
 pub fn parse_http_date(text: &[u8]) -> Option<u64> {
     let mut words: smallvec::SmallVec<&[u8], 8> = smallvec::SmallVec::new();
     for word in text.split(|b| *b == b' ').filter(|word| !word.is_empty()) {
@@ -164,6 +166,7 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
         }
         words.push(word);
     }
+
     let (year, month_name, day, time) = match *words.as_slice() {
         // IMF-fixdate: Sun, 06 Nov 1994 08:49:37 GMT
         [_, day, month, year, time, zone] if is_utc(zone) && year.len() == 4 => {
@@ -185,6 +188,7 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
         [_, month, day, time, year] if year.len() == 4 => (number(year)?, month, day, time),
         _ => return None,
     };
+
     unix(
         year,
         month(month_name)?,
@@ -203,12 +207,14 @@ pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
     if text.len() < 20 || text[4] != b'-' || text[7] != b'-' || text[10] != b'T' {
         return None;
     }
+
     let unix_s = unix(
         number(&text[..4])?,
         number(&text[5..7])?,
         number(&text[8..10])?,
         parse_time_of_day(&text[11..19])?,
     )?;
+
     let rest = &text[19..];
     let zone_start = rest.iter().position(|byte| b"Z+-".contains(byte))?;
     let (fraction, zone) = rest.split_at(zone_start);

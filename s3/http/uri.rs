@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use crate::error::{Code, S3Error};
 
-/// The maximum number of parameters in the query of a request. A presigned URL may carry as many
-/// headers as a head.
+/// The maximum number of parameters in the query of a request. It leaves room for a presigned URL that carries as many
+/// headers in its query as a request head may have.
 pub const PARAMETERS_MAX: usize = 256;
 
 /// What a `+` means in encoded text.
@@ -43,6 +43,7 @@ impl EncodeSet {
                     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
                 index += 1;
             }
+
             let mut index = 0;
             while index < extra.len() {
                 table[extra[index] as usize] = true;
@@ -50,6 +51,7 @@ impl EncodeSet {
             }
             table
         }
+
         const UNRESERVED: [bool; 256] = build(b"");
         const PATH: [bool; 256] = build(b"/");
         const LIST: [bool; 256] = {
@@ -57,6 +59,7 @@ impl EncodeSet {
             table[b'~' as usize] = false;
             table
         };
+
         match self {
             EncodeSet::Unreserved => &UNRESERVED,
             EncodeSet::Path => &PATH,
@@ -110,6 +113,7 @@ pub fn recode_into(raw: &[u8], set: EncodeSet, plus: Plus, out: &mut Vec<u8>) {
         if offset == raw.len() {
             return;
         }
+
         let (byte, encoded_bytes) = match raw[offset] {
             b'%' => match escape_at(raw, offset) {
                 Some(byte) => (byte, 3),
@@ -139,6 +143,7 @@ pub fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, S3Error> {
     let Some(first) = first_special else {
         return Ok(Cow::Borrowed(raw));
     };
+
     let mut out = Vec::with_capacity(raw.len());
     out.extend_from_slice(&raw[..first]);
     let mut offset = first;
@@ -174,8 +179,8 @@ pub struct Query<'a> {
     index: Option<&'a QueryIndex>,
 }
 
-/// The parameters of a query, sorted by their decoded names. Routing alone asks for hundreds of
-/// names, so the query of a request is parsed once into this index.
+/// The parameters of a query, sorted by their decoded names. Routing alone looks up hundreds of names, so the query of
+/// a request is parsed once into this index.
 #[derive(Debug, Default)]
 pub struct QueryIndex {
     /// The decoded names, one after the other.
@@ -192,10 +197,10 @@ struct Parameter {
 }
 
 impl QueryIndex {
-    /// Indexes the bytes after the `?`, in place of the previous query.
+    /// Indexes the bytes after the `?`, replacing the previous query.
     ///
     /// # Errors
-    /// The query has more than [`PARAMETERS_MAX`] parameters.
+    /// Fails if the query has more than [`PARAMETERS_MAX`] parameters.
     pub fn parse(&mut self, raw: &[u8]) -> Result<(), S3Error> {
         let QueryIndex { names, parameters } = self;
         names.clear();
@@ -203,6 +208,7 @@ impl QueryIndex {
         if raw.is_empty() {
             return Ok(());
         }
+
         for (count, (name, value)) in Query::new(raw).pairs().enumerate() {
             if count == PARAMETERS_MAX {
                 return Err(Code::InvalidURI.with(format!(
@@ -213,6 +219,7 @@ impl QueryIndex {
             let Ok(name) = decode(name, Plus::Space) else {
                 continue;
             };
+
             let name_start = names.len();
             names.extend_from_slice(&name);
             // The value is a part of `raw`, so the distance of their starts is its offset.
@@ -222,6 +229,7 @@ impl QueryIndex {
                 value: value_start..value_start + value.len(),
             });
         }
+
         // If a name is repeated, its first occurrence sorts first.
         parameters.sort_unstable_by_key(|parameter| {
             (&names[parameter.name.clone()], parameter.value.start)
@@ -237,7 +245,7 @@ impl QueryIndex {
         }
     }
 
-    /// The memory that the current query takes here, in bytes.
+    /// The memory that the index of the current query uses, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.names.len() + size_of_val(self.parameters.as_slice())
     }

@@ -1,11 +1,11 @@
 //! Maps a request to its S3 operation, by the table in [`crate::operation`].
 //!
-//! A request for a subresource, such as `?acl`, is never mistaken for a request for the bucket or
-//! object itself. If the subresource does not support the HTTP method, the request is refused.
-//! Parameters that select nothing are ignored, as at AWS.
+//! A request for a subresource, such as `?acl`, is never mistaken for a request for the bucket or object itself. If the
+//! subresource does not support the HTTP method, the request is rejected. Parameters that select nothing are ignored,
+//! as at AWS.
 //!
-//! S3 Control shares the port. Its paths begin like those of a bucket `v20180820`, so only
-//! [`ACCOUNT_HEADER`] tells its requests apart, and such a bucket stays usable.
+//! S3 Control shares the port. Its paths look like those of a bucket named `v20180820`, so its requests are recognised
+//! by [`ACCOUNT_HEADER`]. A bucket with that name therefore stays usable.
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};
@@ -14,7 +14,7 @@ use crate::iam::policy::S3_ARN;
 use crate::name::{BucketName, ObjectKey};
 use crate::operation::{self, Operation, ROWS, Row, Target, rows_for};
 
-/// The header that every request of S3 Control has, and no request of S3.
+/// The header that every S3 Control request has, and that no S3 request has.
 pub const ACCOUNT_HEADER: &str = "x-amz-account-id";
 /// The start of every path of S3 Control.
 const CONTROL_PATH: &[u8] = b"/v20180820/";
@@ -28,13 +28,12 @@ pub struct Route {
     /// The key; `None` for operations on the service or a bucket.
     pub key: Option<ObjectKey>,
     pub operation: Operation,
-    /// Whether the host named the bucket.
+    /// Whether the bucket came from the host name.
     pub virtual_host: bool,
 }
 
 impl Route {
-    /// Routes a request. `domains` are the domains under which a host `bucket.domain` names a
-    /// bucket.
+    /// Routes a request. For each of `domains`, the host name `BUCKET.DOMAIN` selects a bucket.
     pub fn of(head: &RequestHead, domains: &[String]) -> Result<Route, S3Error> {
         if is_control(head) {
             return Route::of_control(head);
@@ -53,6 +52,7 @@ impl Route {
                 None => ((!path.is_empty()).then_some(path), &path[..0]),
             },
         };
+
         let bucket = match bucket {
             Some(raw) => Some(BucketName::parse(&uri::decode_str(raw, Plus::Literal)?)?),
             None => None,
@@ -61,6 +61,7 @@ impl Route {
             b"" => None,
             raw => Some(ObjectKey::parse(uri::decode_str(raw, Plus::Literal)?)?),
         };
+
         let target = match (&bucket, &key) {
             (None, _) => Target::Service,
             (Some(_), None) => Target::Bucket,
@@ -76,7 +77,7 @@ impl Route {
         })
     }
 
-    /// Routes a request of S3 Control. Its host begins with the account id, and never names a bucket.
+    /// Routes an S3 Control request. Its host name begins with the account id, and never selects a bucket.
     #[cold]
     fn of_control(head: &RequestHead) -> Result<Route, S3Error> {
         let path = uri::decode_str(&head.path()[CONTROL_PATH.len()..], Plus::Literal)?;
@@ -105,17 +106,19 @@ pub fn is_control(head: &RequestHead) -> bool {
     head.path().starts_with(CONTROL_PATH) && head.header(ACCOUNT_HEADER).is_some()
 }
 
-/// The bucket that a host names: the part before `.domain`, ignoring the port. If several domains
-/// match, the longest counts.
+/// Returns the bucket that a host name selects: the part before `.domain`, ignoring the port. If several domains match,
+/// the longest is used.
 pub fn bucket_of_host<'a>(host: &'a [u8], domains: &[String]) -> Option<&'a str> {
     if domains.is_empty() {
         return None;
     }
+
     let host = std::str::from_utf8(host).ok()?;
     let host = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
     };
+
     // The longest domain leaves the shortest bucket name.
     domains
         .iter()
@@ -159,7 +162,7 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
     }
 }
 
-/// Recognises the most frequent requests, whose rows the table has last.
+/// A fast path for the most frequent requests, whose rows are near the end of the table.
 fn plain_object_operation(target: Target, method: Method, head: &RequestHead) -> Option<Operation> {
     if target != Target::Object || !head.query().raw().is_empty() {
         return None;
@@ -185,17 +188,21 @@ fn search_table(target: Target, method: Method, head: &RequestHead) -> Result<Op
             .map(|row| row.operation)
             .ok_or_else(not_allowed);
     }
-    // A preflight announces another request, including its subresource.
+
+    // A CORS preflight carries the subresource of the request that it announces, so the checks below do not apply to
+    // it.
     let is_plain =
         method != Method::Options && matching_row.is_none_or(|row| row.subresource().is_none());
     if is_plain && target == Target::Object && method == Method::Put {
         require_part_params(query)?;
     }
-    // A subresource that does not support the method is not a plain request.
+    // If the query has a subresource that does not support this method, do not fall back to the bucket or object
+    // itself.
     let mut subresources = rows_for(target, None).filter_map(Row::subresource);
     if is_plain && subresources.any(|name| query.has(name)) {
         return Err(not_allowed());
     }
+
     let operation = matching_row.ok_or_else(not_allowed)?.operation;
     if operation == Operation::ListObjects
         && !matches!(query.get_raw("list-type"), None | Some(b"" | b"1"))
@@ -207,7 +214,7 @@ fn search_table(target: Target, method: Method, head: &RequestHead) -> Result<Op
     Ok(operation)
 }
 
-/// Refuses a PUT with only one of the two parameters that select UploadPart.
+/// Rejects a PUT with only one of the two parameters that select UploadPart.
 fn require_part_params(query: Query<'_>) -> Result<(), S3Error> {
     let missing = match (query.has("uploadId"), query.has("partNumber")) {
         (true, false) => "partNumber",
@@ -223,7 +230,7 @@ fn not_allowed() -> S3Error {
     Code::MethodNotAllowed.into()
 }
 
-/// Adds the methods that the resource supports to a refusal of the method (RFC 9110, 15.5.6).
+/// Adds the methods that the resource supports to a `MethodNotAllowed` error (RFC 9110, 15.5.6).
 fn with_allow(error: S3Error, target: Target, head: &RequestHead) -> S3Error {
     const METHODS: [(Method, &str); 6] = [
         (Method::Get, "GET"),
@@ -233,9 +240,11 @@ fn with_allow(error: S3Error, target: Target, head: &RequestHead) -> S3Error {
         (Method::Delete, "DELETE"),
         (Method::Options, "OPTIONS"),
     ];
+
     if error.code() != Code::MethodNotAllowed {
         return error;
     }
+
     let mut allowed = Vec::new();
     for (method, name) in METHODS {
         match select(target, method, head) {

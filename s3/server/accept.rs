@@ -50,6 +50,7 @@ pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwar
         counters.connections_refused.update(|refused| refused + 1);
         return;
     };
+
     let deadline = register(service, peer, permit);
     let service = service.clone();
     io::spawn(async move {
@@ -90,8 +91,8 @@ async fn receive(service: Rc<Service>, mut inbox: Inbox) {
     }
 }
 
-/// Returns the output of `next`, or `None` once the core is draining. Draining wins a tie, because
-/// the drain waits only for connections that are already counted.
+/// Returns the output of `next`, or `None` once the core is draining. If both happen together, it returns `None`,
+/// because the drain waits only for connections that are already counted.
 async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) -> Option<T> {
     let drained = async {
         service.drain_begun().await;
@@ -112,11 +113,13 @@ async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) ->
 fn register(service: &Service, peer: Peer, permit: ConnectionPermit) -> Rc<Deadline> {
     let counters = &service.counters;
     counters.connections.update(|open| open + 1);
+
     let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
     deadline.slot.set_address(peer.address);
     if peer.port == Port::Website {
         deadline.slot.set_group(Group::Visitors);
     }
+
     let mut connections = service.connections.borrow_mut();
     let evicted = connections.add(&deadline.slot, Rc::downgrade(&deadline));
     for other in evicted.iter().filter_map(Weak::upgrade) {
@@ -131,6 +134,7 @@ fn admit(service: &Rc<Service>, assigned: Assigned) {
     let stream = assigned.connection.into_stream();
     let peer = Peer::new(assigned.port, stream.peer_addr().ok());
     let deadline = register(service, peer, assigned.permit);
+
     let service = service.clone();
     io::spawn(async move {
         if let Some((stream, peer)) = handshake(&service, peer, stream, &deadline).await {
@@ -152,6 +156,7 @@ async fn handshake(
         probe::read_proxy_header(&mut stream, deadline, &mut peer).await?;
         deadline.slot.set_address(peer.address);
     }
+
     if let Some(config) = service.tls(peer.port) {
         let accepted = deadline.limit(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config));
         let Ok(Ok(encrypted)) = Box::pin(accepted).await else {
@@ -161,6 +166,7 @@ async fn handshake(
         };
         stream = encrypted;
     }
+
     peer.tls_version = stream.tls_version();
     Some((stream, peer))
 }

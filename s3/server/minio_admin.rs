@@ -1,6 +1,6 @@
-//! Takes the requests of `mc admin`, and passes those that their callers may make to the node.
+//! Receives the requests of `mc admin`, and passes the authorised requests to the node.
 //!
-//! Nothing of a request's body is read before that is known.
+//! No part of a request's body is read before the request has been authorised.
 
 use raft::state::audit::Route;
 use sha2::{Digest, Sha256};
@@ -20,7 +20,7 @@ use crate::service::access::Barrier;
 /// The maximum size of a request's body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// Authenticates and authorises a request, reads its body, and has the node run it.
+/// Authenticates and authorises a request, reads its body, and asks the node to run it.
 pub(super) async fn serve(
     service: &Service,
     call: Call,
@@ -32,13 +32,14 @@ pub(super) async fn serve(
     if let Some(reason) = service.refusal() {
         return Err(Code::ServiceUnavailable.with(reason));
     }
+
     let now_s = engine::io::unix_ms() / 1000;
     let verified = service
         .authenticate(
             || access.as_client(head),
             Barrier::First,
             |verifier| {
-                // mc signs these requests for no region.
+                // mc signs these requests without a region.
                 let accepts_any_region = std::mem::replace(&mut verifier.accepts_any_region, true);
                 let verified = verifier.verify(head, None, now_s);
                 verifier.accepts_any_region = accepts_any_region;
@@ -48,13 +49,15 @@ pub(super) async fn serve(
         .await?;
     access.adopt(&verified);
     access.claim_connection();
-    // Version 2 does not sign the parameters that name the user and the policy.
+
+    // Version 2 does not sign the parameters that specify the user and the policy.
     if verified
         .signature
         .is_some_and(|signature| signature.version != Version::V4)
     {
         return Err(Code::AccessDenied.with("`mc admin` needs Signature Version 4."));
     }
+
     let principal = &verified.principal;
     let is_administrator = principal.is_administrator();
     let is_allowed =
@@ -70,6 +73,7 @@ pub(super) async fn serve(
         .borrow_mut()
         .identities
         .find(access_key_id, None, now_s)?;
+
     let (mut body, payload) = Body::new(wire, head, verified.payload)?;
     let bytes = read_signed(&mut body, &payload).await;
     *unread_body = body.unread();
@@ -82,6 +86,7 @@ pub(super) async fn serve(
         access_key_id: access_key_id.to_string(),
         secret: signer.secret,
     };
+
     let Response { status, body } = (service.minio_admin)(request).await?;
     Ok(Reply {
         body: ReplyBody::Bytes(body),
@@ -89,11 +94,13 @@ pub(super) async fn serve(
     })
 }
 
-/// Reads a body whose hash is signed. Otherwise whoever can change the request could choose the text of a policy.
+/// Reads a body, and requires that the signature covers its hash. Otherwise anyone who can modify the request in
+/// transit could choose the text of a policy.
 async fn read_signed(body: &mut Body<'_>, payload: &PayloadMode) -> S3Result<Vec<u8>> {
     let PayloadMode::Signed(hash) = payload else {
         return Err(Code::InvalidRequest.with("The signature must cover the SHA-256 of the body."));
     };
+
     let mut bytes = Vec::new();
     let mut buffer = [0; 4096];
     loop {
@@ -106,6 +113,7 @@ async fn read_signed(body: &mut Body<'_>, payload: &PayloadMode) -> S3Result<Vec
             BodyEvent::End => break,
         }
     }
+
     if Sha256::digest(&bytes)[..] != hash[..] {
         return Err(Code::XAmzContentSHA256Mismatch.into());
     }

@@ -1,7 +1,7 @@
-//! Answers the scrapers that ask the S3 port for MinIO's metrics: with the node's own metrics if the operator has made
-//! them public, and otherwise with the place where they are.
+//! Answers scrapers that ask the S3 port for MinIO's metrics. They get the node's own metrics if the operator has made
+//! those public, and otherwise directions to the port that serves them.
 //!
-//! Signed requests, and requests to a bucket's host name, are always S3.
+//! A request that is signed, or addressed to a bucket's host name, is always treated as an S3 request.
 
 use crate::conn::reply::{Reply, ReplyBody};
 use crate::http::head::{Method, RequestHead};
@@ -10,7 +10,7 @@ use crate::pipeline::Access;
 use crate::route::bucket_of_host;
 use crate::service::{Port, Service};
 
-/// The paths of the three versions of MinIO's metrics. The later two have further paths below them.
+/// The paths of the three versions of MinIO's metrics. Versions 2 and 3 have further paths below these.
 const PATHS: [&[u8]; 3] = [
     b"/minio/prometheus/metrics",
     b"/minio/v2/metrics",
@@ -38,7 +38,8 @@ pub(super) fn answer(service: &Service, access: &Access, head: &RequestHead) -> 
         ));
     }
 
-    // Without MinIO compatibility, another client may mean a public object in a bucket with the name `minio`.
+    // Without MinIO compatibility, a client other than Prometheus may be asking for a public object in a bucket named
+    // `minio`.
     let agent = head.header_str("user-agent").unwrap_or_default();
     let expects_minio = access.dialect != Dialect::Aws || agent.starts_with("Prometheus/");
     expects_minio.then(|| text(404, "text/plain; charset=utf-8", DIRECTIONS.to_owned()))

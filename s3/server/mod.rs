@@ -1,9 +1,12 @@
 //! The HTTP/1.1 server of the S3 port. Each connection runs a loop that reads a request,
 //! authenticates it, calls its handler in [`crate::op`] and sends the reply.
 //!
-//! Guarantees: every request is answered exactly once or its connection is closed; a rejection
-//! before `100 Continue` was sent closes the connection; memory per connection is bounded whatever
-//! the client sends. A connection stays on the core to which it was assigned before its first byte.
+//! Guarantees:
+//!
+//! - Every request is answered exactly once, or its connection is closed.
+//! - If a request is rejected while its client still waits for `100 Continue`, the connection is closed.
+//! - The memory per connection is bounded, whatever the client sends.
+//! - A connection stays on the core to which it was assigned before its first byte.
 
 mod accept;
 mod minio_admin;
@@ -71,7 +74,7 @@ enum HeadResult {
 /// bytes.
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
-/// Serves one connection to its end.
+/// Serves one connection until it is closed.
 async fn serve_connection(
     service: Rc<Service>,
     stream: Stream,
@@ -82,6 +85,7 @@ async fn serve_connection(
     let mut wire = Wire::new(stream, deadline, holder, limits::STALL_TIMEOUT);
     let mut head = RequestHead::new();
     let mut out = Vec::new();
+
     loop {
         let next = match receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await {
             // Boxed, so that an idle connection does not keep the request future, which is several
@@ -97,6 +101,7 @@ async fn serve_connection(
                 refuse_head(&service, &mut wire, peer, &error, &mut out).await
             }
         };
+
         match next {
             Next::Request if !service.draining() => {}
             Next::Request | Next::Close => {
@@ -121,10 +126,12 @@ async fn serve_requests(
             Next::Request if !service.draining() => {}
             next => return next,
         }
+
         if !wire.buffered().is_empty() {
-            // Pipelined requests may never have to wait for anything.
+            // Pipelined requests may never have to wait for anything, so give other tasks a turn.
             io::yield_if_needed().await;
         }
+
         match receive_head(wire, head, limits::KEEP_STATE).await {
             HeadResult::Head => {}
             HeadResult::Idle if !service.draining() => return Next::Request,
@@ -150,6 +157,7 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 wire.holder().reset_stall();
                 wire.end_idle();
             }
+
             match head.parse(wire.buffered()) {
                 Ok(Some(head_bytes)) => {
                     wire.consume(head_bytes);
@@ -160,8 +168,7 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 }
                 Ok(None) => {
                     wire.compact();
-                    // A head has this long to arrive from its first byte on, however many pieces it
-                    // comes in.
+                    // The timeout runs from the first byte of the head, however many pieces the head arrives in.
                     if !begun {
                         begun = true;
                         wire.extend(limits::HEAD_TIMEOUT);
@@ -170,14 +177,15 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 Err(error) => return HeadResult::Refused(error),
             }
         }
+
         match wire.fill().await {
             Ok(0) => return HeadResult::Lost,
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::TimedOut && wire.buffered().is_empty() => {
                 return HeadResult::Idle;
             }
-            // Read the whole head before rejecting it: a client that is rejected immediately
-            // retries immediately.
+            // There is no memory for the head. Read it to its end before rejecting it, because a client that is
+            // rejected immediately also retries immediately.
             Err(error)
                 if error.kind() == ErrorKind::ResourceBusy && !wire.buffered().is_empty() =>
             {
@@ -209,6 +217,7 @@ async fn refuse_head(
 ) -> Next {
     let request_id = service.next_request_id();
     wire.end_idle();
+
     let reply = Reply::error(error, "", &request_id);
     out.clear();
     let close = true;
@@ -216,19 +225,21 @@ async fn refuse_head(
     if let ReplyBody::Bytes(body) = &reply.body {
         out.extend_from_slice(body);
     }
+
     let unparsed = RequestRecord::unparsed(error.status(), &request_id);
     service.record_request(&RequestRecord {
         peer: peer.address,
         error: Some(error.code()),
         ..unparsed
     });
+
     match wire.write_all(out).await {
         Ok(()) => Next::Close,
         Err(_) => Next::Lost,
     }
 }
 
-/// Serves one request, in its caller's turns on the core.
+/// Serves one request. Its work is scheduled in the caller's fair share of the core's time, its *turns*.
 async fn serve_request(
     service: &Rc<Service>,
     wire: &mut Wire,
@@ -241,6 +252,7 @@ async fn serve_request(
     {
         return probe::respond(service, wire, head, probe, out).await;
     }
+
     let turns = service.admission.scheduler.begin();
     wire.deadline().slot.set_idle(false);
     let next = turns
@@ -265,12 +277,14 @@ async fn answer(
     let stopwatch = Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started);
     let dialect = Dialect::of(&service.metadata.settings(), peer.port);
     let mut access = Access::new(peer, client, wire.deadline().clone(), dialect, stopwatch);
+
     let request_id = service.next_request_id();
     let bytes_in = wire.bytes_in;
     let bytes_out = wire.bytes_out;
     let mut record = RequestRecord::begin(head, client, &request_id);
     let mut unread_body = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id, started);
+
     let result = handle(
         service,
         wire,
@@ -283,14 +297,18 @@ async fn answer(
     )
     .await;
     access.stopwatch.lap(Stage::Metadata);
+
+    // Apply the throttle's delay only now that the request has released its resources.
     if let Err(error) = &result
         && let Some(not_before) = error.not_before()
     {
         let delay = io::sleep(not_before - io::now());
-        // This fails if the connection is evicted, and then so does the reply.
+        // The wait fails if the connection is evicted. Sending the reply then fails too, so ignore the error here.
         let _ = Box::pin(wire.deadline().limit(limits::STALL_TIMEOUT, delay)).await;
         access.stopwatch.lap(Stage::Queue);
     }
+
+    // Record who sent the request and, if access was denied, why.
     record.denial = access.denial.take();
     if record.denial.is_none()
         && let Err(error) = &result
@@ -305,6 +323,7 @@ async fn answer(
     }
     record.principal = access.principal;
     record.audit = access.audit.into_inner();
+
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is
     // done, so its reply must be sent.
     wire.holder().reset_stall();
@@ -325,10 +344,12 @@ async fn answer(
         };
         (sender.send(result, wire, out, &mut record).await, close)
     };
+
     // The buffer is no longer charged to the memory budget, so free it if it is large.
     if out.capacity() > KEEP_OUT_BYTES {
         *out = Vec::new();
     }
+
     if let Sent::Aborted(code) = sent {
         record.error = Some(code);
     }
@@ -338,10 +359,11 @@ async fn answer(
     record.bytes_out = wire.bytes_out - bytes_out;
     service.count_traffic(&record, peer.port, access.bucket.as_ref());
     service.record_request(&record);
+
     match (sent, unread_body) {
         (Sent::Lost | Sent::Aborted(_), _) => Next::Lost,
         (Sent::Complete, _) if close => Next::Close,
-        // The reply does not wait for an unwanted body.
+        // The unread rest of the body is discarded only now, so that the reply did not have to wait for it.
         (Sent::Complete, UnreadBody::Bytes(unread_bytes))
             if wire.discard(unread_bytes).await.is_ok() =>
         {
@@ -351,7 +373,8 @@ async fn answer(
     }
 }
 
-/// Reports a request whose credentials or permissions were refused to the audit log, which summarises them.
+/// Reports a request that was rejected for its credentials or permissions to the audit log, which summarises such
+/// rejections.
 #[cold]
 fn log_refusal(access: &Access, error: &S3Error) {
     let port = match access.peer.port {
@@ -359,6 +382,7 @@ fn log_refusal(access: &Access, error: &S3Error) {
         Port::Website => "website",
         Port::Admin => "admin",
     };
+
     tracing::info!(
         name: REFUSAL,
         target: AUDIT,
@@ -369,8 +393,8 @@ fn log_refusal(access: &Access, error: &S3Error) {
     );
 }
 
-/// Adds `x-amz-bucket-region` to an error if the client signed for another region or sent a HEAD.
-/// Clients look up a bucket's region with HEAD, whose reply has no body that could name it.
+/// Adds `x-amz-bucket-region` to an error if the client signed for another region or sent a HEAD. Clients look up a
+/// bucket's region with HEAD, whose reply has no body that could report the region.
 fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error {
     let wrong_region = error.field_value("Region").is_some();
     let refused_head = head.method() == Method::Head && error.status() >= 400;
@@ -414,6 +438,7 @@ async fn handle(
         service.route(head)
     };
     record.operation = route.as_ref().ok().map(|route| route.operation);
+
     let now_ms = io::unix_ms();
     // An operation without an action authenticates its requests in its handler.
     let is_checked_here = record
@@ -429,6 +454,7 @@ async fn handle(
     };
     access.claim_connection();
     access.stopwatch.lap(Stage::Auth);
+
     // All further work is done in the caller's turns. A request that has failed to authenticate
     // counts as anonymous.
     let class = record
@@ -439,6 +465,8 @@ async fn handle(
         .first_turn(turns, &access.principal, class)
         .await;
     access.stopwatch.lap(Stage::Queue);
+
+    // Find the CORS headers before returning any error, because error replies need them too.
     let bucket = route.as_ref().ok().and_then(|route| route.bucket.as_ref());
     if service.refusal().is_none() {
         early_reply.cors = cors_headers(service, head, bucket).await?;
@@ -450,11 +478,13 @@ async fn handle(
             return Err(error);
         }
     };
+
     // The S3 port hides routing errors from anonymous callers.
     if route.is_err() && !is_website && access.principal == Principal::Anonymous {
         return Err(Code::AccessDenied.into());
     }
     let route = route?;
+
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;
@@ -472,30 +502,35 @@ async fn handle(
         body: &mut body,
         turns,
     };
+
     let mut result = if is_website && class == Class::Get {
         Box::pin(website::serve(&mut exchange, &mut record.error)).await
     } else {
         run_handler(&mut exchange).await
     };
+
+    // If the caller was authenticated without a read barrier, confirm its credentials before it sees the result.
     if exchange.must_confirm_before(&result) {
         result = Box::pin(exchange.confirm()).await.and(result);
     }
     result = result.map_err(|error| exchange.add_error_fields(error));
+
     let view = exchange.access.view.take().map(|view| view.name);
     record.bucket = view.or(exchange.route.bucket).map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);
+
     if result.is_ok()
         && let Err(error) = body.send_continue().await
     {
-        // An accepted request gets its 100 even if its body was not read, for example because it is
-        // empty.
+        // An accepted request gets its `100 Continue` even if its body was not read, for example because it is empty.
         result = Err(error);
     }
     *unread_body = body.unread();
     result
 }
 
-/// Lets this node's own replication read as the root credential. Its connections come from no network.
+/// Lets this node's own replication read with the root credentials' permissions. That needs no signature, because its
+/// connections are socket pairs within the process.
 fn admit_replication(head: &RequestHead, access: &mut Access) -> S3Result<Verified> {
     if !matches!(head.method(), Method::Get | Method::Head) {
         return Err(Code::MethodNotAllowed.into());
@@ -530,18 +565,23 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::ServiceUnavailable
             .with("This node's metadata has failed its check. Try again, and if this lasts, see `hamster status`."));
     }
+
     pipeline::minio_keys::resolve(ex).await?;
     let mut checked = pipeline::check_head(ex, operation).await;
+
+    // The check may have failed on stale metadata, so pass the read barrier and check again.
     if checked.is_err() && ex.must_confirm_before(&checked) {
         Box::pin(ex.confirm()).await?;
         checked = Box::pin(pipeline::check_head(ex, operation)).await;
     }
     ex.access.stopwatch.lap(Stage::Auth);
     checked?;
-    // Such a handler admits the request itself, once it knows the caller.
+
+    // The handler of such an operation admits the request itself, once it knows the caller.
     if operation.authenticates_late() {
         return op::dispatch(ex).await;
     }
+
     let admission = &ex.service.admission;
     let body_bytes = if ex.head.expect_continue() {
         0
@@ -553,7 +593,8 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .await;
     ex.access.stopwatch.lap(Stage::Queue);
     let mut admitted = admitted?;
-    // Copies and listeners have limits of their own.
+
+    // Copies and event listeners have limits of their own, so they give up their place.
     if matches!(
         operation,
         Operation::CopyObject | Operation::UploadPartCopy | Operation::ListenBucketNotification
@@ -562,7 +603,8 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let mut result = admitted.run(ex.holder, pin!(op::dispatch(ex))).await;
 
-    // Only a read may still be refused. A write whose reply can be long has reserved its share.
+    // Charge a long reply to the caller's share of memory. Only a read may still be rejected at this point; a write
+    // whose reply can be long has reserved its share in advance.
     if let Ok(reply) = &mut result
         && let ReplyBody::Bytes(bytes) = &reply.body
         && reply.share.is_none()
@@ -573,8 +615,8 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     result
 }
 
-/// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser
-/// would hide it.
+/// Returns the CORS header lines of the reply to a request. An error reply needs them too, or a browser would hide it
+/// from the page.
 async fn cors_headers(
     service: &Service,
     head: &RequestHead,
@@ -583,6 +625,7 @@ async fn cors_headers(
     if head.header("origin").is_none() || head.method() == Method::Options {
         return Ok(Vec::new());
     }
+
     let rules = Box::pin(op::bucket::cors::RulesInForce::load(service, bucket)).await?;
     Ok(rules
         .get()
@@ -607,6 +650,7 @@ impl ReplySender<'_> {
         error.log_if_internal(request_id);
         let error = with_region(error, self.head, self.service);
         record.error = Some(error.code());
+
         if self.port == Port::Website {
             return website::error_page(&error, self.request_id);
         }
@@ -616,6 +660,7 @@ impl ReplySender<'_> {
                 ..Reply::xml(|out| xml::error::write_sts(&error, request_id, out))
             };
         }
+
         let resource = String::from_utf8_lossy(self.head.path());
         let mut reply = Reply::error(&error, &resource, self.request_id);
         if crate::route::is_control(self.head) {
@@ -626,8 +671,8 @@ impl ReplySender<'_> {
         reply
     }
 
-    /// Sends the reply of a handler, or the error if the handler, or reading the first byte of its
-    /// object, failed.
+    /// Sends the reply of a handler. Sends an error reply instead if the handler failed, or if the first byte of the
+    /// reply's object cannot be read.
     async fn send(
         &self,
         result: S3Result<Reply>,
@@ -647,6 +692,7 @@ impl ReplySender<'_> {
             if self.head.method() == Method::Head {
                 reply.body = ReplyBody::Empty;
             }
+
             match reply.send(wire, out).await {
                 Ok(sent) => return sent,
                 Err(_) if refused => return Sent::Lost,

@@ -1,6 +1,6 @@
 //! Answers the clients on the S3 port that want something other than S3: `mc admin`, and a person with a browser.
 //!
-//! The answers need no authentication, because they say only where to go instead.
+//! The answers need no authentication, because they only tell the client where to go instead.
 
 use std::net::SocketAddr;
 
@@ -17,7 +17,8 @@ use crate::service::{ConsoleLink, Port, Settings};
 
 /// The start of the paths of MinIO's admin API, its KMS API and its metrics.
 const MINIO_PATH: &[u8] = b"/minio/";
-/// Words in the names of MinIO's admin operations, each with what to use instead. The first match counts.
+/// Words that occur in the names of MinIO's admin operations, each with the command to use instead. The first match is
+/// used.
 const EQUIVALENTS: [(&[&str], &str); 17] = [
     (&["-iam"], "`hamster key import-minio`"),
     (&["kms"], "`hamster encrypt` or `hamster rotate-key`"),
@@ -70,7 +71,8 @@ pub(super) fn admin_call(access: &Access, head: &RequestHead) -> Option<Call> {
     Call::of(head).filter(|_| is_admin_client(head))
 }
 
-/// Other clients may mean an object of a bucket with the name `minio`.
+/// Whether a request comes from MinIO's admin client. Any other client that requests `/minio/...` may be asking for an
+/// object in a bucket named `minio`.
 fn is_admin_client(head: &RequestHead) -> bool {
     header_contains(head, "user-agent", "madmin")
 }
@@ -80,6 +82,7 @@ pub(super) fn answer(settings: &Settings, head: &RequestHead) -> Option<S3Result
     if head.path().starts_with(MINIO_PATH) && is_admin_client(head) {
         return Some(Err(no_admin_api(head)));
     }
+
     let is_browser = head.path() == b"/"
         && head.method() == Method::Get
         && head.query().raw().is_empty()
@@ -89,6 +92,7 @@ pub(super) fn answer(settings: &Settings, head: &RequestHead) -> Option<S3Result
     if !is_browser {
         return None;
     }
+
     let advice = match &settings.console {
         ConsoleLink::None => return None,
         ConsoleLink::Url(url) => format!("The console is at {}.", link(url)),
@@ -119,6 +123,7 @@ fn no_admin_api(head: &RequestHead) -> S3Error {
     } else {
         ""
     };
+
     Code::NotImplemented.with(format!(
         "This server is Hamster, which does not have MinIO's admin API. Use {equivalent}{alternative}. \
          Hamster's docs/reference/packages.md has a table of all `mc admin` commands."
@@ -133,6 +138,7 @@ fn advice_for_port(scheme: &str, address: SocketAddr, head: &RequestHead) -> Str
             link(&format!("{scheme}://{address}/"))
         );
     }
+
     let host = String::from_utf8_lossy(head.host());
     let name = match host.rsplit_once(':') {
         Some((name, port)) if !port.contains(']') => name,
@@ -147,8 +153,8 @@ fn link(url: &str) -> String {
     format!("<a href=\"{url}\">{url}</a>")
 }
 
-/// Returns a page, and not a redirect, because a container or a proxy may publish the console at another address. The status
-/// is that of the anonymous ListBuckets that the request also is.
+/// Returns the page that directs a browser to the console. It is not a redirect, because a container or a proxy may
+/// publish the console at another address. Its status is 403, because the request is also an anonymous ListBuckets.
 fn page(advice: &str) -> Reply {
     let html = format!(
         "<!doctype html>\n<html lang=\"en\"><title>Hamster</title>\n<h1>Hamster</h1>\n\

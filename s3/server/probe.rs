@@ -1,5 +1,5 @@
-//! Handles the non-S3 traffic on the S3 port: health checks, and the PROXY header that names the
-//! client behind a proxy.
+//! Handles the non-S3 traffic on the S3 port: health checks, and the PROXY header that reports the client behind a
+//! proxy.
 
 use engine::io::Stream;
 
@@ -27,6 +27,7 @@ pub(super) async fn respond(
         Probe::Ready if service.is_ready() => (200, "ready\n"),
         Probe::Ready => (503, "not ready\n"),
     };
+
     let mut reply = Reply {
         body: ReplyBody::Bytes(text.into()),
         ..Reply::empty(status)
@@ -58,8 +59,9 @@ pub(super) async fn read_proxy_header(
 ) -> Option<()> {
     let mut bytes = vec![0; limits::PROXY_HEADER_BYTES_MAX];
     let mut filled = 0;
-    // A proxy may connect before it has a request, but once a header has begun it must be complete
-    // soon.
+
+    // A proxy may connect before it has a request, so the connection starts as idle. Once a header has begun, it must
+    // be complete within `PROXY_HEADER_TIMEOUT`.
     deadline.set_idle(true);
     loop {
         let free = &mut bytes[filled..];
@@ -72,6 +74,7 @@ pub(super) async fn read_proxy_header(
             deadline.extend(limits::PROXY_HEADER_TIMEOUT);
         }
         filled += count;
+
         let length = match proxy_header::parse(&bytes[..filled]).ok()? {
             ProxyHeader::Partial => continue,
             ProxyHeader::Absent => 0,
@@ -80,6 +83,8 @@ pub(super) async fn read_proxy_header(
                 length
             }
         };
+
+        // The bytes after the header belong to the TLS handshake or to the first request.
         stream.unread(&bytes[length..filled]);
         return Some(());
     }

@@ -1,11 +1,12 @@
-//! Early replies for slow copies: the reply begins before the work is done and its result is
-//! deferred, so that the client does not time out and retry a request that is still running.
+//! Early replies for slow copies. The reply begins before the work is done, and the result follows later, so that the
+//! client does not time out and retry a request that is still running.
 //!
-//! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as a
-//! keepalive while the work goes on, and then comes the document, or an `<Error>` for which the
-//! client must check. A copy that ends quickly gets an ordinary reply with its real status code.
+//! This follows AWS, "CopyObject" and "UploadPartCopy". The reply begins with status 200, and white space is sent as a
+//! keepalive while the work continues. It ends with the result document, or with an `<Error>` for which the client must
+//! check. A copy that finishes quickly gets an ordinary reply with its real status code.
 //!
-//! The reply to a listener also begins early. Its handler streams lines of JSON, and its error is the last line.
+//! The reply to ListenBucketNotification also begins early. Its handler streams lines of JSON, and an error becomes the
+//! last line.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -46,10 +47,10 @@ pub(crate) struct EarlyReply {
     headers: Vec<u8>,
     /// The CORS header lines, for any reply to the request.
     pub(crate) cors: Vec<u8>,
-    /// HTTP/1.0 has no chunks: the end of the connection ends the document.
+    /// False for HTTP/1.0, which has no chunks. The document then ends when the connection closes.
     chunked: bool,
     close: bool,
-    /// Whether the body is a stream of lines of JSON, and not an XML document.
+    /// Whether the body is a stream of JSON lines rather than an XML document.
     is_stream: bool,
 }
 
@@ -114,6 +115,7 @@ impl EarlyReply {
                 self.state = Progress::Lost(Sent::Lost);
                 return;
             }
+
             self.close |= !body.unread().can_discard() || self.service.draining();
             // Ignore an abort for memory pressure that arrived with the last bytes of the body.
             body.wire().holder().reset_stall();
@@ -133,7 +135,7 @@ impl EarlyReply {
         };
     }
 
-    /// Sends the head of a reply that [`EarlyReply::stream`] continues. Fails if the client has left.
+    /// Sends the head of a reply whose body [`EarlyReply::stream`] will send. Fails if the client has disconnected.
     pub(crate) async fn begin_stream(&mut self, body: &mut Body<'_>) -> S3Result<()> {
         self.is_stream = true;
         self.close = true;
@@ -142,7 +144,7 @@ impl EarlyReply {
         self.send_or_fail(body, &out).await
     }
 
-    /// Sends some lines of a stream, but not none. Fails if the client has left.
+    /// Sends further lines of a stream. `lines` must not be empty. Fails if the client has disconnected.
     pub(crate) async fn stream(&mut self, body: &mut Body<'_>, lines: &[u8]) -> S3Result<()> {
         let mut out = Vec::new();
         self.write_piece(lines, &mut out);
@@ -160,7 +162,7 @@ impl EarlyReply {
     fn write_head(&self, date: &[u8; 29], out: &mut Vec<u8>) {
         let mut head = ResponseHead::start(out, 200, date, self.request_id.as_str());
         if self.is_stream {
-            // The second header keeps nginx from holding the lines back.
+            // `X-Accel-Buffering` prevents nginx from buffering the lines.
             head.header("Content-Type", "application/x-ndjson")
                 .header("X-Accel-Buffering", "no");
         } else {
@@ -197,15 +199,17 @@ impl EarlyReply {
         if let Err(error) = &result {
             error.log_if_internal(self.request_id.as_str());
         }
+
         if let Progress::Lost(sent) = self.state {
             engine::reach!("client-of-a-deferred-reply-left", !self.is_stream);
             return Ended {
                 sent,
-                // Every listener ends by leaving.
+                // A stream normally ends because its client disconnects, so that is not an error.
                 error: if self.is_stream { None } else { error },
                 close: true,
             };
         }
+
         engine::reach!("deferred-reply-ended-in-an-error", error.is_some());
         let document = self.document(result, resource);
         let mut out = Vec::with_capacity(document.len() + 32);
@@ -213,6 +217,7 @@ impl EarlyReply {
         if self.chunked {
             out.extend_from_slice(b"0\r\n\r\n");
         }
+
         let sent = Sent::of(wire.write_all(&out).await);
         Ended {
             sent,
@@ -221,13 +226,14 @@ impl EarlyReply {
         }
     }
 
-    /// The document without its declaration, or the last line of a stream.
+    /// Returns the rest of the body: the document without its XML declaration, or the last line of a stream.
     fn document(&self, result: S3Result<Reply>, resource: &[u8]) -> Vec<u8> {
         if self.is_stream {
             let error = result.err().unwrap_or_else(|| Code::InternalError.into());
             let line = serde_json::json!({"Err": {"Code": error.code().name(), "Message": error.message()}});
             return format!("{line}\n").into_bytes();
         }
+
         let mut document = match result {
             Ok(Reply {
                 body: ReplyBody::Bytes(document),
@@ -241,6 +247,8 @@ impl EarlyReply {
                 document
             }
         };
+
+        // The declaration was already sent with the head.
         debug_assert!(document.starts_with(DECLARATION));
         document.drain(..DECLARATION.len());
         document

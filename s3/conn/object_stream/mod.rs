@@ -45,12 +45,11 @@ pub(crate) struct ObjectStream {
     next_blob: usize,
     /// The offset at which the range continues in that blob.
     offset: u64,
-    /// Bytes of blobs not yet opened.
+    /// The number of bytes of the range in blobs that have not been opened yet.
     unopened_bytes: u64,
     /// The locations of the next blobs; `None` for a blob that is not stored entirely on this node.
     located: VecDeque<Option<LocatedShard>>,
-    /// Pins the shards of the window's other blobs. Each entry has the index one past its last
-    /// blob.
+    /// Pins on the shards of the window's remaining blobs, in batches. Each batch has the index one past its last blob.
     pins: VecDeque<(usize, Pins)>,
     /// The blobs of the range that are still to be located. A single-blob object is located by its
     /// reader.
@@ -73,11 +72,11 @@ struct Origin {
     view_s: Option<u64>,
 }
 
-/// What the previous attempt to open a version has found, if that version may have been reclaimed.
+/// The result of the previous attempt to open a version, if that version may have been reclaimed.
 #[derive(Default)]
 pub(crate) struct Reclaimed {
     version: Option<Arc<VersionRecord>>,
-    /// The error of that attempt, unless all drives have answered that they do not have the blob.
+    /// The error of that attempt. It is `None` if all drives answered that they do not have the blob.
     error: Option<S3Error>,
 }
 
@@ -89,7 +88,7 @@ pub(crate) struct BlobAccess<'a> {
 }
 
 impl<'a> BlobAccess<'a> {
-    /// Reads through a core's service, with the request's SSE-C key, if it has one.
+    /// Uses the stores and keys of a core's service, and the request's SSE-C key if it has one.
     pub(crate) fn new(service: &'a Service, customer_key: Option<&CustomerKey>) -> BlobAccess<'a> {
         BlobAccess {
             shard_store: &service.shard_store,
@@ -100,17 +99,17 @@ impl<'a> BlobAccess<'a> {
 }
 
 impl ObjectStream {
-    /// Opens a range, which must lie within the version, and loads its first slice. `located` is
-    /// the location of a single-blob object, if known. Returns `None` if the version may have been
-    /// reclaimed or moved since it was resolved; the caller must resolve the key again, and may serve
-    /// the new result.
+    /// Opens a range, which must lie within the version, and loads its first slice. `located` is the location of a
+    /// single-blob object, if known.
     ///
-    /// The blobs of the window stay pinned until they have been read, even if the version is
-    /// replaced.
+    /// Returns `None` if the version may have been reclaimed or moved since it was resolved. The caller must then
+    /// resolve the key again, and may serve the new result.
+    ///
+    /// The blobs of the window stay pinned until they have been read, even if the version is replaced.
     ///
     /// # Errors
-    /// If the bytes cannot be decrypted, or if the previous attempt (`reclaimed`) could not read the
-    /// shards of this same record.
+    /// Fails if the bytes cannot be decrypted, or if the previous attempt (`reclaimed`) could not read the shards of
+    /// this same record.
     pub(crate) async fn open(
         access: BlobAccess<'_>,
         holder: &Rc<BudgetHolder>,
@@ -119,7 +118,8 @@ impl ObjectStream {
         located: Option<LocatedShard>,
         range: Range<u64>,
     ) -> S3Result<Option<Box<ObjectStream>>> {
-        // The record has not changed, so the error is real. Another attempt would wait for the same timeouts.
+        // If the record has not changed since the previous attempt, that attempt's error is real. Trying again would
+        // only wait for the same timeouts.
         if let Some(error) = reclaimed.error.take()
             && reclaimed.version.as_ref() == Some(&version)
         {
@@ -135,6 +135,7 @@ impl ObjectStream {
             offset -= blob.size;
             next_blob += 1;
         }
+
         // Boxed from the start, because it is too large to be moved cheaply.
         let mut stream = Box::new(ObjectStream {
             shard_store: access.shard_store.clone(),
@@ -153,6 +154,7 @@ impl ObjectStream {
             reader_end: 0,
             source: None,
         });
+
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
             Err(Unreadable::NotStored) => {
@@ -174,8 +176,8 @@ impl ObjectStream {
         }
     }
 
-    /// Lets the stream resolve its version again if a shard is moved during the rest of the read. `view_s` is
-    /// the second of the bucket's view, if the version was found in one.
+    /// Lets the stream resolve its version again if a shard is moved during the rest of the read. If the version was
+    /// found in a point-in-time view of the bucket, `view_s` is the time of that view.
     pub(crate) fn follow_moves(
         &mut self,
         metadata: &Metadata,
@@ -183,7 +185,7 @@ impl ObjectStream {
         key: &str,
         view_s: Option<u64>,
     ) {
-        // A small object is read at once, and stays pinned if its buffer is released.
+        // A small object does not need this: it is read in one piece, and stays pinned even if its buffer is released.
         if self.version.size > SMALL_BLOB_BYTES as u64 || self.version.blobs.len() > 1 {
             self.source = Some(Box::new(Origin {
                 metadata: metadata.clone(),
@@ -206,6 +208,7 @@ impl ObjectStream {
         else {
             return Ok(false);
         };
+
         let id = self.version.version_id;
         let selector = if self.version.null_version {
             Selector::Null(true)
@@ -221,12 +224,15 @@ impl ObjectStream {
         }) else {
             return Ok(false);
         };
+
         engine::reach!("download-follows-a-move");
         if let Some((_, unsent_bytes @ 1..)) = self.reader.take() {
             self.next_blob -= 1;
             self.offset = self.reader_end - unsent_bytes;
             self.unopened_bytes += unsent_bytes;
         }
+
+        // The locations and pins belong to the old record, so locate the remaining blobs again.
         self.version = version;
         self.located.clear();
         self.pins.clear();
@@ -255,6 +261,7 @@ impl ObjectStream {
             count += 1;
         }
         self.unlocated = self.next_blob..self.next_blob + count;
+
         let window = count.min(WINDOW);
         if count > LOCATE_CONCURRENCY {
             let bytes = self.version.blobs.len() * size_of::<BlobRecord>()
@@ -269,7 +276,9 @@ impl ObjectStream {
     async fn fill_window(&mut self) -> Result<(), Unreadable> {
         let start = self.unlocated.start;
         let added_blobs = start..self.unlocated.end.min(start + WINDOW - self.located.len());
-        // If the range has a single blob, its reader pins it.
+
+        // Pin the blobs that are not stored entirely on this node. If the range has only one blob, its reader pins it
+        // instead.
         if self.unlocated.len() + self.located.len() > 1 {
             let remote_blobs = self.version.blobs[added_blobs.clone()]
                 .iter()
@@ -282,6 +291,7 @@ impl ObjectStream {
                 self.pins.push_back((added_blobs.end, pins));
             }
         }
+
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
             let room = WINDOW - self.located.len();
             let batch = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
@@ -296,6 +306,7 @@ impl ObjectStream {
                     locate(&drive, &blob, stored_as, Hold::All).await.map(Some)
                 }));
             }
+
             for task in tasks {
                 let located = task.await.unwrap_or(Err(engine::Error::Closed));
                 self.located.push_back(located?);
@@ -331,12 +342,14 @@ impl ObjectStream {
                 return Err(unreadable.into());
             }
         }
+
         if self.left() == 0 {
             return Ok(&[]);
         }
         let Some((reader, _)) = &mut self.reader else {
             return Ok(&[]);
         };
+
         let slice = reader.fill().await?;
         if slice.is_empty() {
             Err(record_mismatch())
@@ -398,6 +411,7 @@ impl ObjectStream {
         if self.unopened_bytes == 0 {
             return Ok(false);
         }
+
         // Release the previous blob first, so that at most a window is pinned, including the
         // current blob.
         self.reader = None;
@@ -405,6 +419,7 @@ impl ObjectStream {
         if self.located.len() <= WINDOW / 2 {
             self.fill_window().await?;
         }
+
         let blob = self
             .version
             .blobs
@@ -423,6 +438,7 @@ impl ObjectStream {
         if let Some(key) = self.key_resolver.data_key(blob)? {
             reader = reader.decrypt(key);
         }
+
         self.reader = Some((reader.through_cache(), length));
         self.reader_end = self.offset + length;
         self.unopened_bytes -= length;
@@ -432,12 +448,12 @@ impl ObjectStream {
     }
 }
 
-/// Why an object can't be read.
+/// Why an object cannot be read.
 enum Unreadable {
     /// A blob is not stored: it may have been reclaimed since the version was resolved.
     NotStored,
-    /// Too few shards could be read. This blob may have been reclaimed too: if one of its drives is down and the others have
-    /// deleted their shards, the read reports the drive that is down.
+    /// Too few shards could be read. The blob may have been reclaimed in this case too: if one of its drives is down
+    /// and the others have deleted their shards, the read reports the drive that is down.
     ShardsFailed(S3Error),
     Failed(S3Error),
 }

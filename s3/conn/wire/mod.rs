@@ -25,8 +25,8 @@ const SCRATCH_BYTES: usize = 16 << 10;
 /// The maximum size of a read for a chunk header, when the chunk's content will go straight into
 /// the caller's buffer.
 const CHUNK_HEADER_BYTES: usize = 4 << 10;
-/// The bytes between the contents of two signed chunks, at most: a line end, a length, a signature
-/// and a line end.
+/// The maximum number of bytes between the contents of two signed chunks: a line end, a length, a signature and another
+/// line end.
 const SIGNED_CHUNK_HEADER_BYTES: usize = 96;
 /// The number of free input buffers that a core keeps.
 const FREE_BUFFERS: usize = 256;
@@ -95,7 +95,7 @@ pub(crate) struct Wire {
     /// The memory charged for the input and the head, if they are large.
     input_held: Option<BudgetPermit>,
     bytes_since_yield: usize,
-    /// A read or write without progress for this long ends the connection.
+    /// The connection is closed if a read or write makes no progress for this long.
     stall: Duration,
     /// The transfer rates of the request body and of the reply.
     rate_in: RateMeter,
@@ -167,7 +167,8 @@ impl Wire {
     pub(crate) fn end_request(&mut self) {
         self.head_bytes = 0;
         self.release_input(self.input.len());
-        // A client that has only stopped sending may have pipelined further requests.
+        // Discard a cancelled token: a client that has closed only its sending half may have pipelined further
+        // requests.
         self.cancellation.take_if(|token| token.is_cancelled());
     }
 
@@ -178,13 +179,14 @@ impl Wire {
             .clone()
     }
 
-    /// Cancels the current request's commands if the client has closed the connection, or its
-    /// sending half: TCP does not tell them apart. Does not wait.
+    /// Cancels the current request's commands if the client has closed the connection, or only its sending half: TCP
+    /// cannot distinguish the two. Does not wait.
     pub(crate) async fn cancel_if_disconnected(&mut self) {
         // Another request is already buffered, and reading past it would need memory.
         if !self.buffered().is_empty() {
             return;
         }
+
         let mut byte = [0];
         let polled = poll_fn(|cx| Poll::Ready(self.stream.poll_read(cx, &mut byte))).await;
         match polled {
@@ -207,7 +209,7 @@ impl Wire {
         }
     }
 
-    /// Waits for more bytes and buffers them; 0 at the end of the stream. The caller sets the
+    /// Waits for more bytes and buffers them. Returns their number, or 0 at the end of the stream. The caller sets the
     /// deadline.
     pub(crate) async fn fill(&mut self) -> io::Result<usize> {
         loop {
@@ -223,6 +225,7 @@ impl Wire {
     pub(crate) async fn skip_head(&mut self) -> io::Result<()> {
         const END: &[u8] = b"\r\n\r\n";
         engine::reach!("head-skipped");
+
         let mut skipped = 0;
         while skipped < HEAD_BYTES_MAX {
             let end = self
@@ -238,6 +241,7 @@ impl Wire {
             if end.is_some() {
                 break;
             }
+
             skipped += count;
             self.compact();
             self.release_input(self.input.len());
@@ -251,19 +255,22 @@ impl Wire {
     /// Waits for at most `max_bytes` more bytes and buffers them.
     async fn fill_once(&mut self, max_bytes: usize, on_shrink: OnShrink) -> io::Result<Transfer> {
         self.maybe_yield().await;
+
         if self.input.capacity() > FREE_INPUT_BYTES && !self.input.is_empty() {
             self.compact();
-            // The rest may take long to arrive. Shrink only a half-empty buffer, so that it is not
-            // copied for every byte that trickles in.
+            // The rest of the input may take long to arrive, so release spare capacity. Do that only if the buffer is
+            // half empty, so that it is not copied for every byte that trickles in.
             if self.input.capacity() > 2 * self.input.len() {
                 self.input.shrink_to_fit();
             }
         }
+
         let max_bytes = if self.holder.input_is_low() {
             max_bytes.min(FREE_INPUT_BYTES / 2)
         } else {
             max_bytes
         };
+
         let stream = &mut self.stream;
         let input = &mut self.input;
         let holder = &self.holder;
@@ -281,6 +288,7 @@ impl Wire {
                 or_shrink(polled, holder, on_shrink, cx)
             })
             .await;
+
         let (transfer, waited) = self.end_wait(transfer)?;
         self.rate_in.record(waited, transfer.bytes());
         self.charge_input()?;
@@ -290,8 +298,10 @@ impl Wire {
     /// Like [`Wire::fill`], but within a body: times out if the client is too slow. With
     /// `only_header`, reads little more than a chunk header.
     pub(crate) async fn fill_body(&mut self, only_header: bool) -> io::Result<Transfer> {
-        // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
+        // Tiny chunks cost far more CPU time than their size suggests, so yielding after a number of bytes is not
+        // enough.
         yield_if_needed().await;
+
         self.set_body_deadline(&self.rate_in);
         let max_bytes = if only_header {
             CHUNK_HEADER_BYTES
@@ -321,6 +331,7 @@ impl Wire {
     fn charge_input(&mut self) -> io::Result<()> {
         let bytes = self.input.len() + self.head_bytes;
         self.release_input(bytes);
+
         let charged_bytes = self.input_held.as_ref().map_or(0, |permit| permit.bytes());
         if bytes > FREE_INPUT_BYTES && charged_bytes < bytes {
             // Release the old permit first, so that its bytes count as free.
@@ -409,8 +420,8 @@ impl Wire {
         }
     }
 
-    /// Reads bytes of a body: first from the input buffer, then from the socket straight into
-    /// `dst`. If `dst` ends a chunk, the same system call buffers the next chunk's header.
+    /// Reads bytes of a body: first from the input buffer, then from the socket straight into `dst`. If `dst` reaches
+    /// the end of a chunk (`ends_chunk`), the same system call also buffers the next chunk's header.
     pub(crate) async fn read(&mut self, dst: &mut [u8], ends_chunk: bool) -> io::Result<Transfer> {
         let buffered = self.buffered();
         if !buffered.is_empty() {
@@ -419,8 +430,10 @@ impl Wire {
             self.consume(count);
             return Ok(Transfer::Bytes(count));
         }
+
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_in);
+
         let stream = &mut self.stream;
         let holder = &self.holder;
         let mut header = [0; SIGNED_CHUNK_HEADER_BYTES];
@@ -435,6 +448,7 @@ impl Wire {
         let transfer = read.await;
         let (mut transfer, waited) = self.end_wait(transfer)?;
         self.rate_in.record(waited, transfer.bytes());
+
         // Bytes beyond `dst` belong to the next chunk's header.
         if let Some(count @ 1..) = transfer.bytes().checked_sub(dst.len()) {
             append(&mut self.input, &header[..count]);
@@ -444,8 +458,7 @@ impl Wire {
         Ok(transfer)
     }
 
-    /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client
-    /// reads too slowly.
+    /// Writes some bytes from consecutive slices, none of which may be empty. Times out if the client reads too slowly.
     pub(crate) async fn write(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<Transfer> {
         self.write_some(bytes, OnShrink::Return).await
     }
@@ -457,6 +470,7 @@ impl Wire {
     ) -> io::Result<Transfer> {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_out);
+
         let stream = &mut self.stream;
         let holder = &self.holder;
         let written = self
@@ -464,6 +478,7 @@ impl Wire {
             .guard(|cx| or_shrink(stream.poll_write_vectored(cx, bytes), holder, on_shrink, cx));
         let transfer = written.await;
         let (transfer, waited) = self.end_wait(transfer)?;
+
         self.rate_out.record(waited, transfer.bytes());
         self.bytes_out += transfer.bytes() as u64;
         if transfer == Transfer::Bytes(0) {
@@ -484,7 +499,7 @@ impl Wire {
         self.flush().await
     }
 
-    /// Sends what TLS still buffers. The deadline moves whenever the client has taken some of it.
+    /// Sends the bytes that TLS still buffers. The deadline is extended whenever the client has received some of them.
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
         let mut is_flushed = !self.stream.is_encrypted();
         while !is_flushed {
@@ -522,8 +537,8 @@ impl Wire {
         self.deadline.set_idle(false);
     }
 
-    /// Closes the sending side and reads what the client still sends for a moment: closing with
-    /// unread bytes would reset the connection and could destroy the reply on its way.
+    /// Closes the sending side, and then briefly reads and discards whatever the client still sends. Closing a socket
+    /// with unread bytes would reset the connection, which could destroy the reply before the client has read it.
     pub(crate) async fn linger(&mut self, limit_bytes: usize, wait: Duration) {
         // Sending TLS close_notify blocks if the client does not read, so it needs a deadline.
         self.set_body_deadline(&self.rate_out);
@@ -534,6 +549,7 @@ impl Wire {
         if closed.is_err() {
             return;
         }
+
         self.consume(self.buffered().len());
         self.deadline.extend(wait);
         let mut bytes_left = limit_bytes;
@@ -580,6 +596,7 @@ fn or_shrink(
     if polled.is_ready() {
         return polled.map_ok(Transfer::Bytes);
     }
+
     loop {
         match holder.poll_demand(cx) {
             Poll::Pending => return Poll::Pending,

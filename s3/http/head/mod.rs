@@ -4,14 +4,18 @@
 //! 600 bytes) and records the positions of its parts, so that the head outlives the receive buffer
 //! without an allocation per header. A connection reuses this memory for its next request.
 //!
-//! A request is asked for dozens of headers that it does not have. So the parser notes the names in a
-//! bit mask, and marks the [routine](ROUTINE_HEADERS) headers, which the checks for features skip.
+//! The server looks up dozens of headers that a typical request does not have. To make that cheap, the parser records
+//! the names in a bit mask. It also marks the [routine](ROUTINE_HEADERS) headers, so that the checks for features can
+//! skip them.
 //!
-//! To prevent request smuggling, it rejects everything that two HTTP parsers could read
-//! differently: bare CR or LF, folded headers, a space before the colon, more than one
-//! Content-Length, Content-Length together with Transfer-Encoding, any transfer coding except
-//! `chunked`, more than one Host, and a Host that differs from the host in the request target (the
-//! signature covers only the header, and the target could name another bucket).
+//! To prevent request smuggling, the parser rejects everything that two HTTP parsers could read differently:
+//!
+//! - a bare CR or LF, a folded header, or a space before the colon;
+//! - more than one Content-Length, or Content-Length together with Transfer-Encoding;
+//! - any transfer coding except `chunked`;
+//! - more than one Host;
+//! - a Host that differs from the host in the request target. The signature covers only the header, so the target could
+//!   refer to another bucket.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -86,7 +90,7 @@ impl Method {
     }
 }
 
-/// A position in the head's bytes; 64 KiB need 17 bits.
+/// A range of the head's bytes. Offsets of up to 64 KiB need 17 bits, so `u16` is too small.
 #[derive(Debug, Clone, Copy, Default)]
 struct Span {
     start: u32,
@@ -194,10 +198,11 @@ impl RequestHead {
         }
     }
 
-    /// Parses the head at the start of `input`, which contains everything received since the last
-    /// request. Returns the number of bytes consumed, or `None` if more are needed: then call again
-    /// with the same bytes followed by more (bytes already searched are not searched again). After
-    /// an error the connection must be closed.
+    /// Parses the head at the start of `input`, which contains everything received since the last request.
+    ///
+    /// Returns the number of bytes consumed, or `None` if the head is incomplete. In that case, call again with the
+    /// same bytes followed by more; bytes that were already searched are not searched again. After an error, the
+    /// connection must be closed.
     pub fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, S3Error> {
         // Up to four empty lines before the request line are ignored (RFC 9112, 2.2).
         let (pairs, _) = input.as_chunks::<2>();
@@ -207,11 +212,13 @@ impl RequestHead {
             .take_while(|pair| *pair == b"\r\n")
             .count();
         let head_so_far = &input[head_start..];
+
         // A lone CR may be the first half of another empty line.
         if head_so_far != b"\r" && head_so_far.first().is_some_and(|b| !b.is_ascii_uppercase()) {
             self.scanned = 0;
             return Err(bad_request("This is not an HTTP request."));
         }
+
         match self.find_end(input, head_start) {
             Ok(Some(end)) => {
                 self.scanned = 0;
@@ -247,6 +254,7 @@ impl RequestHead {
             }
             search_start = lf + 1;
         }
+
         self.scanned = window.len();
         Ok(None)
     }
@@ -257,6 +265,7 @@ impl RequestHead {
         self.headers.clear();
         self.lower_names.clear();
         self.authority = None;
+
         let whole = self.bytes.as_slice();
         let mut slots = [const { MaybeUninit::<httparse::Header<'_>>::uninit() }; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut []);
@@ -276,13 +285,15 @@ impl RequestHead {
                 )));
             }
         }
+
         let method = request.method.unwrap_or_default();
         self.method = Method::parse(method);
         self.method_text = Span::of(whole, method.as_bytes());
         self.http_1_0 = request.version == Some(0);
         let target = request.path.unwrap_or_default().as_bytes();
+
         for header in request.headers.iter() {
-            // httparse refuses a CR in a value; surrounding white space is not part of it.
+            // httparse has already rejected any CR in a value. Surrounding white space is not part of the value.
             let value = header.value.trim_ascii();
             // An empty value must still point into the head, for `Span::of`.
             let value = if value.is_empty() {
@@ -299,18 +310,21 @@ impl RequestHead {
             });
         }
         self.lower_names.make_ascii_lowercase();
+
         let (authority, path, query) = split_target(target)?;
         self.authority = authority.map(|authority| Span::of(whole, authority));
         self.path = Span::of(whole, path);
         self.query = Span::of(whole, query);
         self.query_index.parse(query)?;
+
         self.index_names();
         self.parse_framing_headers()?;
+
         self.sent = self.headers.len();
         self.add_query_headers()
     }
 
-    /// Notes which headers the request has, and which of them are routine.
+    /// Records which headers the request has, and which of them are routine.
     fn index_names(&mut self) {
         self.name_filter = 0;
         let mut is_seen = [false; ROUTINE_HEADERS.len()];
@@ -335,6 +349,7 @@ impl RequestHead {
         let Some(scheme) = Presigned::of(self.query()) else {
             return Ok(());
         };
+
         let mut query_headers: SmallVec<(Vec<u8>, Vec<u8>), 4> = SmallVec::new();
         for (name, value) in self.query().pairs() {
             let name = uri::decode(name, Plus::Space)?.to_ascii_lowercase();
@@ -345,6 +360,7 @@ impl RequestHead {
         if query_headers.is_empty() {
             return Ok(());
         }
+
         let mut known = self.values_by_name();
         for (name, value) in query_headers {
             let is_valid_name = name
@@ -355,6 +371,7 @@ impl RequestHead {
                     Code::InvalidArgument.with("A header in the query has an invalid name.")
                 );
             }
+
             let text = String::from_utf8_lossy(&name);
             // Version 2 signs headers as lines, so a value with a line feed could swallow the
             // headers after it.
@@ -369,8 +386,10 @@ impl RequestHead {
                     )
                     .field("ArgumentName", text));
             }
-            // The lines of a header are joined, so even an equal second line would change the value
-            // that was signed.
+
+            // A header may be both in the query and in the head only with the same value. Do not add it again in that
+            // case: the lines of a header are joined, so even an equal second line would change the value that was
+            // signed.
             match known.get(&name) {
                 None => {}
                 Some(Some(sent)) if self.bytes[sent.range()] == *value.trim_ascii() => continue,
@@ -381,6 +400,7 @@ impl RequestHead {
                         .field("ArgumentName", text));
                 }
             }
+
             if self.headers.len() == HEADERS_MAX {
                 return Err(Code::RequestHeaderSectionTooLarge
                     .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
@@ -398,8 +418,8 @@ impl RequestHead {
         Ok(())
     }
 
-    /// Returns each header's value by its lower-case name; `None` if it has several lines. Searching the headers for each of many
-    /// long names instead would take up to [`HEADERS_MAX`] passes over the head.
+    /// Returns a map from each header's lower-case name to its value, or to `None` if the header has several lines.
+    /// Without this map, looking up many long names would take up to [`HEADERS_MAX`] passes over the head.
     fn values_by_name(&self) -> BTreeMap<Vec<u8>, Option<Span>> {
         let mut values = BTreeMap::new();
         for line in &self.headers {
@@ -430,6 +450,7 @@ impl RequestHead {
         self.keep_alive = !self.http_1_0;
         self.expect_continue = false;
         self.host = None;
+
         for line in &self.headers {
             let text = &self.bytes[line.value.range()];
             let name = &self.lower_names[line.lower_name.range()];
@@ -463,6 +484,7 @@ impl RequestHead {
                 return Err(bad_request("There is more than one Host."));
             }
         }
+
         if self.chunked && self.content_length.is_some() {
             return Err(bad_request(
                 "Content-Length and Transfer-Encoding are mutually exclusive.",
@@ -557,7 +579,7 @@ impl RequestHead {
         }
     }
 
-    /// Like [`RequestHead::sent_header_all`], for a name in lower case that a client has chosen.
+    /// Like [`RequestHead::sent_header_all`], for a name that the client has chosen. The name must be in lower case.
     pub fn sent_values(&self, lower_name: &[u8]) -> impl Iterator<Item = &[u8]> {
         self.headers[..self.sent]
             .iter()
@@ -621,7 +643,8 @@ impl RequestHead {
     }
 }
 
-/// The values of one header. Only the test for an absent header is inlined, so that it costs a few instructions.
+/// An iterator over the values of one header. Only the test for an absent header is inlined, so that this case costs
+/// only a few instructions.
 struct Values<'a, 'n> {
     head: &'a RequestHead,
     name: &'n [u8],
@@ -699,6 +722,7 @@ impl Presigned {
             b"x-amz-signature",
             b"x-amz-signedheaders",
         ];
+
         if name == b"content-md5"
             || CONDITIONS
                 .iter()
@@ -706,14 +730,15 @@ impl Presigned {
         {
             return true;
         }
+
         match self {
             Presigned::V4 => name.starts_with(b"x-amz-") && !SIGNATURE_PARAMETERS.contains(&name),
             Presigned::V2 => name.starts_with(b"x-amz-") || name == b"content-type",
         }
     }
 
-    /// The error for a header that contradicts the query. With version 2, AWS would compute another
-    /// signature.
+    /// The error code for a header that contradicts the query. With version 2, AWS would compute a different signature
+    /// for such a request.
     fn conflict(self) -> Code {
         match self {
             Presigned::V4 => Code::InvalidArgument,
@@ -730,6 +755,7 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
     if memchr::memchr(b'#', target).is_some() {
         return Err(Code::InvalidURI.with("The request target has a fragment; encode '#' as %23."));
     }
+
     let (authority, rest) = match target {
         [b'/', ..] | b"*" => (None, target),
         _ => {
@@ -739,6 +765,7 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
             (Some(authority), rest)
         }
     };
+
     let (path, query) = match memchr::memchr(b'?', rest) {
         Some(question_mark) => (&rest[..question_mark], &rest[question_mark + 1..]),
         // An empty query must still point into the head, for `Span::of`.

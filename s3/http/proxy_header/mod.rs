@@ -37,7 +37,7 @@ const FIXED_BYTES: usize = 16;
 // The values of version 2's byte for the version and the command.
 const COMMAND_LOCAL: u8 = 0x20;
 const COMMAND_PROXY: u8 = 0x21;
-// The values of its byte for the address family and the transport.
+// The values of version 2's byte for the address family and the transport.
 const FAMILY_UNSPECIFIED: u8 = 0x00;
 const FAMILY_TCP4: u8 = 0x11;
 const FAMILY_TCP6: u8 = 0x21;
@@ -48,7 +48,7 @@ const CHECKSUM: u8 = 0x03;
 /// Parses the header at the start of `bytes`.
 ///
 /// # Errors
-/// If it is malformed or too long.
+/// Fails if the header is malformed or too long.
 pub fn parse(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     if bytes.starts_with(SIGNATURE_1) {
         parse_line(bytes)
@@ -70,6 +70,7 @@ fn parse_line(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
             Err(Malformed)
         };
     };
+
     let line = bytes[SIGNATURE_1.len()..end]
         .strip_suffix(b"\r")
         .ok_or(Malformed)?;
@@ -77,9 +78,10 @@ fn parse_line(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     if line.contains('\r') {
         return Err(Malformed);
     }
+
     let words: Vec<&str> = line.split(' ').collect();
     let client = match words[..] {
-        // The rest must be ignored.
+        // The specification says to ignore the rest of the line.
         ["UNKNOWN", ..] => None,
         ["TCP4", from, to, from_port, to_port] => Some(parse_endpoints::<Ipv4Addr>(
             [from, to],
@@ -127,15 +129,17 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     {
         return Err(Malformed);
     }
+
     let address_bytes = match (command, family) {
         // The proxy connected on its own behalf, for a health check: the rest must be ignored.
         (COMMAND_LOCAL, _) | (_, FAMILY_UNSPECIFIED) => 0,
         (_, FAMILY_TCP4) => 12,
         (_, FAMILY_TCP6) => 36,
         (_, FAMILY_UNIX_STREAM) => 216,
-        // A datagram carries no request.
+        // This includes the datagram transports, which cannot carry a request.
         _ => return Err(Malformed),
     };
+
     let Some(rest) = rest.get(..length) else {
         return Ok(ProxyHeader::Partial);
     };
@@ -143,8 +147,10 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     if command == COMMAND_LOCAL {
         return Ok(ProxyHeader::Complete(header.len(), None));
     }
+
     let (addresses, extensions) = rest.split_at_checked(address_bytes).ok_or(Malformed)?;
     check_extensions(header, extensions)?;
+
     let port = |offset: usize| u16::from_be_bytes([addresses[offset], addresses[offset + 1]]);
     let client = match family {
         FAMILY_TCP4 => addresses
@@ -174,6 +180,7 @@ fn check_extensions(header: &[u8], mut extensions: &[u8]) -> Result<(), Malforme
         }
         extensions = next;
     }
+
     if extensions.is_empty() {
         Ok(())
     } else {

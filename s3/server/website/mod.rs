@@ -1,8 +1,8 @@
 //! Serves buckets as static websites (AWS, "Hosting a static website using Amazon S3").
 //!
-//! The host name picks the bucket. Every caller is anonymous, whatever it sends: each object is read by an equivalent GetObject
-//! that has only a few of the request's headers and none of its query. So the port serves exactly what is public, and never an
-//! older version.
+//! The host name selects the bucket. Every caller is anonymous, whatever credentials it sends. Each object is read by
+//! an equivalent GetObject, which has only a few of the request's headers and none of its query. The port therefore
+//! serves exactly the public objects, and never an older version.
 
 mod redirect;
 
@@ -39,6 +39,7 @@ pub(super) fn route(head: &RequestHead, domains: &[String]) -> S3Result<Route> {
             return Err(S3Error::from(Code::MethodNotAllowed).header("Allow", "GET, HEAD, OPTIONS"));
         }
     };
+
     let host = String::from_utf8_lossy(head.host()).to_ascii_lowercase();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -46,6 +47,7 @@ pub(super) fn route(head: &RequestHead, domains: &[String]) -> S3Result<Route> {
     };
     let name = name.strip_suffix('.').unwrap_or(name);
     let name = bucket_of_host(name.as_bytes(), domains).unwrap_or(name);
+
     let bucket = BucketName::parse(name)
         .map_err(|_| Code::NoSuchBucket.with("The host name of the request names no bucket."))?;
     Ok(Route {
@@ -76,6 +78,7 @@ async fn serve_admitted(
     let Some(website) = bucket.website() else {
         return Err(Code::NoSuchWebsiteConfiguration.field("BucketName", ex.bucket()?));
     };
+
     let head = ex.head;
     let path = head.path().strip_prefix(b"/").ok_or(Code::InvalidURI)?;
     let key = uri::decode_str(path, Plus::Literal)?;
@@ -85,13 +88,16 @@ async fn serve_admitted(
         key: &key,
         query: head.query().raw(),
     };
+
     if let Some(reply) = location.apply_rules(website, None) {
         return Ok(reply);
     }
+
     let error = match requested_page(ex, website, &location).await {
         Ok(reply) => return Ok(reply),
         Err(error) => error,
     };
+
     if let Some(reply) = location.apply_rules(website, Some(error.status())) {
         return Ok(reply);
     }
@@ -102,7 +108,7 @@ async fn serve_admitted(
     Ok(reply)
 }
 
-/// Returns the object at a location, the index of its folder, or a redirect.
+/// Returns the object at a location, the index document of the folder at that location, or a redirect.
 async fn requested_page(
     ex: &mut Exchange<'_, '_>,
     website: &Website,
@@ -115,12 +121,15 @@ async fn requested_page(
     } else {
         ObjectKey::parse(location.key)?
     };
+
     ex.route.key = Some(key.clone());
     let error = match read(ex, key, Purpose::Page).await {
         Ok(Page::Content(reply)) => return Ok(reply),
         Ok(Page::Moved(target)) => return Ok(redirect::reply(301, target.as_bytes())),
         Err(error) => error,
     };
+
+    // If the key is a folder with a public index document, redirect to its name with a trailing slash.
     if !is_folder
         && is_not_public(&error)
         && let Ok(index) = ObjectKey::parse(format!("{}/{suffix}", location.key))
@@ -140,15 +149,19 @@ async fn error_document(
     let Some(key) = &website.error_key else {
         return Ok(None);
     };
-    // The other errors answer a condition or a range, or say that the page exists and cannot be sent now.
+
+    // Other errors get no error document. They answer a condition or a range, or mean that the page exists but cannot
+    // be sent now.
     if !is_not_public(error) {
         return Ok(None);
     }
+
     let key = ObjectKey::parse(key.as_str())?;
     let Some(Page::Content(mut reply)) = read_if_public(ex, key, Purpose::ErrorDocument).await?
     else {
         return Ok(None);
     };
+
     reply.status = error.status();
     reply
         .lines()
@@ -164,15 +177,16 @@ fn is_not_public(error: &S3Error) -> bool {
 /// Why an object is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// It was asked for, so the request's range and conditions apply.
+    /// The client asked for the object, so the request's range and conditions apply.
     Page,
-    /// It is sent whole in place of another.
+    /// The object is sent whole, in place of the requested page.
     ErrorDocument,
-    /// Only its existence matters.
+    /// Only the object's existence matters.
     Probe,
 }
 
-/// Like [`read`], for an object that the client has not asked for. Its absence does not reach the access log.
+/// Like [`read`], for an object that the client has not asked for. If the object is absent or not public, the access
+/// log does not show that.
 async fn read_if_public(
     ex: &mut Exchange<'_, '_>,
     key: ObjectKey,
@@ -183,6 +197,7 @@ async fn read_if_public(
     let result = read(ex, key, purpose).await;
     ex.access.denial.replace(denial);
     ex.access.audit.replace(audit);
+
     match result {
         Ok(page) => Ok(Some(page)),
         Err(error) if error.status() < 500 => Ok(None),
@@ -198,6 +213,7 @@ async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3
     } else {
         ex.route.operation
     };
+
     ex.access.is_fresh.set(true);
     ex.access.depends_on_object = false;
     let route = Route {
@@ -206,12 +222,14 @@ async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3
         operation,
         virtual_host: true,
     };
+
     let mut get = ex.derive(&head, route);
     let page = match check_head(&mut get, operation).await {
         Ok(()) => Box::pin(get::page(&get)).await,
         Err(error) => Err(error),
     };
-    // Only the derived route has the key.
+
+    // Add the error's fields here, because only the derived route has the key.
     page.map_err(|error| get.add_error_fields(error))
 }
 
@@ -223,6 +241,7 @@ fn equivalent_head(original: &RequestHead, purpose: Purpose) -> S3Result<Request
             text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
         }
     };
+
     CLIENT_HEADERS.into_iter().for_each(&mut copy);
     if purpose == Purpose::Page {
         CONDITIONS
@@ -231,6 +250,7 @@ fn equivalent_head(original: &RequestHead, purpose: Purpose) -> S3Result<Request
             .for_each(&mut copy);
     }
     text.extend_from_slice(b"\r\n");
+
     let mut head = RequestHead::new();
     head.parse(&text)?.ok_or(Code::BadRequest)?;
     Ok(head)
@@ -245,6 +265,7 @@ pub(super) fn error_page(error: &S3Error, request_id: &RequestId) -> Reply {
     if !error.has_body() {
         return reply;
     }
+
     let title = format!("{} {}", error.status(), reason(error.status()));
     let mut html = format!(
         "<!doctype html>\n<html lang=\"en\">\n<title>{title}</title>\n<h1>{title}</h1>\n<ul>\n"
@@ -257,6 +278,7 @@ pub(super) fn error_page(error: &S3Error, request_id: &RequestId) -> Reply {
         html.push_str(&format!("<li>{name}: {}</li>\n", escape(value)));
     }
     html.push_str("</ul>\n</html>\n");
+
     reply.body = ReplyBody::Bytes(html.into_bytes());
     reply
         .lines()

@@ -10,7 +10,7 @@ use crate::http::uri::{EncodeSet, encode_into};
 /// The URL that a request asks for.
 pub(super) struct Location<'a> {
     pub(super) is_secure: bool,
-    /// The Host header, which names a bucket.
+    /// The Host header, which selects a bucket.
     pub(super) host: &'a [u8],
     /// The decoded path, without its first slash.
     pub(super) key: &'a str,
@@ -26,8 +26,8 @@ pub(super) fn reply(status: u16, target: &[u8]) -> Reply {
 }
 
 impl Location<'_> {
-    /// Returns the redirect of the first rule that applies: before the object is read, or after that has failed with
-    /// `error_status`.
+    /// Returns the redirect of the first rule that applies. `error_status` is `None` before the object is read, and
+    /// otherwise the status with which that read failed.
     pub(super) fn apply_rules(
         &self,
         website: &Website,
@@ -46,7 +46,7 @@ impl Location<'_> {
 
     /// Returns the redirect from a folder's name to the same path with a slash at its end.
     pub(super) fn with_slash(&self) -> Reply {
-        // Browsers would take what follows `//` for a host.
+        // Escape a leading slash of the key, because browsers would treat the text after `//` as a host.
         let (mut target, rest) = match self.key.strip_prefix('/') {
             Some(rest) => (b"/%2F".to_vec(), rest),
             None => (b"/".to_vec(), self.key),
@@ -57,12 +57,13 @@ impl Location<'_> {
         reply(302, &target)
     }
 
-    /// Returns the redirect of a rule whose `prefix` the key has.
+    /// Builds the redirect of a rule. The key must start with the rule's `prefix`.
     fn redirect(&self, redirect: &Redirect, prefix: &str) -> Reply {
         let own_protocol = if self.is_secure { "https" } else { "http" };
         let protocol = redirect.protocol.as_deref().unwrap_or(own_protocol);
         let host = redirect.host.as_deref().map_or(self.host, str::as_bytes);
         let mut target = [protocol.as_bytes(), b"://", host, b"/"].concat();
+
         if let Some(new_key) = &redirect.new_key {
             append_replacement(new_key, &mut target);
         } else {
@@ -74,6 +75,7 @@ impl Location<'_> {
             encode_into(rest.as_bytes(), EncodeSet::Path, &mut target);
             self.append_query(&mut target);
         }
+
         let status = redirect
             .status
             .and_then(|status| u16::try_from(status).ok());
@@ -89,7 +91,8 @@ impl Location<'_> {
     }
 }
 
-/// Appends a rule's own text. Its `#` and `?` stay as they are, because single-page applications redirect to `#!/`.
+/// Appends a rule's replacement key or prefix. `#` and `?` are not encoded, because single-page applications redirect
+/// to `#!/`.
 fn append_replacement(text: &str, target: &mut Vec<u8>) {
     for byte in text.bytes() {
         if byte.is_ascii_graphic() {
