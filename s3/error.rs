@@ -5,17 +5,18 @@
 //! message, the fields that AWS adds to the body of some errors, and headers. No other code in the
 //! crate knows the status of a failure.
 //!
-//! Source of codes and statuses: AWS, "Error Responses", "List of Error Codes". The messages are not
-//! that manual's, but those that AWS sends, with their punctuation and misspellings, because clients
-//! match them. LocalStack has recorded most of them (`tests/aws/services/s3/*.snapshot.json`). A cause
-//! that only Hamster has gets a message of our own. `pipeline/error_fields.rs` adds the fields whose
-//! values the request tells.
+//! The codes and statuses come from AWS, "Error Responses", "List of Error Codes". The messages do not come from that
+//! manual. They are the messages that AWS really sends, with their punctuation and misspellings, because clients match
+//! them. LocalStack has recorded most of them (`tests/aws/services/s3/*.snapshot.json`). An error that only Hamster has
+//! gets a message of our own.
+//!
+//! `pipeline/error_fields.rs` adds the fields whose values come from the request.
 
 use engine::io::Instant;
 
 /// The messages of 503 responses that the simulator's clients recognise.
 pub mod retry {
-    /// Other responses have taken the memory that this one needs.
+    /// Other responses are using the memory that this response needs.
     pub const NO_RESPONSE_MEMORY: &str =
         "The server has no free memory for the response. Try again.";
     /// The write's placement is no longer safe enough.
@@ -315,8 +316,7 @@ impl S3Error {
             .chain(retryable.then_some(("Retry-After", "1")))
     }
 
-    /// Delays the response until `instant`. The connection waits after the request has released
-    /// everything that it holds.
+    /// Delays the response until `instant`. The connection waits only after the request has released all its resources.
     pub(crate) fn delayed_until(mut self, instant: Instant) -> S3Error {
         self.detail.get_or_insert_default().not_before = Some(instant);
         self
@@ -327,8 +327,8 @@ impl S3Error {
         self.detail.as_ref()?.not_before
     }
 
-    /// Whether the response has a body. A 304 must not have one. (Nor has the response to HEAD, but
-    /// that is for the caller to handle.)
+    /// Whether the response has a body. A 304 must not have one. The response to a HEAD has no body either, but the
+    /// caller must handle that case.
     pub fn has_body(&self) -> bool {
         self.code != Code::NotModified
     }

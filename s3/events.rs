@@ -1,7 +1,9 @@
 //! The names and the JSON of event notifications.
 //!
-//! Source: AWS, "Event notification types and destinations" and "Event message structure". Watchers get the dialect of MinIO's
-//! ListenBucketNotification, which `mc` expects.
+//! Source: AWS, "Event notification types and destinations" and "Event message structure".
+//!
+//! *Watchers* are the clients of MinIO's ListenBucketNotification. They get MinIO's dialect of the events, which `mc`
+//! expects.
 
 use raft::state::record::{EventKind, EventRecord, Sequencer, VersionSummary};
 use serde::Serialize;
@@ -12,7 +14,7 @@ use crate::http::time::iso8601_string;
 use crate::http::uri::{EncodeSet, Plus, decode_str, encode_into};
 use crate::iam::access::arn;
 
-/// The name of each kind of event, without `s3:`. AWS has none for legal holds.
+/// The name of each kind of event, without `s3:`. AWS has no event for legal holds.
 const NAMES: [(EventKind, &str); 14] = [
     (EventKind::Put, "ObjectCreated:Put"),
     (EventKind::Post, "ObjectCreated:Post"),
@@ -36,7 +38,7 @@ const NAMES: [(EventKind, &str); 14] = [
     (EventKind::PutLegalHold, "ObjectLegalHold:Put"),
 ];
 
-/// The kinds that have other names for watchers. `mc mirror` follows only creations and removals.
+/// The kinds of event that have different names for watchers, because `mc mirror` follows only creations and removals.
 const WATCHED_NAMES: [(EventKind, &str); 6] = [
     (EventKind::Expire, "ObjectRemoved:Delete"),
     (EventKind::ExpireMarker, "ObjectRemoved:DeleteMarkerCreated"),
@@ -61,11 +63,13 @@ pub(crate) fn watched_name(kind: EventKind) -> &'static str {
     found.map_or(name(kind), |(_, name)| name)
 }
 
-/// Returns the set of the kinds that a pattern such as `s3:ObjectCreated:*` selects, by the names that `name_of` gives.
+/// Returns the kinds of event that a pattern such as `s3:ObjectCreated:*` selects, as a bit set. The pattern is matched
+/// against the names that `name_of` returns.
 pub(crate) fn select(pattern: &str, name_of: fn(EventKind) -> &'static str) -> u32 {
     let Some(pattern) = pattern.strip_prefix("s3:") else {
         return 0;
     };
+
     let mut kinds = 0;
     for (kind, _) in NAMES {
         let name = name_of(kind);
@@ -77,7 +81,7 @@ pub(crate) fn select(pattern: &str, name_of: fn(EventKind) -> &'static str) -> u
     kinds
 }
 
-/// The end of a key that a filter tests.
+/// Which end of a key a filter tests.
 #[derive(Clone, Copy)]
 pub(crate) enum Affix {
     Prefix,
@@ -85,10 +89,11 @@ pub(crate) enum Affix {
 }
 
 impl Affix {
-    /// Returns a filter's value without MinIO's wildcard, which adds nothing at the end of a prefix or the start of a suffix.
+    /// Returns a filter's value without MinIO's wildcard `*`, which is redundant at the end of a prefix or at the start
+    /// of a suffix.
     ///
     /// # Errors
-    /// `InvalidArgument` for a wildcard elsewhere.
+    /// Returns `InvalidArgument` for a wildcard in any other position.
     pub(crate) fn without_wildcard(self, value: &str) -> S3Result<&str> {
         let literal = match self {
             Affix::Prefix => value.trim_end_matches('*'),
@@ -102,8 +107,9 @@ impl Affix {
         Ok(literal)
     }
 
-    /// Returns what the value of a rule's filter may mean; nothing if it means only itself. AWS takes it as URL-encoded
-    /// ("Configuring event notifications using object key name filtering"), and MinIO does not.
+    /// Returns the possible meanings of the value of a rule's filter, or an empty list if the value can only mean
+    /// itself. There can be two, because AWS treats the value as URL-encoded ("Configuring event notifications using
+    /// object key name filtering"), and MinIO does not.
     ///
     /// # Errors
     /// As for [`Affix::without_wildcard`].
@@ -113,6 +119,7 @@ impl Affix {
         if let Ok(decoded) = decode_str(literal.as_bytes(), Plus::Space) {
             readings.push(decoded.into_owned());
         }
+
         readings.dedup();
         if readings == [value] {
             readings.clear();
@@ -128,7 +135,7 @@ pub struct Origin<'a> {
     /// The cluster's region.
     pub region: &'a str,
     pub bucket: &'a str,
-    /// The event's place in the bucket's history.
+    /// The event's position in the bucket's change log.
     pub sequencer: Sequencer,
 }
 
@@ -205,6 +212,7 @@ impl<'a> EventMessage<'a> {
         let mut message = EventMessage::without_requester(origin, event, kind, &event.version);
         message.s3.configuration_id = rule_id;
         message.s3.object.key = form_encoded(&event.key);
+
         if let Some(requester) = &event.requester {
             let is_anonymous = requester.principal.is_empty();
             message.user_identity.principal_id = if is_anonymous {
@@ -221,10 +229,12 @@ impl<'a> EventMessage<'a> {
             message.user_identity.principal_id = LIFECYCLE_PRINCIPAL;
             message.request_parameters.address = LIFECYCLE_PRINCIPAL;
         }
+
         message
     }
 
-    /// Describes what a watcher is told: only what a listing of the current objects would show, and the key without encoding.
+    /// Describes an event for a watcher. The message contains only what a listing of the current objects would show,
+    /// and its key is not encoded.
     pub(crate) fn watched(
         origin: Origin<'a>,
         event: &EventRecord,
@@ -247,6 +257,7 @@ impl<'a> EventMessage<'a> {
         let has_content = !version.is_delete_marker && !kind.removes_version();
         let is_of_first_schema =
             kind.creates_object() || matches!(kind, EventKind::Delete | EventKind::DeleteMarker);
+
         EventMessage {
             event_version: if is_of_first_schema { "2.1" } else { "2.3" },
             event_source: "aws:s3",
@@ -289,19 +300,23 @@ pub(crate) struct CurrentChange {
 }
 
 impl CurrentChange {
-    /// Returns `None` if the current object is unaffected. A mirror would otherwise delete its copy when an old version is
-    /// deleted, and miss an object that returns when its delete marker is.
+    /// Returns `None` if the current object is unaffected.
+    ///
+    /// Without this translation, `mc mirror` would delete its copy when an old version is deleted. It would also miss
+    /// an object that reappears because its delete marker is deleted.
     pub(crate) fn of(event: &EventRecord) -> Option<CurrentChange> {
         let kind = event.kind();
         if kind == EventKind::Blank || event.is_noncurrent {
             return None;
         }
+
         if let Some(version) = event.uncovered.filter(|version| !version.is_delete_marker) {
             return Some(CurrentChange {
                 kind: EventKind::Put,
                 version,
             });
         }
+
         if kind.removes_version() && event.version.is_delete_marker {
             return None;
         }

@@ -12,17 +12,17 @@ use raft::state::record::{IamUser, KeyRecord};
 use crate::auth::sigv4::keys::Secret;
 use crate::error::S3Result;
 
-/// Has the node make a change. The outer error means that the node has not answered.
+/// Asks the node to make a change. The outer error means that the node has not answered.
 pub type Handler = Box<dyn Fn(Request) -> BoxedLocal<S3Result<Response>>>;
 
 /// The node's answer to a [`Request`].
 pub type Response = S3Result<Option<Created>>;
 
-/// A change that an administrator has asked for.
+/// A change to a user that an administrator has requested.
 pub struct Request {
-    /// The name of the user, in any case.
+    /// The name of the user, matched case-insensitively.
     pub user: String,
-    /// What is to change.
+    /// The requested change.
     pub change: Change,
     /// Who the caller is, for the audit log.
     pub actor: Actor,
@@ -67,11 +67,11 @@ pub struct Created {
     pub id: String,
     /// The secret of an access key.
     pub secret: Option<Secret>,
-    /// The time of creation, milliseconds since 1970.
+    /// The time of creation, in milliseconds since 1970.
     pub created_ms: u64,
 }
 
-/// Why a name does not lead to a user.
+/// Why no user was found under a name.
 #[derive(Debug, thiserror::Error)]
 pub enum NoUser {
     /// No key has the name. The wording is AWS's.
@@ -91,16 +91,17 @@ pub fn find_key(keys: &KeyTable, name: &str) -> Option<Arc<KeyRecord>> {
         return Some(key);
     }
 
-    // `hamster key` can create a name that differs from a user's only in case, and must not hide the user by that.
+    // `hamster key` can create a key whose name differs from a user's only in case. Prefer the user, so that such a key
+    // does not hide it.
     let mut candidates = keys.all();
     candidates.retain(|key| key.name.eq_ignore_ascii_case(name));
     candidates.into_iter().min_by_key(|key| key.iam.is_none())
 }
 
-/// Returns the record of the user that has this name, in any case.
+/// Returns the record of the user that has this name, ignoring case.
 ///
 /// # Errors
-/// See [`NoUser`].
+/// Fails if no key has the name, or if that key was not created through the IAM API.
 pub fn find(keys: &KeyTable, name: &str) -> Result<(Arc<KeyRecord>, IamUser), NoUser> {
     let key = find_key(keys, name).ok_or_else(|| NoUser::Absent(name.to_owned()))?;
     match key.iam.clone() {

@@ -39,20 +39,22 @@ pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
 /// The header with which another cluster replicates a version; see `pipeline/import.rs`.
 pub const REPLICA_HEADER: &str = "x-amz-hamster-replica";
 
-/// The header with which replication names the [identity](replica::ReplicaBucket::identity) of the bucket that it means. Any
-/// other bucket refuses the request.
+/// The header in which replication sends the [identity](replica::ReplicaBucket::identity) of the bucket that it
+/// expects. A bucket with a different identity rejects the request.
 pub const BUCKET_IDENTITY_HEADER: &str = "x-hamster-bucket";
 
-/// The header that tells two writes of the same bytes apart. A HeadObject that has it gets the id of
-/// the object's write, and a DeleteObject with `If-Match` then deletes only that write.
+/// The header that distinguishes two writes of the same bytes. A HeadObject with this header gets the id of the write
+/// that created the object. A DeleteObject with that id and `If-Match` then deletes the object only if it is still the
+/// same write.
 const WRITE_ID_HEADER: &str = "x-amz-hamster-write-id";
 
-/// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import`
-/// recognises its copies by them.
+/// The parameter that makes ListObjectVersions report times in milliseconds. `hamster import` uses these times to
+/// recognise the versions that it has already copied.
 pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";
 
-/// The parameter that makes ListObjectVersions give an administrator each version's tags, in the
-/// element `UserTags` and the encoding of a query, and its lock in `ObjectLock`. Import and replication compare them.
+/// The parameter with which an administrator makes ListObjectVersions include each version's tags and lock. The tags
+/// are in the element `UserTags`, encoded as a query string, and the lock is in `ObjectLock`. Import and replication
+/// compare them.
 pub const TAGS_PARAMETER: &str = "hamster-tags";
 
 /// MinIO's parameter that adds headers and tags to a listing; see `op/list/metadata.rs`.

@@ -13,9 +13,9 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub struct BucketName(String);
 
 impl BucketName {
-    /// Checks a name: 3 to 63 characters of `a-z0-9.-`, each label starting and ending with a
-    /// letter or digit, not in the form of an IPv4 address, and without the prefixes and suffixes
-    /// that AWS reserves. The time in the name of a view does not count towards its length.
+    /// Checks a name: 3 to 63 characters of `a-z0-9.-`, each label starting and ending with a letter or digit, not in
+    /// the form of an IPv4 address, and without the prefixes and suffixes that AWS reserves. In the name of a
+    /// point-in-time view, the time does not count towards the length.
     pub fn parse(name: &str) -> Result<BucketName, S3Error> {
         if Self::is_valid(name) {
             Ok(BucketName(name.to_owned()))
@@ -32,11 +32,13 @@ impl BucketName {
     fn is_valid(name: &str) -> bool {
         const PREFIXES: [&str; 3] = ["xn--", "sthree-", "amzn-s3-demo-"];
         const SUFFIXES: [&str; 5] = ["-s3alias", "--ol-s3", ".mrap", "--x-s3", "--table-s3"];
+
         let looks_like_ipv4 = name
             .bytes()
             .all(|byte| byte.is_ascii_digit() || byte == b'.')
             && name.split('.').count() == 4;
         let has_valid_length = |name: &str| (3..=63).contains(&name.len());
+
         (has_valid_length(name)
             || split_name(name).is_some_and(|(bucket, _)| has_valid_length(bucket)))
             && name.bytes().all(Self::may_contain)
@@ -114,6 +116,7 @@ fn escapes_root(key: &str) -> bool {
     if !key.contains("..") {
         return false;
     }
+
     let mut depth = 0usize;
     for segment in key.split('/') {
         match segment {

@@ -1,12 +1,18 @@
-//! The one table of S3's operations. A row states how a request selects the operation, its name in
-//! logs and metrics, the action by which a policy would allow it, the class under which its latency
-//! is counted, the features it supports, and the handler for it. [`crate::route`], `dispatch` in
-//! `op`, metrics, authorisation and the refusal of headers all use this table, so a new operation
-//! is a row here and a handler in `op/`. A row names its handler by the path from `op`.
+//! The one table of S3's operations. Each row states:
 //!
-//! All of AWS's operations are listed, with the three of S3 Control for tags, and MinIO's two for
-//! listening. `not_implemented::not_implemented` handles the operations that Hamster lacks, so a
-//! request for a subresource is never mistaken for a request for the bucket or object itself.
+//! - how a request selects the operation;
+//! - its name in logs and metrics;
+//! - the action by which a policy allows it;
+//! - the class under which its latency is counted;
+//! - the features that it supports;
+//! - its handler, as a path relative to `op`.
+//!
+//! [`crate::route`], `dispatch` in `op`, metrics, authorisation and the rejection of unsupported headers all use this
+//! table. A new operation therefore needs only a row here and a handler in `op/`.
+//!
+//! The table lists all of AWS's operations, the three operations of S3 Control for tags, and MinIO's two for listening
+//! to events. `not_implemented::not_implemented` handles the operations that Hamster does not have. A request for a
+//! subresource is therefore never mistaken for a request for the bucket or object itself.
 //!
 //! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for
 //! Amazon S3".
@@ -15,7 +21,7 @@ use crate::error::{Code, S3Error};
 use crate::http::head::Method;
 use crate::iam::action::Action;
 
-/// The kind of resource that a request's path names.
+/// The kind of resource that a request's path refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// The service itself: `/`.
@@ -24,14 +30,14 @@ pub enum Target {
     Bucket,
     /// A key in a bucket.
     Object,
-    /// A bucket, by its ARN in the path of S3 Control's tags.
+    /// A bucket, identified by its ARN in the path of an S3 Control request for tags.
     Control,
     /// Any of these.
     Any,
 }
 
-/// A feature that a request can ask for with `x-amz-*` headers, beyond its operation. A header of a
-/// feature that the operation does not support is refused: ignoring it would report success for
+/// A feature that a request can ask for with `x-amz-*` headers, in addition to its operation. If the operation does not
+/// support the feature, a request with such a header is rejected. Ignoring the header would report success for
 /// something that was not done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -90,7 +96,7 @@ pub struct Row {
     pub operation: Operation,
     /// AWS's name for the operation.
     pub name: &'static str,
-    /// The kind of resource that the path must name.
+    /// The kind of resource that the path must refer to.
     pub target: Target,
     pub method: Method,
     /// Further conditions on the request, the subresource first: a query parameter (`uploads`), a
@@ -244,8 +250,8 @@ macro_rules! operations {
 }
 pub(crate) use operations;
 
-/// Interprets the action of a row. An unknown or empty name fails the build, so no operation is
-/// without a check.
+/// Interprets the action of a row. An unknown or empty name fails the build, so no operation can miss its authorisation
+/// check by mistake.
 const fn action(name: &str) -> Option<Action> {
     if name.eq_ignore_ascii_case("in the handler") {
         None
@@ -276,8 +282,8 @@ macro_rules! rows {
             features: &[$(Feature::$feature),*],
         },)+];
 
-        /// Target and method of each row. A search compares them first, and these fit into a few
-        /// cache lines.
+        /// The target and method of each row. A search compares these first, so they are kept in a separate array that
+        /// fits into a few cache lines.
         static KINDS: &[(Target, Method)] = &[$((Target::$target, Method::$method),)+];
     };
 }

@@ -1,5 +1,6 @@
-//! What a bucket tells a cluster that wants to replicate to it, in the [`REPLICA_HEADER`](crate::REPLICA_HEADER) of a
-//! HeadBucket response. The value has the form of a query string, so that later versions can add to it.
+//! The description that a bucket gives to a cluster that wants to replicate to it. It is sent in the
+//! [`REPLICA_HEADER`](crate::REPLICA_HEADER) of a HeadBucket response. The value has the form of a query string, so
+//! that later versions can add fields.
 
 use std::fmt;
 
@@ -8,13 +9,13 @@ use raft::state::record::Bytes16;
 
 use crate::http::uri::Query;
 
-/// The maximum number of buckets that are named as downstream.
+/// The maximum number of downstream buckets that the header lists.
 const DOWNSTREAM_MAX: usize = 64;
 
-/// A bucket of another Hamster.
+/// A bucket of another Hamster cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaBucket {
-    /// Changes if the bucket is created again, or its cluster is recovered.
+    /// Identifies the bucket. The identity changes if the bucket is created again, or if its cluster is recovered.
     pub identity: Bytes16,
     /// Whether its versioning is enabled.
     pub is_versioned: bool,
@@ -22,7 +23,7 @@ pub struct ReplicaBucket {
     pub has_lock: bool,
     /// The generation of its cluster.
     pub generation: u32,
-    /// The identities of the buckets that it replicates to, directly or not.
+    /// The identities of the buckets to which it replicates, directly or indirectly.
     pub downstream: Vec<Bytes16>,
 }
 
@@ -35,6 +36,7 @@ impl ReplicaBucket {
             .pairs()
             .filter(|(name, _)| *name == b"to")
             .take(DOWNSTREAM_MAX);
+
         Some(ReplicaBucket {
             identity: identity(fields.get_raw("id")?)?,
             is_versioned: fields.has("versioned"),

@@ -43,12 +43,14 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     config.wal.segment_bytes = 256 << 10;
     let drives = config.drives.clone();
     let (node, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
+
     block_on(async {
         let shards = ShardStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config)
             .await
             .unwrap();
         let metadata = metadata.pop().unwrap().start(&shards);
         let node = node.start(async { Ok(()) }).await.unwrap();
+
         let (balancer, inbox) = Balancer::for_cores(1, 100).pop().unwrap();
         let config = ServiceConfig {
             settings: Arc::new(Settings {
@@ -78,14 +80,17 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
         };
         let cluster = ClusterView::new(shards.clone(), Links::none());
         let service = Service::new(config, metadata, shards.clone(), cluster);
+
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         serve(&service, vec![(crate::service::Port::S3, listener)], inbox);
+
         let made = Client::connect(address)
             .await
             .request("PUT /bucket", &[], "")
             .await;
         assert!(made.0.starts_with("HTTP/1.1 200 "), "{made:?}");
+
         test(service, address).await;
         shards.close().await;
         node.stop().await.unwrap();
@@ -138,6 +143,7 @@ pub fn form_request() -> String {
         serde_json::json!({"expiration": "2999-01-01T00:00:00Z", "conditions": conditions});
     let policy = base64_encode(policy.to_string().as_bytes());
     let (scope, signature) = sign(&time, "s3", |_| policy.clone());
+
     let mut body = String::new();
     for (name, value) in [
         ("key", "k"),
@@ -152,6 +158,7 @@ pub fn form_request() -> String {
             &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
     body += "--x--\r\n";
+
     format!(
         "POST /bucket HTTP/1.1\r\nhost: h\r\ncontent-type: multipart/form-data; boundary=x\r\n\
          content-length: {}\r\n\r\n{body}",
@@ -203,6 +210,7 @@ impl Client {
         let time = amz_date(unix_ms() / 1000);
         let length = length.to_string();
         let time = std::str::from_utf8(&time).unwrap();
+
         let mut headers = headers.to_vec();
         headers.extend([
             ("host", "h"),
@@ -211,6 +219,7 @@ impl Client {
         ]);
         headers.push(("x-amz-content-sha256", "UNSIGNED-PAYLOAD"));
         headers.sort_unstable();
+
         let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
         let names = names.join(";");
         let lines: String = headers
@@ -222,6 +231,7 @@ impl Client {
         let (scope, signature) = sign(time, "s3", |scope| {
             format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}")
         });
+
         let lines = lines.replace('\n', "\r\n");
         let version = self.version;
         format!(
