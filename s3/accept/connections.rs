@@ -120,7 +120,7 @@ impl<T> Connections<T> {
     fn evict(&mut self, kept_count: usize) -> Vec<T> {
         tracing::warn!(
             port = self.port,
-            "a port has too many connections; closing those of whoever holds the most"
+            "a port has too many connections; closing connections of the clients that have the most"
         );
 
         let (holders, is_idle): (Vec<Holder>, Vec<bool>) = self

@@ -49,7 +49,7 @@ pub(super) fn route(head: &RequestHead, domains: &[String]) -> S3Result<Route> {
     let name = bucket_of_host(name.as_bytes(), domains).unwrap_or(name);
 
     let bucket = BucketName::parse(name)
-        .map_err(|_| Code::NoSuchBucket.with("The host name of the request names no bucket."))?;
+        .map_err(|_| Code::NoSuchBucket.with("The host name does not refer to a bucket."))?;
     Ok(Route {
         bucket: Some(bucket),
         key: None,
