@@ -161,7 +161,7 @@ impl Derived {
             owner.as_bytes(),
             (&mut bytes[..]).into(),
         );
-        let tag = tag.unwrap_or_else(|_| unreachable!("a secret is shorter than GCM's limit"));
+        let tag = tag.expect("a secret is shorter than GCM's limit");
         [&nonce[..], &bytes, &tag].concat()
     }
 

@@ -175,8 +175,8 @@ fn missing_parameter() -> S3Error {
 /// Compares a signature in base64 with the signature computed for `text`, in constant time.
 pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
     let claimed_mac = base64_decode(signature.as_bytes()).unwrap_or_default();
-    let mut mac = Hmac::<Sha1>::new_from_slice(secret.expose())
-        .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
+    let mut mac =
+        Hmac::<Sha1>::new_from_slice(secret.expose()).expect("HMAC takes keys of any length");
     mac.update(text);
     let computed_mac: [u8; 20] = mac.finalize().into_bytes().into();
     computed_mac.as_slice().ct_eq(&claimed_mac).into()

@@ -187,8 +187,7 @@ impl std::fmt::Debug for SigningKey {
 
 fn new_mac(key: &[u8]) -> HmacSha256 {
     // HMAC accepts keys of any length; the error type exists for other MACs.
-    HmacSha256::new_from_slice(key)
-        .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"))
+    HmacSha256::new_from_slice(key).expect("HMAC takes keys of any length")
 }
 
 /// Computes HMAC-SHA256.
