@@ -682,7 +682,7 @@ impl ReplySender<'_> {
     ) -> Sent {
         let mut next = result;
         loop {
-            let refused = next.is_err();
+            let is_error_reply = next.is_err();
             let mut reply = next.unwrap_or_else(|error| self.error_reply(error, record));
             reply.lines().raw(self.cors);
 
@@ -695,7 +695,7 @@ impl ReplySender<'_> {
 
             match reply.send(wire, out).await {
                 Ok(sent) => return sent,
-                Err(_) if refused => return Sent::Lost,
+                Err(_) if is_error_reply => return Sent::Lost,
                 // Nothing has been sent yet, so the client can still get this error.
                 Err(error) => next = Err(error),
             }
