@@ -1,5 +1,6 @@
-//! Every limit of the S3 front end, in one place. The protocol's limits are AWS's ("Amazon S3
-//! quotas", "Multipart upload limits").
+//! The main limits and timeouts of the S3 front end. A limit that concerns only one parser, such as the size of a
+//! request head, is defined with that parser. The protocol's limits are AWS's ("Amazon S3 quotas", "Multipart upload
+//! limits").
 
 use std::time::Duration;
 
