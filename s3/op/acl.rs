@@ -18,6 +18,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         bucket.grants
     };
+
     let ignores_acls = bucket
         .public_access_block
         .is_some_and(|block| block.ignore_acls);
@@ -26,6 +27,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         0
     };
+
     Ok(Reply::xml(|out| xml::write(OWNER, effective_grants, out)))
 }
 
@@ -33,6 +35,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let bucket = ex.bucket_record().await?;
+
     let acl = match Acl::from_head(ex.head)? {
         Some(_) if !document.is_empty() => {
             return Err(Code::UnexpectedContent.into());
@@ -41,6 +44,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => xml::parse(&document).await?,
     };
     let grants = ex.accepted_grants(acl).await?;
+
     if ex.route.key.is_none() {
         return if grants == bucket.grants {
             unchanged(ex).await
@@ -48,6 +52,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             ex.change_bucket(Setting::Grants(grants), 200).await
         };
     }
+
     if !bucket.has_acls() && existing_object(ex).await?.version.grants == 0 {
         return unchanged(ex).await;
     }

@@ -20,8 +20,8 @@ use crate::error::S3Result;
 use crate::operation::{Operation, operations};
 use crate::pipeline::Exchange;
 
-/// Awaits a handler. The most frequent ones keep their state in the connection's, which saves allocating and copying several KiB.
-/// The others are boxed, so that they do not enlarge every connection.
+/// Awaits a handler. The futures of the most frequent handlers are stored inline in the connection's future, which
+/// avoids allocating and copying several KiB. The others are boxed, so that they do not enlarge every connection.
 macro_rules! run {
     (GetObject, $handler:expr) => {
         $handler.await

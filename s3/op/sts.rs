@@ -1,9 +1,9 @@
 //! The security token service: temporary credentials (AWS, "AWS Security Token Service API
 //! Reference").
 //!
-//! Every access key can be named as the role `arn:aws:iam::ACCOUNT:role/NAME`. A key may assume
-//! itself, and any key for which it has `sts:AssumeRole`. A session has the permissions of the
-//! assumed key, limited by its own policy.
+//! Every access key can be addressed as the role `arn:aws:iam::ACCOUNT:role/NAME`. A key may assume itself, and any key
+//! for which it has `sts:AssumeRole`. A session has the permissions of the assumed key, limited by the session's own
+//! policy.
 
 use std::fmt::Display;
 
@@ -24,7 +24,7 @@ use crate::xml::write::Xml;
 
 /// The maximum size of a request's body, in bytes.
 pub(super) const BODY_BYTES_MAX: u64 = 32 << 10;
-/// AWS's limits of a session's policy without white space, in bytes, and of its duration, in
+/// AWS's limits on the size of a session's policy without white space, in bytes, and on the duration of a session, in
 /// seconds.
 const POLICY_BYTES_MAX: usize = 2048;
 const DURATIONS_S: std::ops::RangeInclusive<u64> = 900..=43_200;
@@ -84,7 +84,7 @@ impl StsAction {
     }
 }
 
-/// Handles all actions. `parameters` has those of both the body and the URL.
+/// Handles all actions. `parameters` has the parameters of both the body and the URL.
 pub(super) async fn call(
     ex: &mut Exchange<'_, '_>,
     body: &[u8],
@@ -100,11 +100,13 @@ pub(super) async fn call(
             );
         }
     }
+
     if action == StsAction::AssumeRoleWithWebIdentity {
-        // The request need not be admitted: once the token is verified, it waits for nothing.
+        // The request needs no admission, because it does not wait for anything once the token is verified.
         let token = session_for_web_identity(ex, parameters).await?;
         return issue(ex, action, &token);
     }
+
     let verified = ex
         .service
         .authenticate(
@@ -114,6 +116,7 @@ pub(super) async fn call(
         )
         .await?;
     let _admitted = ex.admit_caller(&verified).await?;
+
     if action != StsAction::GetCallerIdentity {
         let token = session_for_signed_request(ex, parameters).await?;
         return issue(ex, action, &token);
@@ -135,8 +138,9 @@ fn role_name(parameters: Query<'_>) -> S3Result<Option<String>> {
     }
     match key_of_arn(&arn) {
         Some(name) => Ok(Some(name.to_owned())),
-        // Catalogs for MinIO name a role of an invented account, and state the rights in the
-        // session's policy. Without a policy, the session would have more rights than intended.
+        // Data catalogues that are configured for MinIO send a role of a made-up account, and put the permissions into
+        // the session's policy. Accept such a role only with a policy. Without one, the session would have more
+        // permissions than intended.
         None if arn.starts_with("arn:aws:iam::") && parameters.has("Policy") => Ok(None),
         None => Err(Code::ValidationError.with(format!(
             "RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, where NAME is the name of an \
@@ -145,7 +149,7 @@ fn role_name(parameters: Query<'_>) -> S3Result<Option<String>> {
     }
 }
 
-/// Describes a session of the key with this access key id.
+/// Builds the token of a new session for the key with this access key id.
 fn new_session(
     ex: &Exchange<'_, '_>,
     parameters: Query<'_>,
@@ -158,6 +162,7 @@ fn new_session(
     let duration_s = duration_s
         .filter(|seconds| DURATIONS_S.contains(seconds))
         .ok_or_else(|| Code::ValidationError.with("DurationSeconds must be from 900 to 43200."))?;
+
     let name = parameters
         .get("RoleSessionName")?
         .unwrap_or("session".into())
@@ -171,6 +176,7 @@ fn new_session(
              _+=,.@-",
         ));
     }
+
     Ok(SessionToken {
         policy: parameters
             .get("Policy")?
@@ -190,7 +196,8 @@ fn session_policy(text: &str) -> S3Result<String> {
             compact.len()
         )));
     }
-    // The original text is validated, because the compact form has dropped repeated names.
+
+    // Validate the original text, because the compact form has lost any duplicate JSON keys.
     Policy::parse(text, Holder::Key).map_err(invalid_session_policy)?;
     Ok(compact)
 }
@@ -199,14 +206,14 @@ fn invalid_session_policy(why: impl Display) -> S3Error {
     Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."))
 }
 
-/// Describes the session that a signed request asks for: of the caller's own key, or of a role that
-/// it may assume.
+/// Builds the token of the session that a signed request asks for. The session belongs to the caller's own key, or to a
+/// role that the caller may assume.
 async fn session_for_signed_request(
     ex: &Exchange<'_, '_>,
     parameters: Query<'_>,
 ) -> S3Result<SessionToken> {
     let principal = &ex.access.principal;
-    // A session could otherwise shed its policy and renew itself for ever.
+    // A session may not request another session. It could otherwise drop its policy and renew itself indefinitely.
     let caller_key_id = match principal.access_key() {
         Some(id) if principal.session().is_none() => id,
         _ => {
@@ -216,6 +223,7 @@ async fn session_for_signed_request(
             ));
         }
     };
+
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());
     let arn = role_arn(role.as_deref().or(principal.name()).unwrap_or_default());
     let decision = ex.decide_on(&ex.check(Action::ASSUME_ROLE), &arn);
@@ -224,6 +232,7 @@ async fn session_for_signed_request(
     if !decision.is_allowed && !is_implied {
         return Err(ex.deny(Action::ASSUME_ROLE, &arn, &decision.reason));
     }
+
     let Some(role) = role else {
         return new_session(ex, parameters, caller_key_id);
     };
@@ -234,6 +243,7 @@ async fn session_for_signed_request(
     let Some(pair) = key.current_pairs().next() else {
         return Err(no_such_role(&role));
     };
+
     let session = new_session(ex, parameters, &pair.access_key_id)?;
     Ok(SessionToken {
         caller_id: Some(caller_key_id.to_string()),
@@ -247,7 +257,7 @@ fn no_such_role(name: &str) -> S3Error {
     ))
 }
 
-/// Describes the session that the holder of an OpenID Connect token asks for.
+/// Builds the token of the session that the holder of an OpenID Connect token asks for.
 async fn session_for_web_identity(
     ex: &Exchange<'_, '_>,
     parameters: Query<'_>,
@@ -258,6 +268,7 @@ async fn session_for_web_identity(
         return Err(Code::ValidationError
             .with("AssumeRoleWithWebIdentity needs RoleArn and WebIdentityToken."));
     };
+
     ex.read_barrier().await?;
     let Some(key) = ex.service.metadata.keys().named(&name) else {
         return Err(no_such_role(&name));
@@ -265,6 +276,7 @@ async fn session_for_web_identity(
     let Some(trust) = &key.web_identity else {
         return Err(no_such_role(&name));
     };
+
     let claims = web_identity::verify(trust, &token, ex.now_ms)
         .map_err(|error| ex.service.refuse_token(ex.access.as_client(ex.head), error))?;
     Ok(SessionToken {
@@ -286,15 +298,17 @@ fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> 
         Code::AccessDenied
             .with("The role has expired or is disabled, or the server cannot decrypt its secret.")
     })?;
+
     // The access log then shows who obtained the new access key id.
     ex.access.principal = signer.principal;
     let principal = &ex.access.principal;
     let name = principal.name().unwrap_or_default();
-    // The session ends earlier if its key does.
+    // The session expires early if its key expires first.
     let expires_ms = principal
         .identity()
         .and_then(|identity| identity.expires_ms)
         .unwrap_or(token.expires_ms);
+
     Ok(reply(action, |xml| {
         xml.open("Credentials");
         xml.text("AccessKeyId", &token.access_key_id);
@@ -305,6 +319,7 @@ fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> 
         xml.text("SessionToken", &text);
         xml.time("Expiration", expires_ms);
         xml.close("Credentials");
+
         xml.open("AssumedRoleUser");
         xml.text(
             "Arn",

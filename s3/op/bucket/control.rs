@@ -54,8 +54,8 @@ pub(crate) async fn untag(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_bucket(Setting::TagEdit(edit), 204).await
 }
 
-/// Fails unless the request has a signature of version 4, and means Hamster's account. A public
-/// policy must not open these operations, and version 2 would not sign `tagKeys`.
+/// Fails unless the request is signed with Signature Version 4 and addresses Hamster's account. A signature is required
+/// because a public policy must not open these operations. Version 2 is not enough, because it does not sign `tagKeys`.
 fn check_caller(ex: &Exchange<'_, '_>) -> S3Result<()> {
     let version = ex.access.signature.map(|signature| signature.version);
     if !matches!(version, Some(Version::V4)) {

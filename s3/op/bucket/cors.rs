@@ -27,7 +27,7 @@ pub(crate) struct RulesInForce {
 }
 
 impl RulesInForce {
-    /// Reads the records for a request to this bucket, or to none.
+    /// Reads the records for a request. `name` is `None` if the request is not addressed to a bucket.
     pub(crate) async fn load(
         service: &Service,
         name: Option<&BucketName>,
@@ -75,14 +75,17 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             Code::BadRequest.with("Insufficient information. Origin request header needed.")
         );
     }
+
     let rules = RulesInForce::load(ex.service, ex.route.bucket.as_ref()).await?;
     let Some(cors) = rules.get() else {
         return Err(forbidden(ex, crate::CORS_NOT_ENABLED));
     };
-    // A bucket without rules gets 403 even so, as at AWS.
+
+    // As at AWS, this check follows the previous one, so a bucket without rules gets 403 even if the header is missing.
     if head.header(REQUEST_METHOD).is_none() {
         return Err(Code::BadRequest.with("Invalid Access-Control-Request-Method: null"));
     }
+
     let Some(headers) = headers(cors, head) else {
         return Err(forbidden(
             ex,
@@ -138,6 +141,7 @@ fn allows(rule: &CorsRule, method: &[u8], names: &[String]) -> bool {
     {
         return false;
     }
+
     if names.is_empty() {
         return true;
     }
@@ -173,6 +177,7 @@ pub(crate) fn headers(cors: &Cors, head: &RequestHead) -> Option<Vec<u8>> {
             .find(|pattern| matches(pattern, origin))?;
         allows(rule, method, &names).then_some((rule, pattern))
     })?;
+
     let mut out = Vec::new();
     let mut lines = ResponseHead::lines(&mut out);
     if pattern == "*" {
@@ -182,6 +187,7 @@ pub(crate) fn headers(cors: &Cors, head: &RequestHead) -> Option<Vec<u8>> {
             .header("Access-Control-Allow-Origin", origin)
             .header("Access-Control-Allow-Credentials", "true");
     }
+
     for (name, values) in [
         ("Access-Control-Allow-Methods", &rule.methods),
         ("Access-Control-Allow-Headers", &names),

@@ -1,10 +1,11 @@
 //! The default encryption of a bucket (AWS, "GetBucketEncryption", "PutBucketEncryption",
 //! "DeleteBucketEncryption").
 //!
-//! As at AWS, once cluster encryption is enabled every new object is encrypted, and a bucket cannot
-//! opt out. These operations therefore report the cluster's setting and reject any other. A bucket
-//! records that encryption was configured, because an object may then be copied onto itself, and
-//! keeps the rule, because clients such as Terraform compare it with the one that they have sent.
+//! As at AWS, once cluster encryption is enabled every new object is encrypted, and a bucket cannot opt out. These
+//! operations therefore report the cluster's setting and reject any other.
+//!
+//! A bucket still stores two things. It records that encryption was configured, because an object may then be copied
+//! onto itself. It also keeps the rule, because clients such as Terraform compare it with the rule that they sent.
 
 use raft::state::record::{EncryptionRule, PlainSetting};
 
@@ -51,7 +52,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_plain_setting(setting, 200).await
 }
 
-/// Handles DeleteBucketEncryption. New objects are encrypted exactly as before.
+/// Handles DeleteBucketEncryption. This has no effect on whether new objects are encrypted.
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_plain_setting(PlainSetting::EncryptionConfigured(false), 204)
         .await
@@ -79,7 +80,7 @@ fn write(rule: EncryptionRule, out: &mut Vec<u8>) {
     xml.close(ROOT);
 }
 
-/// Parses `ServerSideEncryptionConfiguration`, and refuses a rule that asks for anything but SSE-S3.
+/// Parses `ServerSideEncryptionConfiguration`, and rejects a rule that asks for anything but SSE-S3.
 async fn parse(document: &[u8]) -> S3Result<EncryptionRule> {
     let root = Element::parse(document, ROOT, SETTING_XML_BYTES_MAX).await?;
     let element = root.only(&["Rule"])?.required("Rule")?;

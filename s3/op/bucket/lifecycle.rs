@@ -9,8 +9,8 @@ use crate::error::{Code, S3Result};
 use crate::pipeline::{Exchange, xml_body};
 use crate::xml::lifecycle as xml;
 
-/// Keeps small objects from transitions. Unlike AWS, Hamster has no minimum unless this header asks
-/// for one: to move small objects off the SSDs is the main use of a transition.
+/// The header that exempts small objects from transitions. Unlike AWS, Hamster applies no minimum size unless this
+/// header asks for one, because moving small objects off the SSDs is the main use of a transition.
 const MINIMUM_SIZE: &str = "x-amz-transition-default-minimum-object-size";
 const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
 const VARIES_BY_CLASS: &str = "varies_by_storage_class";
@@ -54,19 +54,23 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             )));
         }
     };
+
     let mut rules = xml::parse(&xml_body::read(ex).await?).await?;
     for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
         rule.id = format!("{:016x}", random_u64());
     }
+
     let mut lifecycle = Lifecycle {
         rules,
         revision: random_u64(),
         minimum_size_varies,
         has_minimum_size: false,
     };
-    // Rules without transitions must stay readable for the earlier generation.
+    // Set this field only if there are transitions, so that nodes of the earlier generation can still read all other
+    // rules.
     lifecycle.has_minimum_size =
         lifecycle.has_transitions() && ex.head.header(MINIMUM_SIZE).is_some();
+
     let value = minimum_size(&lifecycle);
     let reply = ex.change_bucket(Setting::Lifecycle(lifecycle), 200).await?;
     Ok(with_minimum_size(reply, value))

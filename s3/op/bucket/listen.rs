@@ -1,8 +1,10 @@
 //! ListenBucketNotification, MinIO's extension that `mc watch` and `mc mirror --watch` use.
 //!
-//! The response does not end. It has one line of JSON for each change of a current object from now on, and an empty list of
-//! records as a keepalive. It shows no more than repeated listings of the prefix would, so it needs the same permission, which is
-//! checked again before each write. If changes may be missing, it ends with an error.
+//! The response is an endless stream. It has one line of JSON for each change of a current object after the request
+//! began, and an empty list of records as a keepalive. If changes may have been missed, the stream ends with an error.
+//!
+//! The stream shows no more than repeated listings of the prefix would, so it needs the same permission as a listing.
+//! The permission is checked again before each page of events is sent.
 
 use std::time::Duration;
 
@@ -26,11 +28,11 @@ use crate::pipeline::{Exchange, outcome, targets};
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of events that are read at a time.
 const PAGE_EVENTS: usize = 64;
-/// The lines of a page are sent once they have this size, bytes. One line has at most 7 KiB.
+/// The lines of a page are sent once they reach this size, in bytes. One line has at most 7 KiB.
 const LINES_BYTES: usize = 32 << 10;
-/// The memory that is reserved for a page of events and their lines, bytes.
+/// The memory that is reserved for a page of events and their lines, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
-/// The client cannot resume, so its response outlasts a time without a leader, up to this long.
+/// How long the stream stays open while the cluster has no leader. It waits because the client cannot resume a stream.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -53,7 +55,8 @@ struct Filter {
 impl Filter {
     fn parse(ex: &Exchange<'_, '_>) -> S3Result<Filter> {
         let query = ex.head.query();
-        // A policy may allow a listing only with these, and they would have no effect here.
+        // Reject these parameters: a policy may allow a listing only if they are present, but they would have no effect
+        // here.
         for name in ["delimiter", "max-keys"] {
             if query.has(name) {
                 return Err(Code::InvalidArgument
@@ -63,6 +66,7 @@ impl Filter {
                     .field("ArgumentName", name));
             }
         }
+
         let mut kinds = 0;
         for (_, pattern) in query.pairs().filter(|(name, _)| *name == b"events") {
             kinds |= events::select(&decode_str(pattern, Plus::Space)?, events::watched_name);
@@ -72,6 +76,7 @@ impl Filter {
                 .with("Hamster sends none of these events. Ask for s3:ObjectCreated:* or s3:ObjectRemoved:*.")
                 .field("ArgumentName", "events"));
         }
+
         let prefix = query.get("prefix")?.unwrap_or_default();
         let suffix = query.get("suffix")?.unwrap_or_default();
         Ok(Filter {
@@ -82,7 +87,8 @@ impl Filter {
         })
     }
 
-    /// The request's own authorisation has covered only the prefix as it was written.
+    /// Authorises the prefix without its wildcard. The authorisation of the request covered only the prefix as the
+    /// client wrote it.
     fn authorise(&self, ex: &Exchange<'_, '_>) -> S3Result<()> {
         if self.has_wildcard {
             targets::authorise_prefix(ex, Action::LIST_BUCKET, &self.prefix)?;
@@ -93,19 +99,22 @@ impl Filter {
 
 /// Handles ListenBucketNotification.
 pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    // A listener makes every node log the bucket's changes.
+    // Anonymous callers may not listen, because a listener makes every node log the bucket's changes.
     if ex.access.principal == Principal::Anonymous {
         return Err(Code::AccessDenied.into());
     }
     let filter = Filter::parse(ex)?;
     filter.authorise(ex)?;
+
     let _place = ex.service.admission.admit_listener(ex.share()).await?;
     let service = ex.service.clone();
     let mut signal = service.metadata.log_signal(ex.existing_bucket().await?);
     let mut position = start(ex).await?;
-    // Batching would otherwise wait for this request to bring work.
+
+    // Stop counting this request as in flight. Otherwise batching would wait for it to submit work.
     ex.access.in_flight = None;
     ex.early_reply.begin_stream(ex.body).await?;
+
     let mut pinged_at = now();
     let mut worked_at = now();
     while !service.draining() {
@@ -125,11 +134,12 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
         ping_if_due(ex, &mut pinged_at).await?;
     }
+
     Err(Code::ServiceUnavailable
         .with("The node is stopping. Changes are missed until you listen again."))
 }
 
-/// Makes sure that the bucket's changes are logged, and returns the end of the log.
+/// Makes sure that the bucket's changes are logged, and returns the position of the end of the change log.
 async fn start(ex: &Exchange<'_, '_>) -> S3Result<Sequencer> {
     let metadata = &ex.service.metadata;
     let mut page = ex
@@ -140,19 +150,22 @@ async fn start(ex: &Exchange<'_, '_>) -> S3Result<Sequencer> {
             .scan(metadata.watched_events(ex.bucket()?, u64::MAX, 0))
             .await?;
     }
+
     Ok(Sequencer {
         epoch: page.epoch,
         sequence: page.log.ok_or_else(changes_missed)?.last,
     })
 }
 
-/// Extends the lease unless more than half of it is left. Returns whether it did.
+/// Extends the lease that keeps the bucket's changes logged, unless more than half of the lease is left. Returns
+/// whether it was extended.
 async fn renew_if_due(ex: &Exchange<'_, '_>, page: &EventPage) -> S3Result<bool> {
     let lease_ms = LISTEN_LEASE.as_millis() as u64;
     let watch = page.log.as_ref().and_then(|log| log.watch);
     if watch.is_some_and(|watch| watch.until_ms > unix_ms() + lease_ms / 2) {
         return Ok(false);
     }
+
     let command = CommandKind::WatchBucket(WatchBucket {
         bucket: ex.bucket()?.to_owned(),
         lease_ms,
@@ -174,7 +187,8 @@ fn changes_missed() -> S3Error {
     )
 }
 
-/// Sends the next events after `position`, and advances it. Returns whether they were the last ones so far.
+/// Sends the next events after `position`, and advances `position`. Returns whether the end of the change log was
+/// reached.
 async fn send_page(
     ex: &mut Exchange<'_, '_>,
     filter: &Filter,
@@ -190,12 +204,14 @@ async fn send_page(
                 .watched_events(&bucket, position.sequence, PAGE_EVENTS),
         )
         .await?;
-    // This follows the read, so that no event is sent that was committed after the permission had ended.
+
+    // Authorise after the read, so that an event that was committed after the permission was revoked is never sent.
     ex.authorise_without_commit().await?;
     filter.authorise(ex)?;
     if !page.continues(*position) {
         return Err(changes_missed());
     }
+
     let mut lines = Vec::new();
     let mut is_complete = page.events.len() < PAGE_EVENTS;
     for (sequence, event) in &page.events {
@@ -204,6 +220,7 @@ async fn send_page(
             break;
         }
         position.sequence = *sequence;
+
         let Some(change) = CurrentChange::of(event) else {
             continue;
         };
@@ -222,8 +239,10 @@ async fn send_page(
             )?;
         }
     }
+
     drop(page);
-    // The stream makes a copy. A client that stalls with these bytes is disconnected when memory is short.
+    // The reservation also covers the copy that the stream makes. If the client stalls while it holds this memory, it
+    // is disconnected when memory is short.
     memory.shrink(lines.capacity() + 2 * lines.len());
     if !lines.is_empty() {
         ex.early_reply.stream(ex.body, &lines).await?;
@@ -231,15 +250,17 @@ async fn send_page(
     Ok(is_complete)
 }
 
-/// Sends a keepalive, which also finds out that the client has left, and renews the lease.
+/// If a keepalive is due, sends it and renews the lease. The keepalive also detects a client that has disconnected.
 async fn ping_if_due(ex: &mut Exchange<'_, '_>, pinged_at: &mut Instant) -> S3Result<()> {
     if pinged_at.elapsed() < PING_INTERVAL {
         return Ok(());
     }
+
     *pinged_at = now();
     let mut line = Vec::new();
     write_line(Vec::new(), &mut line)?;
     ex.early_reply.stream(ex.body, &line).await?;
+
     let renewed = async {
         let page = ex
             .scan(
@@ -251,7 +272,7 @@ async fn ping_if_due(ex: &mut Exchange<'_, '_>, pinged_at: &mut Instant) -> S3Re
         renew_if_due(ex, &page).await
     };
     match renewed.await {
-        // The lease outlasts many keepalives, each of which tries again.
+        // The lease lasts for many keepalives, and the next keepalive retries the renewal.
         Err(error) if error.status() == 503 => Ok(()),
         result => result.map(drop),
     }

@@ -46,6 +46,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
              this request was sent to."
         )));
     }
+
     let name = ex.bucket()?.to_owned();
     let location = format!("/{name}");
     let locks = ex.head.header("x-amz-bucket-object-lock-enabled");
@@ -58,6 +59,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         Acl::from_head(ex.head)?.unwrap_or_default().grants
     };
+
     let create = CreateBucket {
         name,
         owner: OWNER.id.to_owned(),
@@ -67,6 +69,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         grants,
         history_window_s: None,
     };
+
     let has_settings = authorise_settings(ex, &create)?;
     match ex.commit(CommandKind::CreateBucket(create)).await {
         Err(error) if error.code() == Code::AccessControlListNotSupported => {
@@ -86,6 +89,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Err(error) => return Err(error),
         Ok(_) => {}
     }
+
     let mut reply = Reply::empty(200);
     reply
         .lines()
@@ -111,12 +115,14 @@ fn requested_ownership(ex: &Exchange<'_, '_>) -> S3Result<Option<Ownership>> {
 /// Handles HeadBucket (AWS, "HeadBucket").
 pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
+
     let mut reply = Reply::empty(200);
     reply
         .lines()
         .header("x-amz-bucket-region", ex.service.region())
         .header("x-amz-bucket-arn", arn(ex.bucket()?, None))
         .header("x-amz-access-point-alias", "false");
+
     match import::fields(ex)? {
         Some(fields) if fields.is_replica => {
             let description = crate::pipeline::replication::describe(ex, &bucket).await?;
@@ -136,15 +142,17 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
 
-    // The delete scans the bucket, and holds a page of its uploads.
+    // The delete scans the bucket and holds a page of its uploads in memory, so it is admitted like a listing.
     let _listing = Listing::admit(ex, LIST_KEYS_MAX).await?;
     let admission = &ex.service.admission;
     let _in_flight = admission
         .admit_command_bytes(ex.share(), ex.bucket_bytes())
         .await?;
+
     if ex.is_authorisation_due() {
         ex.renew_authorisation().await?;
     }
+
     for _ in 0..ATTEMPTS_MAX {
         let authority = ex.authority();
         let metadata = &ex.service.metadata;

@@ -17,12 +17,14 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }))
 }
 
-/// Handles PutBucketNotificationConfiguration. Unlike AWS it sends no test message, so that a target gets only changes.
+/// Handles PutBucketNotificationConfiguration. Unlike AWS, Hamster sends no test message, so that a target receives
+/// only real changes.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut rules = xml::parse(&xml_body::read(ex).await?).await?;
     for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
         rule.id = format!("{:016x}", random_u64());
     }
+
     targets::authorise_notifications(ex, &rules).await?;
     ex.change_bucket(Setting::Notifications(Notifications { rules }), 200)
         .await

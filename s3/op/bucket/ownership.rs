@@ -24,6 +24,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if ownership == ex.bucket_record().await?.ownership() {
         return unchanged(ex).await;
     }
+
     let setting = Setting::Ownership(ownership.into());
     match ex.change_bucket(setting, 200).await {
         // ACLs cannot be disabled while the bucket's own ACL grants something.

@@ -11,7 +11,8 @@ use crate::xml::acl as xml;
 
 /// Returns the text of the bucket's policy; fails if it has none.
 async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
-    // A view is never public. After any other error, `mc stat` would say that it is.
+    // A view is never public. Return NoSuchBucketPolicy, because `mc stat` would report a view as public after any
+    // other error.
     if let Some(view) = &ex.access.view {
         return Err(Code::NoSuchBucketPolicy
             .with(format!(
@@ -20,6 +21,7 @@ async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
             ))
             .field("BucketName", view.name.as_str()));
     }
+
     let bucket = ex.bucket_record().await?;
     bucket
         .policy
@@ -42,10 +44,12 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let text = std::str::from_utf8(&document).map_err(|_| malformed_policy("it is not UTF-8"))?;
     let warnings = check_policy(ex, text).await?.warnings();
+
     let mut reply = ex
         .change_bucket(Setting::Policy(text.to_owned()), 204)
         .await?;
-    // S3 has no place for a warning, and most clients do not show this header.
+
+    // S3 has no field for a warning, and most clients do not show this header, so log the warning as well.
     for warning in warnings {
         tracing::warn!(
             bucket = ex.bucket()?,

@@ -1,4 +1,5 @@
-//! The storage class of a bucket's new objects whose requests name none (AWS, "PutBucketDefaultStorageClass").
+//! A bucket's default storage class, which applies to new objects whose requests do not specify one (AWS,
+//! "PutBucketDefaultStorageClass").
 
 use raft::state::record::{PlainSetting, StorageClass};
 

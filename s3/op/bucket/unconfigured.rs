@@ -2,8 +2,8 @@
 //! feature is off: with an empty document or a specific error. Many clients query these before they
 //! do anything else.
 //!
-//! A request to turn such a feature off is accepted, because that state already holds. A request to
-//! turn it on is refused.
+//! A request to turn such a feature off is accepted, because the feature is already off. A request to turn it on is
+//! rejected.
 //!
 //! Source: AWS, "Amazon S3 API Reference", the pages of the operations, and "List of Error Codes".
 
@@ -163,7 +163,8 @@ async fn already_off(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     unchanged(ex).await
 }
 
-/// The error for a request that turns on a feature. `what` is the part of its document that does so.
+/// Returns the error for a request that turns on a feature. `what` is the part of the request's document that turns it
+/// on.
 fn not_implemented_with(ex: &Exchange<'_, '_>, what: &str) -> S3Error {
     let operation = ex.route.operation.name();
     Code::NotImplemented.with(format!(

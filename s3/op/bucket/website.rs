@@ -1,5 +1,5 @@
-//! The website configuration of a bucket (AWS, "PutBucketWebsite"). It makes nothing public: [`crate::server`]'s website port
-//! serves only what anonymous callers may read.
+//! The website configuration of a bucket (AWS, "PutBucketWebsite"). The configuration does not make anything public:
+//! the website port of [`crate::server`] serves only objects that anonymous callers may read.
 
 use raft::state::record::{PlainSetting, Website};
 

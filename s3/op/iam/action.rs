@@ -17,11 +17,12 @@ pub(super) enum ReadAction {
     ListAccessKeys,
     GetUserPolicy,
     ListUserPolicies,
-    /// Lists something that no user has. The value is the name of the list's element.
+    /// Returns an empty list of something that users cannot have in Hamster, such as groups. The value is the name of
+    /// the list's element.
     EmptyListOfUser(&'static str),
-    /// Lists something that the account does not have.
+    /// Returns an empty list of something that the account cannot have. The value is the name of the list's element.
     EmptyList(&'static str),
-    /// Names a user's password for AWS's console, which no user has.
+    /// Reads or deletes a user's password for the AWS console. This always fails, because no user has one.
     LoginProfile,
 }
 
@@ -86,7 +87,7 @@ const TABLE: &[Row] = &[
         ChangeAction::DeleteUserPolicy,
         USER_POLICY,
     ),
-    // What clients ask when they read a user, and before they delete it.
+    // Actions that clients call when they read a user, and before they delete one.
     read("ListGroups", ReadAction::EmptyList("Groups"), PATH_PAGE),
     empty_list_of_user("ListGroupsForUser", "Groups"),
     read(
@@ -111,7 +112,8 @@ const TABLE: &[Row] = &[
     read("DeleteLoginProfile", ReadAction::LoginProfile, USER),
 ];
 
-/// Words in the names of the other actions, each with what to use instead. The first match counts.
+/// Advice for actions that are not implemented. Each entry has a part of an action's name, and what to use instead. The
+/// first match is used.
 const ALTERNATIVES: [(&str, &str); 6] = [
     (
         "PermissionsBoundary",
@@ -160,7 +162,7 @@ const fn empty_list_of_user(name: &'static str, element: &'static str) -> Row {
     read(name, ReadAction::EmptyListOfUser(element), USER_PAGE)
 }
 
-/// Returns the row of the action with this name, or the refusal that names the action.
+/// Returns the row of the action with this name, or an error which says that the action is not implemented.
 pub(super) fn find(name: &str) -> S3Result<&'static Row> {
     if let Some(row) = TABLE.iter().find(|row| row.name == name) {
         return Ok(row);

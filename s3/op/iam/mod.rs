@@ -1,9 +1,9 @@
 //! The IAM API for users, their access keys and their inline policies (AWS, "IAM API Reference"). It shares `POST /`
 //! with the security token service.
 //!
-//! Only administrators may call it. Questions are answered from this core's table of keys, after a read barrier. Changes
-//! go to the node, which runs each as an admin operation. An action or a parameter that Hamster does not implement is
-//! refused by name, so nothing that would restrict a user is ever ignored.
+//! Only administrators may call it. Reads are answered from this core's table of keys, after a read barrier. Changes
+//! are passed to the node, which runs each as an admin operation. An action or a parameter that Hamster does not
+//! implement is rejected with an error that names it, so a restriction on a user is never silently ignored.
 
 mod action;
 mod parameters;
@@ -75,7 +75,7 @@ pub(super) async fn call(
     }
 }
 
-/// Has the node make a change, and describes what the change has created.
+/// Passes a change to the node, and replies with the user or access key that the change created, if any.
 async fn change(
     ex: &Exchange<'_, '_>,
     action_name: &str,
@@ -90,6 +90,7 @@ async fn change(
             .borrow_mut()
             .identities
             .find(access_key_id, None, ex.now_ms / 1000)?;
+
     let request = Request {
         user: parameters.user_name()?,
         change: parse_change(action, parameters)?,

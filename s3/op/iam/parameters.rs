@@ -26,7 +26,7 @@ fn invalid(why: impl Into<String>) -> S3Error {
 }
 
 impl Parameters<'_> {
-    /// Fails if a parameter is one that the action does not take, or is repeated.
+    /// Fails if the action does not accept one of the parameters, or if a parameter is repeated.
     pub(super) fn refuse_others(self, row: &Row) -> S3Result<()> {
         let mut seen = Vec::new();
         for (name, value) in self.0.pairs() {

@@ -97,7 +97,7 @@ fn find_user(keys: &KeyTable, parameters: Parameters<'_>) -> S3Result<(Arc<KeyRe
     })
 }
 
-/// Describes the administrator who asks. Clients learn the account's id in this way.
+/// Describes the administrator who sent the request. Clients use this to learn the account's id.
 fn describe_caller(keys: &KeyTable, caller: &Principal, xml: &mut Xml<'_>) {
     let Some(key) = caller.name().and_then(|name| keys.named(name)) else {
         xml.open("User");
@@ -145,7 +145,7 @@ fn list_access_keys(
     let (key, _) = find_user(keys, parameters)?;
     let page = parameters.page()?;
 
-    // The oldest access key comes first, and the sort key does not depend on the others.
+    // The oldest access key comes first. Its sort key does not depend on the user's other access keys.
     let pairs = key.pairs.iter().map(|pair| {
         (
             format!("{:020}{}", pair.created_ms, pair.access_key_id),
@@ -177,7 +177,7 @@ fn get_user_policy(keys: &KeyTable, parameters: Parameters<'_>, xml: &mut Xml<'_
         return Err(Code::NoSuchEntity.with(iam_users::no_such_policy(&name)));
     };
 
-    // Clients decode the document, and Terraform compares it with the one that it has sent.
+    // URL-encode the document: clients decode it, and Terraform compares the result with the document that it sent.
     let mut encoded = Vec::new();
     uri::encode_into(document.as_bytes(), EncodeSet::Unreserved, &mut encoded);
 

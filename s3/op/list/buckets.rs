@@ -1,7 +1,7 @@
 //! ListBuckets (AWS, "ListBuckets").
 //!
-//! AWS refuses a caller without `s3:ListAllMyBuckets`. As at MinIO, such a caller gets the buckets
-//! that it may use, because many tools begin with this request. A Deny of that action still refuses.
+//! AWS rejects a caller without `s3:ListAllMyBuckets`. Hamster, like MinIO, gives such a caller the buckets that it may
+//! use, because many tools begin with this request. An explicit Deny of that action still rejects the request.
 
 use raft::state::catalog::list::ListedBucket;
 
@@ -29,6 +29,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if page_size == 0 {
         return Err(Code::InvalidArgument.with("max-buckets must be at least 1"));
     }
+
     let prefix = query.get("prefix")?;
     let region = query.get("bucket-region")?;
     // AWS allows an empty token in ListBuckets, but not in ListObjectsV2.
@@ -36,6 +37,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .get("continuation-token")?
         .filter(|token| !token.is_empty());
     let marker = token.map(|token| read_token(&token)).transpose()?;
+
     let cluster_region = ex.service.region();
     let wants_other_region = region.is_some_and(|region| region != cluster_region);
 
@@ -55,6 +57,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             list_usable(ex, prefix, marker, page_size).await?
         }
     };
+
     let next_token = match buckets.last() {
         Some(last) if has_more => Some(write_token(&last.name)),
         _ => None,
@@ -73,15 +76,16 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(listing.reply(body))
 }
 
-/// Returns a page of the buckets that the caller may use, and whether there are more of those.
+/// Returns a page of the buckets that the caller may use, and whether more such buckets follow.
 async fn list_usable(
     ex: &Exchange<'_, '_>,
     prefix: &str,
     marker: &str,
     page_size: usize,
 ) -> S3Result<(Vec<ListedBucket>, bool)> {
-    // This is how the caller's ARN ends in a policy.
+    // The end of the caller's ARN as it appears in the text of a policy, including the closing quote.
     let principal_end = format!("/{}\"", ex.access.principal.name().unwrap_or_default());
+
     let mut usable = Vec::new();
     let mut marker = marker.to_owned();
     loop {
@@ -90,6 +94,7 @@ async fn list_usable(
             .metadata
             .list_buckets(prefix, &marker, SCAN_BUCKETS, Some(&principal_end))
             .await?;
+
         for bucket in buckets {
             engine::io::yield_if_needed().await;
             marker.clone_from(&bucket.name);
@@ -101,21 +106,23 @@ async fn list_usable(
             }
             usable.push(bucket);
         }
+
         if !has_more {
             return Ok((usable, false));
         }
     }
 }
 
-/// Whether the caller may list some part of a bucket or ask for its location, or has rights on its
-/// objects by name.
+/// Whether the caller may list some part of a bucket, may read its location, or has a policy that refers to objects of
+/// this bucket by name.
 async fn may_use(ex: &Exchange<'_, '_>, bucket: &ListedBucket) -> S3Result<bool> {
-    // Parsing the policies of all buckets would take long, so only those that may name the caller count.
+    // Parsing the policies of all buckets would be slow, so load a policy only if its text may refer to the caller.
     let loaded = if bucket.policy_matches {
         ex.service.load_bucket(&bucket.name).await?
     } else {
         None
     };
+
     let mut check = Check {
         bucket_name: &bucket.name,
         bucket: loaded.as_ref(),
@@ -125,11 +132,13 @@ async fn may_use(ex: &Exchange<'_, '_>, bucket: &ListedBucket) -> S3Result<bool>
     if ex.decide(&check).is_allowed {
         return Ok(true);
     }
+
     check.action = Action::GET_BUCKET_LOCATION;
     let location = ex.decide(&check);
     if location.is_allowed || matches!(location.reason, Reason::Statement(..)) {
         return Ok(location.is_allowed);
     }
+
     let identity = ex.access.principal.identity();
     Ok(identity.is_some_and(|identity| names_objects(identity, &bucket.name)))
 }

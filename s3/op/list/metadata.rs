@@ -1,8 +1,8 @@
-//! MinIO's parameter `metadata=true`, with which ListObjectsV2 and ListObjectVersions give each
-//! object's stored headers and tags (minio-go, `ListObjectsOptions.WithMetadata`).
+//! MinIO's parameter `metadata=true`, with which ListObjectsV2 and ListObjectVersions return each object's stored
+//! headers and tags (minio-go, `ListObjectsOptions.WithMetadata`).
 //!
-//! The caller's rights are judged for each object, and what it may not read is left out, as at MinIO. A refusal would
-//! be worse: `mc mirror --preserve` then copies nothing, and exits with 0.
+//! The caller's permissions are checked for each object. As at MinIO, headers and tags that the caller may not read are
+//! left out. Rejecting the request would be worse, because `mc mirror --preserve` then copies nothing and exits with 0.
 
 use engine::io::yield_if_needed;
 use prost::Message;
@@ -16,8 +16,8 @@ use crate::iam::action::Action;
 use crate::iam::context::ConditionCache;
 use crate::pipeline::Exchange;
 
-/// A page ends once its objects have this many bytes of headers and tags. Escaping can make them six
-/// times as long, which is as much as a page of the longest keys takes.
+/// A page ends once its objects have this many bytes of headers and tags. Escaping can make them six times as long,
+/// which is about the size of a page of the longest keys.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Prepares a page of objects with their records: shortens it to [`PAGE_BYTES`], and removes the
@@ -34,6 +34,7 @@ pub(super) async fn prepare_objects(ex: &Exchange<'_, '_>, page: &mut Page<Liste
         else {
             continue;
         };
+
         filter.apply(key, version, None).await;
         if filter.is_full() && index + 1 < count {
             page.next = Some(key.clone());
@@ -43,7 +44,7 @@ pub(super) async fn prepare_objects(ex: &Exchange<'_, '_>, page: &mut Page<Liste
     }
 }
 
-/// [`prepare_objects`] for a page of versions.
+/// Like [`prepare_objects`], but for a page of versions.
 pub(super) async fn prepare_versions(ex: &Exchange<'_, '_>, page: &mut VersionsPage) {
     let mut filter = Filter::new(ex);
     let count = page.entries.len();
@@ -59,6 +60,7 @@ pub(super) async fn prepare_versions(ex: &Exchange<'_, '_>, page: &mut VersionsP
         if version.is_delete_marker() {
             continue;
         }
+
         // The current version can be read without its id.
         let id = (!*is_latest).then(|| version.public_id());
         filter.apply(key, version, id.as_deref()).await;
@@ -70,11 +72,11 @@ pub(super) async fn prepare_versions(ex: &Exchange<'_, '_>, page: &mut VersionsP
     }
 }
 
-/// Applies the caller's rights to the objects of one page.
+/// Applies the caller's permissions to the objects of one page.
 struct Filter<'a, 'r, 'w> {
     ex: &'a Exchange<'r, 'w>,
     cache: ConditionCache,
-    /// The headers and tags on the page so far.
+    /// The size of the headers and tags on the page so far.
     listed_bytes: usize,
 }
 
@@ -91,7 +93,8 @@ impl<'a, 'r, 'w> Filter<'a, 'r, 'w> {
         self.listed_bytes >= PAGE_BYTES
     }
 
-    /// Afterwards, the version has headers if and only if the caller may read them.
+    /// Removes the headers and tags that the caller may not read. Afterwards, `version.headers` is `Some` if and only
+    /// if the caller may read the headers.
     async fn apply(&mut self, key: &str, version: &mut VersionRecord, version_id: Option<&str>) {
         let check_of = |action: Action| {
             let mut check = self.ex.check(action);
@@ -102,9 +105,12 @@ impl<'a, 'r, 'w> Filter<'a, 'r, 'w> {
             check.for_action(action)
         };
         let allows = |action| self.ex.decide(&check_of(action)).is_allowed;
+
         let may_read_tags = version.tags.is_some() && allows(Action::GET_OBJECT_TAGGING);
-        // Also for SSE-C, whose key does not protect headers. `mc find --metadata 'keep='` would take an omitted one for absent.
+        // Headers are listed for SSE-C objects too, because the customer key does not protect them. If a header were
+        // omitted, `mc find --metadata 'keep='` would treat it as absent.
         let may_read = allows(Action::GET_OBJECT);
+
         if !may_read_tags {
             version.tags = None;
         }

@@ -19,6 +19,7 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
     let request = ListRequest::parse(&query, "max-keys")?;
     let marker = query.get("marker")?.unwrap_or_default();
+
     let bucket = ex.existing_bucket().await?;
     let mut listing = Listing::admit(ex, request.max).await?;
     let page = ex
@@ -48,6 +49,7 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(token) => Cow::Owned(read_token(token)?),
         None => start_after.clone().unwrap_or_default(),
     };
+
     let bucket = ex.existing_bucket().await?;
     let mut listing = Listing::admit(ex, request.max).await?;
     let list_query = request.query(bucket, &marker);
@@ -55,6 +57,7 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if has_metadata {
         Box::pin(prepare_objects(ex, &mut page)).await;
     }
+
     let next_token = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {
         start_after: start_after.as_deref(),

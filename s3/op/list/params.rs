@@ -12,7 +12,7 @@ use crate::request::checksum::{base64_decode, base64_encode};
 use crate::xml::list;
 use crate::xml::write::is_xml_char;
 
-/// The parameters of a list of the keys in a bucket.
+/// The parameters of a request that lists the keys in a bucket.
 pub(crate) struct ListRequest<'a> {
     prefix: Cow<'a, str>,
     delimiter: Option<Cow<'a, str>>,
@@ -46,8 +46,8 @@ impl<'a> ListRequest<'a> {
         }
     }
 
-    /// Rejects a page whose next marker has characters that XML cannot represent. Any other marker
-    /// would skip keys.
+    /// Rejects a page whose next marker has characters that XML cannot represent. Returning a different marker instead
+    /// would make the client skip keys.
     pub(crate) fn check_next_marker(&self, next: Option<&str>) -> S3Result<()> {
         if let Some(next) = next
             && !self.is_url_encoded

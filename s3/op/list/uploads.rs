@@ -30,6 +30,7 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         })?),
         None => None,
     };
+
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
     let mut listing = Listing::admit(ex, request.max).await?;
@@ -64,6 +65,7 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
                 .field("ArgumentName", "part-number-marker")
         })?,
     };
+
     let bucket = ex.bucket()?;
     let key = ex.key()?;
     let metadata = &ex.service.metadata;
@@ -74,6 +76,7 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(missing_upload(ex).await);
     };
     encryption::check_upload_key_if_needed(&page.upload, customer_key.as_ref())?;
+
     let echo = multipart::PartsEcho {
         bucket,
         key,

@@ -33,6 +33,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .map(parse_version_marker)
         .transpose()?;
     let has_metadata = flag(&query, crate::METADATA_PARAMETER)?;
+
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
     let mut listing = Listing::admit(ex, request.max).await?;
@@ -43,6 +44,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Box::pin(prepare_versions(ex, &mut page)).await;
     }
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
+
     let markers = (
         key_marker.as_ref(),
         version_marker.as_deref().unwrap_or_default(),
@@ -65,22 +67,25 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(listing.reply(body))
 }
 
-/// Whether the caller may read the tags and the lock of every version on a page. Only a caller who may replicate is given that
-/// much work.
+/// Whether the caller may read the tags and the lock of every version on a page. This check is expensive, so it is made
+/// only for a caller who may replicate. For other callers the result is false.
 async fn may_see_attributes(ex: &Exchange<'_, '_>, page: &VersionsPage) -> bool {
     if !ex.may_act_on_some_object(Action::REPLICATE_OBJECT) {
         return false;
     }
+
     let actions = [
         Action::GET_OBJECT_TAGGING,
         Action::GET_OBJECT_TAGGING.of_version(),
         Action::GET_OBJECT_RETENTION,
         Action::GET_OBJECT_LEGAL_HOLD,
     ];
+
     for entry in &page.entries {
         let Listed::Row(ListedVersion { key, version, .. }) = entry else {
             continue;
         };
+
         let id = version.public_id();
         for action in actions {
             let mut check = ex.check(action);

@@ -1,8 +1,8 @@
 //! CompleteMultipartUpload (AWS, "CompleteMultipartUpload").
 //!
-//! The operation is idempotent: a client that retries after a lost response gets the same response.
-//! By then the upload record is deleted, so checks that need it run here only while the upload is
-//! open. The state machine checks the rest.
+//! The operation is idempotent: a client that retries after a lost response gets the same response. By the time of a
+//! retry the upload record has been deleted, so the checks that need the record run here only while the upload is open.
+//! The state machine makes the remaining checks.
 
 use engine::hash::{self, ChecksumAlgorithm};
 use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome, Precondition};
@@ -20,7 +20,7 @@ use crate::request::encryption::{self, CustomerKey};
 use crate::xml;
 use crate::xml::request::{self, CompletePart};
 
-/// The most characters of a listed ETag that an error repeats.
+/// The maximum number of characters of a listed ETag that an error message repeats.
 const SHOWN_ETAG_CHARS_MAX: usize = 64;
 
 /// Handles CompleteMultipartUpload.
@@ -30,15 +30,18 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if let Some(precondition) = &precondition {
         headers::authorise_precondition(ex, precondition, ex.current_object().await?.as_deref())?;
     }
+
     let kind = checksum::checksum_type_from_head(ex.head)?;
     let mut expected_checksum = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
     let customer_key = ex.customer_key_for_write()?;
-    // The document's memory stays charged until the commit, and so covers the list that is parsed
-    // from it.
+
+    // The document's memory stays reserved until the commit, so the reservation also covers the list of parts that is
+    // parsed from it.
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
+
     let metadata = &ex.service.metadata;
     let state = ex
         .scan(metadata.upload_state(ex.bucket()?, ex.key()?, upload_id))
@@ -68,6 +71,7 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
         None => return Err(missing_upload(ex).await),
     };
+
     let has_no_algorithm = spec.is_none();
     let spec = spec.unwrap_or(ChecksumSpec::DEFAULT);
     if kind.is_some_and(|kind| kind != spec.kind()) {
@@ -81,12 +85,14 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
              checksum mode."
         )));
     }
-    // The parts of an upload without an algorithm have only the default checksum, from which no
-    // other can be computed. So ignore a checksum of another algorithm, as AWS does: BadDigest
-    // would report intact data as damaged.
+
+    // The parts of an upload without an algorithm have only the default checksum, from which no other checksum can be
+    // computed. So ignore an expected checksum of another algorithm, as AWS does. Returning BadDigest would report
+    // intact data as damaged.
     if has_no_algorithm {
         expected_checksum.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
     }
+
     let command = CompleteUpload {
         bucket: ex.bucket()?.to_owned(),
         key: ex.key()?.to_owned(),
@@ -101,12 +107,13 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             .map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
         expected_size,
     };
+
     let outcome = match state {
-        // Answer a retry here: a command would make every node repeat the costly search for this
-        // version.
+        // Answer a retry without a commit. A command would make every node repeat the costly search for this version.
         Some(UploadState::Completed(version)) => command.repeated(version),
         _ => commit_or_find(ex, command).await?,
     };
+
     match outcome {
         Outcome::Written { version } => {
             let reports_checksum =
@@ -118,7 +125,7 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
 }
 
-/// Returns the error for a refused completion, with the details that only its request has.
+/// Returns the error for a completion that apply has rejected, and adds details that are known only from the request.
 fn refusal(
     ex: &Exchange<'_, '_>,
     refused: Outcome,
@@ -160,7 +167,8 @@ fn refusal(
     }
 }
 
-/// Names the condition of the CreateMultipartUpload. The upload records only which object, if any, has met it.
+/// Returns the name of the conditional header that the CreateMultipartUpload had. The name must be inferred, because
+/// the upload records only which object, if any, met the condition.
 fn condition_of_creation(ex: &Exchange<'_, '_>) -> &'static str {
     let base_version = ex
         .access
@@ -174,8 +182,8 @@ fn condition_of_creation(ex: &Exchange<'_, '_>) -> &'static str {
     }
 }
 
-/// Commits the command. If the upload has ended meanwhile, looks for the version of a concurrent request, because apply
-/// searches only the key's newest few versions.
+/// Commits the command. If the upload no longer exists, a concurrent request may have completed it, so this looks for
+/// that request's version. Apply may have missed the version, because it searches only the key's newest few versions.
 async fn commit_or_find(ex: &mut Exchange<'_, '_>, command: CompleteUpload) -> S3Result<Outcome> {
     let proposed = CommandKind::CompleteUpload(Box::new(command.clone()));
     let outcome = ex.try_commit(proposed, None).await?;
@@ -201,9 +209,11 @@ fn reply(
     let bucket = ex.bucket()?;
     let key = ex.key()?;
     let location = location(ex, bucket, key);
+
     // The checksum of an SSE-C object would help a caller without the key to guess its bytes.
     let may_read = encryption::check_customer_key(version, customer_key).is_ok();
     let checksum = checksum.filter(|_| may_read);
+
     let etag = version.etag();
     let mut reply = Reply::xml(|out| {
         xml::multipart::completed(&location, bucket, key, &etag, checksum.as_ref(), out)
@@ -215,7 +225,7 @@ fn reply(
     Ok(reply)
 }
 
-/// Reads the body. Its checksum headers describe the object; only Content-MD5 describes the body.
+/// Reads the body. The request's checksum headers describe the object, so only Content-MD5 is checked against the body.
 async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let content_md5 = ex
         .head
@@ -251,6 +261,7 @@ fn check_parts(
             }
             _ => {}
         }
+
         if u32::from(part.number) != number {
             return Err(Code::InvalidPartOrder.with(
                 "The part numbers of an upload with a checksum must start at 1 and have no gaps.",
@@ -276,7 +287,7 @@ fn to_completed_part(part: &CompletePart, spec: ChecksumSpec) -> S3Result<Comple
 }
 
 fn invalid_part(part: &CompletePart) -> S3Error {
-    // Only the size of the document limits an ETag that is not one of ours.
+    // An ETag that Hamster did not issue can be as long as the whole document, so shorten it.
     let etag: String = part.etag.chars().take(SHOWN_ETAG_CHARS_MAX).collect();
     Code::InvalidPart
         .field("PartNumber", u32::from(part.number).to_string())
@@ -316,6 +327,7 @@ fn object_checksum(
         let Some(text) = ex.head.header(checksum::header(algorithm)) else {
             continue;
         };
+
         let text = String::from_utf8_lossy(text);
         let (value, parts) = checksum::split_composite(&text);
         let value = checksum::parse(algorithm, value.as_bytes())?;

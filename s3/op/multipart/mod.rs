@@ -25,14 +25,17 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
+
     let current = ex.current_object().await?;
     let precondition = headers::parse_precondition(ex);
     if let Some(precondition) = &precondition {
         headers::check_precondition(ex, precondition, current.as_deref())?;
     }
+
     let bucket_default = ex.bucket_for_write().await?.default_storage_class();
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
+
     let bucket = ex.bucket()?.to_owned();
     let key = ex.key()?.to_owned();
     let upload_id = import::upload_id(ex)?;
@@ -56,6 +59,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload })))
         .await?;
+
     let mut reply =
         Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
     let mut lines = reply.lines();
@@ -70,7 +74,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// The `uploadId` of a request; NoSuchUpload if it does not have the form of our ids.
+/// Parses the `uploadId` of a request. Returns NoSuchUpload if it does not have the form of Hamster's upload ids.
 pub(crate) async fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let text = ex.head.query().get("uploadId")?.unwrap_or_default();
     match Bytes16::from_hex(&text) {
@@ -92,7 +96,7 @@ pub(crate) fn part_number(ex: &Exchange<'_, '_>) -> S3Result<PartNumber> {
     PartNumber::parse(&ex.head.query().get("partNumber")?.unwrap_or_default())
 }
 
-/// The upload of a request, which must exist.
+/// Looks up the upload of a request. Fails if the upload does not exist.
 pub(crate) async fn upload(ex: &Exchange<'_, '_>, id: Bytes16) -> S3Result<Arc<UploadRecord>> {
     let metadata = &ex.service.metadata;
     match metadata.upload(ex.bucket()?, ex.key()?, id).await? {
@@ -118,6 +122,7 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let number = part_number(ex)?;
     let id = upload_id(ex).await?;
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
+
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
     let upload_algorithm = upload.checksum.and_then(|spec| spec.algorithm());
@@ -132,11 +137,13 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             checksum::name(part_algorithm).to_lowercase()
         )));
     }
+
     let destination = part_destination(ex, &upload, number)?;
     let algorithm = upload_algorithm.unwrap_or(checksum::DEFAULT);
     let received = receive::receive(ex, destination, algorithm, customer_key.as_ref()).await?;
     let checksum = received.checksum();
     let part = received.put_part(ex, id, number).await?;
+
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(part.md5, 0);

@@ -23,6 +23,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         ..parse_names(ex.head)?
     };
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
+
     let FoundObject {
         version,
         version_id,
@@ -33,12 +34,14 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Conditions::from_head(ex.head)
         .without_future_date(ex.now_ms)
         .check_read(&version.etag(), version.modified_ms)?;
+
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {
         // In this operation alone, AWS shows a composite checksum without its number of parts.
         let (value, _parts) = split_composite(&checksum.text);
         checksum.text.truncate(value.len());
     }
+
     let mut reply = Reply::xml(|out| attributes(&version, checksum.as_ref(), &selection, out));
     let mut lines = reply.lines();
     lines.last_modified(version.modified_ms);
@@ -68,6 +71,7 @@ fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
         }
         is_empty = false;
     }
+
     if is_empty {
         return Err(Code::InvalidRequest.with(format!(
             "The {HEADER} header specifying the attributes to be retrieved is either missing \

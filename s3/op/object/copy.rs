@@ -1,7 +1,8 @@
 //! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy").
 //!
-//! A copy of a large object, or of exactly one of its parts, shares the source's blobs and moves no bytes. So does a copy onto
-//! itself that only changes metadata. In all other cases the server reads the source, and writes the copy as a stream.
+//! Two kinds of copy move no bytes. A copy of a large object, or of exactly one of its parts, shares the source's
+//! blobs. A copy of an object onto itself that only changes metadata updates the version's record in place. In all
+//! other cases the server reads the source, and writes the copy as a stream.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -39,9 +40,9 @@ use crate::service::Service;
 use crate::service::fair_semaphore::{FairPermit, Share};
 use crate::{limits, xml};
 
-/// How often a copy onto itself is tried while other writes overtake it.
+/// The maximum number of attempts at an in-place copy that conflicts with concurrent writes.
 const IN_PLACE_ATTEMPTS_MAX: u64 = 20;
-/// The longest pause before the next attempt grows by this much with each conflict.
+/// The upper limit of the random pause before the next attempt grows by this much with each conflict.
 const IN_PLACE_BACKOFF_STEP_MS: u64 = 20;
 
 /// Handles CopyObject.
@@ -52,6 +53,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if !onto_itself {
         return request.copy(ex).await;
     }
+
     let reencrypts = request.customer_key.is_some()
         || encryption::is_requested(ex.head)
         || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
@@ -67,6 +69,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
              or encryption attributes.",
         ));
     }
+
     if changes_metadata
         && !reencrypts
         && let Some(reply) = Box::pin(request.replace_metadata(ex)).await?
@@ -74,14 +77,16 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Ok(reply);
     }
 
-    // This is how an operator replaces a data key that has leaked, and a shared blob would keep that key.
+    // Re-encrypting is how an operator replaces a data key that has leaked. A shared blob would keep that key, so copy
+    // the bytes.
     if reencrypts {
         return request.copy_bytes(ex).await;
     }
     request.copy(ex).await
 }
 
-/// Returns the headers of a copy's source. As at AWS, its website redirect is not copied: the request must give one.
+/// Returns the headers that a copy inherits from its source. As at AWS, the source's website redirect is not inherited,
+/// and the copy has one only if the request sets it.
 fn copied_headers(
     ex: &Exchange<'_, '_>,
     source: &VersionRecord,
@@ -99,7 +104,7 @@ fn copied_headers(
 /// The parameters of a CopyObject.
 struct CopyRequest {
     directive: MetadataDirective,
-    /// `None` if the copy gets the default of its bucket.
+    /// `None` if the copy gets the default storage class of its bucket.
     storage_class: Option<StorageClass>,
     algorithm: Option<ChecksumAlgorithm>,
     /// `None` if the copy gets the tags of its source.
@@ -152,7 +157,8 @@ impl CopyRequest {
         })
     }
 
-    /// Executes a copy onto itself by changing the version's record. Returns `None` if the bytes must be copied after all.
+    /// Executes a copy of an object onto itself by changing the version's record. Returns `None` if the bytes must be
+    /// copied instead.
     async fn replace_metadata(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
         let mut refused = None;
         for attempt in 0..IN_PLACE_ATTEMPTS_MAX {
@@ -160,15 +166,19 @@ impl CopyRequest {
                 let pause_ms = io::random_u64() % (attempt * IN_PLACE_BACKOFF_STEP_MS);
                 io::sleep(Duration::from_millis(pause_ms)).await;
             }
+
             let source = find_source(ex, &self.source, None).await?;
             whole_source(&source)?;
             if self.precondition.is_some() && refused.is_some_and(|id| id != source.write_id()) {
                 return Err(Code::ConditionalRequestConflict.into());
             }
-            // If no write came in between, the source is not current, or the bucket has begun to keep versions.
+
+            // If the last attempt was rejected although no other write came in between, then either the source is not
+            // the current version, or versioning has been enabled. A retry cannot succeed.
             if refused == Some(source.write_id()) || !self.can_keep_bytes(ex.service, &source) {
                 return Ok(None);
             }
+
             if let Some(reply) = self.change_record(ex, &source).await? {
                 return Ok(Some(reply));
             }
@@ -193,6 +203,7 @@ impl CopyRequest {
             expected: Some(source.write_id()),
             as_of_ms: None,
         }));
+
         let outcome = ex.try_commit(change, None).await?;
         if matches!(outcome, Outcome::VersionReplaced | Outcome::NoSuchKey) {
             return Ok(None);
@@ -200,7 +211,9 @@ impl CopyRequest {
         let Outcome::Written { version } = outcome::to_result(outcome)? else {
             return Err(Code::InternalError.into());
         };
-        // The outcome lacks the blobs of a multipart object, which say how it is encrypted.
+
+        // The outcome omits the blobs of a multipart object, but the reply needs them to report how the object is
+        // encrypted.
         let version = VersionRecord {
             blobs: source.blobs.clone(),
             ..Arc::unwrap_or_clone(version)
@@ -208,7 +221,7 @@ impl CopyRequest {
         Ok(Some(self.reply(ex, &version, source_id.as_deref())))
     }
 
-    /// Whether the stored bytes of `source` can serve as its copy, in the same version.
+    /// Whether the copy can keep the stored bytes of `source` and change that version in place.
     fn can_keep_bytes(&self, service: &Service, source: &VersionRecord) -> bool {
         let has_checksum = self.algorithm.is_none()
             || (source.part_count == 0 && self.algorithm == algorithm_of(source));
@@ -218,7 +231,8 @@ impl CopyRequest {
             .precondition
             .as_ref()
             .is_none_or(|checked| checked.base_version == Some(source.write_id()));
-        // Another class of drives would move a shared blob for its other owners too.
+
+        // A change of the drive class would move a shared blob for the other objects that use it too.
         let old_class = StorageClass::from_stored(source.storage_class.as_deref());
         let moves_shared_blob = old_class.drive_class() != self.storage_class().drive_class()
             && source.blobs.iter().any(|blob| blob.is_shared);
@@ -241,13 +255,13 @@ impl CopyRequest {
         self.copy_bytes(ex).await
     }
 
-    /// Adds a version that shares the source's blobs, and so keeps its parts, its ETag and its checksum. Returns `None` if the
-    /// bytes must be copied after all.
+    /// Adds a version that shares the source's blobs, and therefore has the same parts, ETag and checksum. Returns
+    /// `None` if the bytes must be copied instead.
     async fn share_blobs(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
         let source = find_source(ex, &self.source, None).await?;
         whole_source(&source)?;
 
-        // A client that names an algorithm expects the checksum of the whole object.
+        // A client that specifies an algorithm expects a checksum of the whole object.
         let is_full_object = source
             .checksum
             .as_ref()
@@ -295,18 +309,21 @@ impl CopyRequest {
 
     /// Writes the source's bytes as a new version.
     async fn copy_bytes(mut self, ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+        // The reply to a long copy may begin before the commit, and must then already contain the version id.
         let reserved_id = if self.bucket.versioning() == Versioning::Enabled {
             Some(reserve_version_id(ex).await?)
         } else {
             None
         };
+
         let customer_key = self.customer_key.as_ref();
         let early_lines = early_headers(ex, reserved_id, customer_key);
         let source = Source::open(ex, &self.source, &early_lines, whole_source).await?;
         let source_id = source.id.clone();
         let metadata = self.metadata(ex, &source.version).await?;
-        // A copy keeps the algorithm of its source. The value is computed again, since a composite
-        // checksum does not apply to a single blob.
+
+        // A copy keeps the checksum algorithm of its source. The value is computed again, since a composite checksum
+        // does not apply to a single blob.
         let algorithm = self
             .algorithm
             .or(algorithm_of(&source.version))
@@ -318,6 +335,7 @@ impl CopyRequest {
         let new_blob = source
             .copy(ex, destination, algorithm, customer_key)
             .await?;
+
         let mut version_id = ex.service.new_id(ex.now_ms).into();
         let mut precondition = self.precondition.take();
         match reserved_id {
@@ -325,10 +343,11 @@ impl CopyRequest {
                 version_id = reserved_id;
                 precondition.get_or_insert_default().keeps_version_id = true;
             }
-            // The state machine decides the id, so the reply waits for the commit.
+            // The reply has not begun, so the state machine chooses the id. The reply must then wait for the commit.
             Some(_) => ex.early_reply.forbid(),
             None => {}
         }
+
         let new_object = NewObject {
             version_id,
             headers: metadata.headers,
@@ -352,6 +371,7 @@ impl CopyRequest {
         let mut reply = Reply::xml(|out| {
             xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
         });
+
         let mut lines = reply.lines();
         // Unlike PutObject, a copy reports the id `null` while versioning is suspended.
         if !version.null_version || self.bucket.versioning() != Versioning::Unversioned {
@@ -364,22 +384,24 @@ impl CopyRequest {
     }
 }
 
-/// Whether the copy may share blobs with its source. With a client's key on either side, the ETag depends on the object's name.
+/// Whether the copy may share blobs with its source. It may not if either side uses a customer key (SSE-C), because the
+/// ETag of such an object depends on the object's name.
 fn may_share(ex: &Exchange<'_, '_>, customer_key: Option<&CustomerKey>) -> S3Result<bool> {
     let has_source_key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let has_generation = ex.service.metadata.generation() >= SHARING_GENERATION;
     Ok(has_generation && customer_key.is_none() && !has_source_key)
 }
 
-/// Whether every shard of these blobs is on a drive that works. A copy must be as safe as an upload, because it may replace a good
-/// object. So the bytes of a degraded source are copied, and the copy of an unreadable source fails.
+/// Whether every shard of these blobs is on a working drive. A copy must be as safe as an upload, because it may
+/// replace a healthy object. A degraded source is therefore not shared. Its bytes are copied, which fails if the source
+/// is unreadable.
 fn have_all_shards(service: &Service, blobs: &[BlobRecord]) -> bool {
     let topology = service.cluster.topology();
     let mut groups = blobs.iter().filter_map(BlobRecord::group);
     groups.all(|group| topology.availability(&group).is_none())
 }
 
-/// Names all blobs of the source that [`find_source`] has found last.
+/// Returns a reference to all blobs of the source that [`find_source`] found last.
 fn source_blobs(ex: &Exchange<'_, '_>) -> S3Result<BlobSource> {
     let source = ex.access.source.as_ref().ok_or(Code::InternalError)?;
     Ok(source.blobs())
@@ -416,21 +438,22 @@ fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Re
     Ok(range)
 }
 
-/// Returns the version id for a copy whose reply begins before its commit. It becomes the version's alias.
+/// Returns the version id for a copy whose reply begins before its commit. The id is stored as the version's alias.
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let metadata = &ex.service.metadata;
     let id = Bytes16::from(ex.service.new_id(ex.now_ms));
     if metadata.generation() >= FAILOVER_GENERATION {
         return Ok(id);
     }
-    // Without aliases, the id must be its key's highest at the commit.
+
+    // Older generations have no aliases, so the id must be the highest of its key at the time of the commit.
     let newest = metadata
         .resolve(ex.bucket()?, ex.key()?, Selector::Current(true))
         .await?;
     Ok(newest.map_or(id, |newest| id.or_after(newest.version_id)))
 }
 
-/// The header lines that describe the target, for a reply that begins before the copy ends.
+/// Returns the header lines that describe the destination, for a reply that begins before the copy has finished.
 fn early_headers(
     ex: &Exchange<'_, '_>,
     version_id: Option<Bytes16>,
@@ -461,6 +484,7 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .header("x-amz-copy-source-range")
         .map(ByteRange::parse_copy_source)
         .transpose()?;
+
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
@@ -483,6 +507,7 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     })
     .await?;
     let source_id = source.id.clone();
+
     let algorithm = upload
         .checksum
         .and_then(|spec| spec.algorithm())
@@ -491,9 +516,11 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let new_blob = source
         .copy(ex, destination, algorithm, customer_key.as_ref())
         .await?;
-    // As at AWS, the reply has a checksum only if the upload has asked for one.
+
+    // As at AWS, the reply has a checksum only if the upload was created with a checksum algorithm.
     let checksum = upload.checksum.and(new_blob.checksum());
     let part = new_blob.put_part(ex, id, number).await?;
+
     let mut reply = Reply::xml(|out| {
         xml::multipart::part_copied(&part.md5.to_hex(), part.modified_ms, checksum.as_ref(), out);
     });
@@ -512,8 +539,8 @@ struct PartCopy<'a> {
 }
 
 impl PartCopy<'_> {
-    /// Adds a part that shares the blob of the source which the range covers exactly. Returns `None` if the bytes must be
-    /// copied after all.
+    /// If the range covers exactly one blob of the source, adds a part that shares this blob. Returns `None` if the
+    /// bytes must be copied instead.
     async fn share_blob(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
         let source = find_source(ex, self.source, None).await?;
         let range = part_of_source(&source, self.range)?;
@@ -525,7 +552,8 @@ impl PartCopy<'_> {
             return Ok(None);
         }
 
-        // The digests of an object that a PUT has written are in its version, and not in its blob.
+        // For an object that was written by a single PUT, the digests are in the version's record and not in the
+        // blob's.
         let (md5, stored_checksum) = match (blob.md5, &source.checksum) {
             (Some(md5), _) => (md5, &blob.checksum[..]),
             (None, Some(checksum)) => (source.md5, &checksum.value[..]),
@@ -620,9 +648,9 @@ async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(Fa
 }
 
 impl Source {
-    /// Resolves the version that `name` refers to, checks the conditions on it, and opens the part
-    /// of it that `range` selects. From then on the reply may begin, with the header lines
-    /// `early_lines` and the version id of the source.
+    /// Resolves the version that `name` refers to, checks the request's conditions on it, and opens the bytes that
+    /// `range` selects. Once the version is resolved, an early reply may begin, with the header lines `early_lines` and
+    /// the version id of the source.
     async fn open(
         ex: &mut Exchange<'_, '_>,
         name: &CopySource,
@@ -631,10 +659,11 @@ impl Source {
     ) -> S3Result<Source> {
         let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
         let mut reclaimed = Reclaimed::default();
-        // The permit from an earlier round, and whether it is for a small copy.
+        // The permit from an earlier iteration, and whether it is for a small copy.
         let mut held_permit = None;
-        // The version that an early reply has already named.
+        // The version whose id an early reply has already sent.
         let mut announced_version = None;
+
         loop {
             // Resolve first, so that an invalid or missing source fails without waiting for a
             // permit. After a wait, the key may resolve to another version.
@@ -643,6 +672,7 @@ impl Source {
                 None => find_source(ex, name, key.as_ref()).await?,
             };
             let range = range(&version)?;
+
             let id = headers::reported_version_id(ex, name.bucket.as_str(), &version).await?;
             let mut lines = early_lines.to_vec();
             write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
@@ -651,6 +681,7 @@ impl Source {
                     Code::SlowDown.with("The source changed while the copy waited. Try again.")
                 );
             }
+
             let size = range.end - range.start;
             // Small and large copies have separate permits, and the size may have changed during
             // the wait.
@@ -666,6 +697,7 @@ impl Source {
                     (ex.early_reply.has_begun() && !version.null_version).then_some(version);
                 continue;
             };
+
             let opened = ObjectStream::open(
                 BlobAccess::new(ex.service, key.as_ref()),
                 ex.holder,
@@ -686,7 +718,8 @@ impl Source {
                     name.key.as_str(),
                     view.map(|view| view.second),
                 );
-                // The record of a multipart object, or of one with a client's key, holds another hash.
+
+                // The record of a multipart or SSE-C object does not hold the MD5 of its bytes.
                 let has_md5 = size == version.size && version.part_count == 0 && key.is_none();
                 return Ok(Source {
                     md5: has_md5.then_some(version.md5),
@@ -719,6 +752,7 @@ impl Source {
         };
         let (mut writer, key) =
             receive::new_writer(ex, destination, Some(self.size), plan, customer_key)?;
+
         let known_md5 = self.md5;
         let copy = async move {
             while self.stream.left() > 0 {
@@ -732,6 +766,7 @@ impl Source {
             }
             Received::finish(writer, key).await
         };
+
         let mut copied = ex.with_keepalive(pin!(copy)).await?;
         if let Some(md5) = known_md5 {
             copied.set_md5(md5);

@@ -39,6 +39,7 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if names_version && headers::parse_precondition(ex).is_some() {
         return Err(conditional_delete_of_version().field("Header", "If-Match"));
     }
+
     let mut precondition = headers::write_precondition(ex).await?;
     match &selector {
         Some(selector) if import::removes_marker(ex) => {
@@ -47,6 +48,7 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         _ => precondition = import::add_to(ex, precondition)?,
     }
     check_write_id(ex, precondition.as_ref())?;
+
     let delete = CommandKind::DeleteVersion(Box::new(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: ex.key()?.to_owned(),
@@ -55,6 +57,7 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         precondition,
         bypasses_governance,
     }));
+
     let mut reply = Reply::empty(204);
     if let Outcome::Deleted {
         version_id,
@@ -81,7 +84,8 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Fails if the request names a write other than the one that its precondition is bound to.
+/// Checks the write id header, if there is one. Fails if it differs from the id of the write that the precondition is
+/// bound to.
 fn check_write_id(ex: &Exchange<'_, '_>, precondition: Option<&Precondition>) -> S3Result<()> {
     let Some(named) = ex.head.header(crate::WRITE_ID_HEADER) else {
         return Ok(());
@@ -103,13 +107,14 @@ fn conditional_delete_of_version() -> S3Error {
     Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
 }
 
-/// Whether the request asks to bypass retentions in governance mode. Fails if it asks to and the
-/// bucket has no Object Lock.
+/// Whether the request asks to bypass retention in governance mode. Such a request fails if the bucket has no Object
+/// Lock, unless its dialect allows that.
 async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     let bypasses = asks_to_bypass(ex.head);
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
         return Ok(bypasses);
     }
+
     if ex.access.dialect.allows_needless_bypass() {
         return Ok(false);
     }
@@ -136,15 +141,18 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let document = xml_body::read_with_digests(ex, &declared).await?;
     let mut request = request::delete(&document).await?;
+
     ex.bucket_for_write().await?;
     drop_empty_version_ids(ex, &mut request.objects).await?;
     minio_keys::resolve_listed(ex, &mut request.objects).await?;
+
     let reply_bytes = request.objects.iter().map(result_bytes).sum();
     if reply_bytes > XML_BODY_BYTES_MAX {
         return Err(Code::MaxMessageLengthExceeded.with(
             "The DeleteObjects response would be too large. Delete fewer objects per request.",
         ));
     }
+
     // A short reply takes hardly any memory, so it need not queue behind long replies whose clients
     // have stopped reading.
     let mut share = None;
@@ -153,6 +161,7 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         share = Some(admission.admit_reply(ex.share(), reply_bytes).await?);
     }
     let reply_memory = Reply::reserve(ex.holder, reply_bytes).await?;
+
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request
         .objects
@@ -170,9 +179,11 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
                 error,
             },
         });
+
     let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
     reply.reserved = Some(reply_memory);
     reply.share = share;
+
     let audit_entries = request
         .objects
         .into_iter()
@@ -186,15 +197,15 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Returns about how long the reply's entry for an object can be.
+/// Returns an estimate of the maximum size of the reply's entry for an object, in bytes.
 fn result_bytes(object: &DeleteObject) -> usize {
     const MARKUP_BYTES: usize = 256;
     let version_id = object.version_id.as_deref().unwrap_or_default();
     MARKUP_BYTES + escaped_bytes_max(&object.key) + escaped_bytes_max(version_id)
 }
 
-/// Treats an empty version id as none if the bucket was never versioned, where it can only mean the
-/// one version of its key. minio-js sends an empty id for each object of a listing.
+/// Ignores empty version ids if the bucket was never versioned, because an empty id can then only mean the single
+/// version of its key. minio-js sends an empty id for each object of a listing.
 async fn drop_empty_version_ids(
     ex: &Exchange<'_, '_>,
     objects: &mut [DeleteObject],
@@ -205,6 +216,7 @@ async fn drop_empty_version_ids(
     if !has_empty_id {
         return Ok(());
     }
+
     if ex.access.dialect.ignores_empty_version_id()
         || ex.bucket_record().await?.versioning() == Versioning::Unversioned
     {
@@ -225,6 +237,7 @@ async fn delete_all(
     if ex.is_authorisation_due() {
         ex.renew_authorisation().await?;
     }
+
     let mut results = vec![None; objects.len()];
     let mut failure = outcome::permissions_keep_changing();
     for _ in 0..ATTEMPTS_MAX {
@@ -237,6 +250,7 @@ async fn delete_all(
             break;
         }
     }
+
     if results.iter().all(Option::is_none) {
         return Err(failure);
     }
@@ -254,7 +268,7 @@ async fn delete_remaining(
     results: &mut [Option<KeyResult>],
 ) -> S3Result<()> {
     let permits = Semaphore::new(DELETE_CONCURRENCY);
-    // The caller and the policies change only between two attempts.
+    // The cache is valid for this whole attempt, because the caller and the policies change only between attempts.
     let cache = ConditionCache::default();
     let mut tasks = Vec::with_capacity(objects.len());
     let service = ex.service;
@@ -276,8 +290,8 @@ async fn delete_remaining(
             }
         };
 
-        // A task begins only once its command is admitted, so that waiting requests hold no memory for tasks. After one
-        // timeout, the remaining objects do not wait for their own.
+        // Spawn a task only once its command is admitted, so that waiting requests hold no memory for tasks. After
+        // admission has timed out once, the remaining objects fail with the same error without waiting.
         let admitted = match overload.take() {
             Some(error) => Err(error),
             None => {
@@ -342,19 +356,22 @@ fn authorise_entry(
     } else {
         Action::DELETE_OBJECT
     };
+
     let delete = Check {
         key: Some(&object.key),
         details,
         ..ex.check(action)
     };
     ex.require(&delete)?;
-    // A condition on the ETag reveals the ETag.
+
+    // A condition on the ETag reveals the ETag, so it needs permission to read the object.
     if object.etag.is_some() {
         ex.require(&Check {
             action: Action::GET_OBJECT,
             ..delete
         })?;
     }
+
     if bypasses_governance {
         ex.require(&Check {
             action: Action::BYPASS_GOVERNANCE_RETENTION,
@@ -372,8 +389,8 @@ fn command_for_entry(
     bypasses_governance: bool,
     cache: &ConditionCache,
 ) -> S3Result<CommandKind> {
-    // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so
-    // check the lengths first.
+    // The time that a policy evaluation takes grows with the lengths of the key, the version id and the ETag, so check
+    // the lengths before authorising.
     let key = object.checked_key()?;
     let mut ids = object.version_id.iter().chain(&object.etag);
     if ids.any(|id| id.len() > LISTED_ID_BYTES_MAX) {
@@ -382,6 +399,7 @@ fn command_for_entry(
         )));
     }
     authorise_entry(ex, object, bypasses_governance, cache)?;
+
     if object.size.is_some() || object.modified_s.is_some() {
         return Err(
             Code::NotImplemented.with("Deletes conditional on size or time are not implemented.")
@@ -390,6 +408,7 @@ fn command_for_entry(
     if object.version_id.is_some() && object.etag.is_some() {
         return Err(conditional_delete_of_version());
     }
+
     let selector = match object.version_id.as_deref() {
         None => Selector::Current(true),
         // The client may have meant an older version. AWS returns the same error code.
@@ -409,6 +428,7 @@ fn command_for_entry(
             ..Precondition::default()
         },
     });
+
     let delete = CommandKind::DeleteVersion(Box::new(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: key.into_string(),

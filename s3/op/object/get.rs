@@ -35,6 +35,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     {
         return Ok(reply);
     }
+
     // The version may be reclaimed between the lookup and the read. The key is then resolved again.
     loop {
         let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
@@ -49,11 +50,11 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
 }
 
-/// An object, as a website shows it.
+/// An object, as the website port serves it.
 pub(crate) enum Page {
     /// The reply with the object.
     Content(Reply),
-    /// The object stands for a redirect to this path or URL.
+    /// The object is a redirect to this path or URL.
     Moved(String),
 }
 
@@ -67,6 +68,7 @@ pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
         if let Some(target) = headers.and_then(|headers| headers.website_redirect.clone()) {
             return Ok(Page::Moved(target));
         }
+
         let selection = read.select(&object)?;
         let head = read.reply_head(ex, &object, &selection);
         let body = if ex.route.operation == Operation::HeadObject {
@@ -80,13 +82,14 @@ pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
     }
 }
 
-/// Whether the request has yet to pass a read barrier that asks other nodes.
+/// Whether the request still has to pass a read barrier that needs a round trip to other nodes.
 fn needs_round_trip(ex: &Exchange<'_, '_>) -> bool {
     !ex.access.is_fresh.get() && !ex.service.metadata.is_alone() && ex.access.view.is_none()
 }
 
-/// Passes the read barrier, and meanwhile reads the version that this node knows, if few bytes are asked for. They are used
-/// only if the barrier confirms that version and the caller. Returns `None` if the version was reclaimed.
+/// Passes the read barrier, and concurrently reads the bytes of the version that this node knows, if only few bytes are
+/// requested. These bytes are used only if the barrier confirms the version and the caller. Returns `None` if the
+/// version was reclaimed.
 async fn read_during_barrier(
     ex: &mut Exchange<'_, '_>,
     read: &ReadRequest<'_>,
@@ -104,16 +107,19 @@ async fn read_during_barrier(
         }
         Some(open_body(ex, read, presumed, &selection, reclaimed).await)
     };
+
     let metadata = &ex.service.metadata;
     let (version, early_body) = metadata
         .resolve_while_fetching(ex.bucket()?, ex.key()?, read.selector(), read_early)
         .await?;
+
     let object = accept_after_barrier(ex, read, version).await?;
     let selection = read.select(&object)?;
     let mut head = read.reply_head(ex, &object, &selection);
     if replication::has_status(ex, &object.version) {
         Box::pin(replication::add_status(ex, &object.version, &mut head)).await?;
     }
+
     let body = match early_body.flatten() {
         Some(opened) => opened?,
         None => open_body(ex, read, object, &selection, reclaimed).await?,
@@ -133,7 +139,8 @@ async fn find_during_barrier(
     accept_after_barrier(ex, read, version).await
 }
 
-/// Confirms the caller, and authorises the request for the version that the read barrier has confirmed.
+/// Checks the caller again after the read barrier, and authorises the request for the version that the barrier has
+/// confirmed.
 async fn accept_after_barrier(
     ex: &mut Exchange<'_, '_>,
     read: &ReadRequest<'_>,
@@ -155,6 +162,7 @@ async fn open_body(
     if selection.length == 0 {
         return Ok(Some(ReplyBody::Empty));
     }
+
     let range = selection.offset..selection.offset + selection.length;
     if selection.length <= SMALL_BLOB_BYTES as u64
         && let Some(blocks) = ex
@@ -164,6 +172,7 @@ async fn open_body(
     {
         return Ok(Some(ReplyBody::Cached(selection.length, blocks)));
     }
+
     let opened = ObjectStream::open(
         BlobAccess::new(ex.service, read.customer_key.as_ref()),
         ex.holder,
@@ -175,12 +184,13 @@ async fn open_body(
     let Some(mut stream) = opened.await? else {
         return Ok(None);
     };
+
     let view_s = ex.access.view.as_ref().map(|view| view.second);
     stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?, view_s);
     Ok(Some(ReplyBody::Object(selection.length, stream)))
 }
 
-/// Divides a range of a version among its blobs.
+/// Splits a byte range of a version into the corresponding ranges of its blobs.
 fn ranges_in_blobs(
     version: &VersionRecord,
     range: &Range<u64>,
@@ -203,6 +213,7 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         find(ex, &read.version, Lookup::Record).await?
     };
+
     let selection = read.select(&object)?;
     let mut reply = read.reply_head(ex, &object, &selection);
     if replication::has_status(ex, &object.version) {
@@ -212,12 +223,12 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         let id = object.version.write_id();
         reply.lines().header(crate::WRITE_ID_HEADER, id.to_hex());
     }
+
     reply.body = ReplyBody::LengthOnly(selection.length);
     Ok(reply)
 }
 
-/// The parameters of a GET or HEAD. All of them are parsed, and refused if invalid, before the key
-/// is looked up.
+/// The parameters of a GET or HEAD. All of them are parsed, and rejected if invalid, before the key is looked up.
 struct ReadRequest<'h> {
     head: &'h RequestHead,
     version: Option<Selector>,
@@ -252,18 +263,22 @@ impl<'h> ReadRequest<'h> {
             return Err(Code::InvalidRequest
                 .with("Cannot specify both Range header and partNumber query parameter"));
         }
+
         let overrides = Overrides::from_query(query)?;
-        // Otherwise a link could make a browser run any public object as a page.
+        // Anonymous callers may not override headers, because a link could then make a browser run any public object as
+        // a web page.
         if ex.access.principal.name().is_none() && !overrides.is_empty() {
             return Err(Code::InvalidRequest.with(
                 "Request specific response headers cannot be used for anonymous GET requests.",
             ));
         }
+
         // Several ranges are ignored, even if they are on separate lines.
         let range = match range {
             Some(line) if ranges.next().is_none() => ByteRange::parse(line),
             _ => None,
         };
+
         Ok(ReadRequest {
             head,
             version: version_selector(query)?,
@@ -279,7 +294,7 @@ impl<'h> ReadRequest<'h> {
         self.version.clone().unwrap_or(Selector::Current(true))
     }
 
-    /// Checks the client's key and the conditions, then selects the requested bytes.
+    /// Checks the customer key (SSE-C) and the conditions, then selects the requested bytes.
     fn select(&self, object: &FoundObject) -> S3Result<Selection> {
         let version = &*object.version;
         encryption::check_customer_key(version, self.customer_key.as_ref())?;
@@ -291,6 +306,7 @@ impl<'h> ReadRequest<'h> {
                     _ => error,
                 })?;
         }
+
         if let Some(number) = self.part {
             return select_part(version, number.into());
         }
@@ -305,6 +321,7 @@ impl<'h> ReadRequest<'h> {
                 part: None,
             });
         }
+
         Ok(Selection {
             offset: 0,
             length: version.size,
@@ -326,6 +343,7 @@ impl<'h> ReadRequest<'h> {
         if let Some(id) = &object.version_id {
             error = error.header("x-amz-version-id", id);
         }
+
         let no_headers = ObjectHeaders::default();
         let stored_headers = version.headers.as_ref().unwrap_or(&no_headers);
         for (name, value) in object_headers::system_headers(stored_headers, &self.overrides) {
@@ -347,6 +365,7 @@ impl<'h> ReadRequest<'h> {
         // A 206 must state its range, and an empty range cannot be expressed.
         let partial = selection.partial && selection.length > 0;
         let mut reply = Reply::empty(if partial { 206 } else { 200 });
+
         let mut lines = reply.lines();
         lines
             .etag(version.md5, version.part_count)
@@ -365,6 +384,7 @@ impl<'h> ReadRequest<'h> {
         if selection.part.is_some() {
             lines.number("x-amz-mp-parts-count", u64::from(version.part_count));
         }
+
         let no_headers = ObjectHeaders::default();
         let stored_headers = version.headers.as_ref().unwrap_or(&no_headers);
         object_headers::write_headers(stored_headers, &self.overrides, &mut lines);
@@ -376,6 +396,7 @@ impl<'h> ReadRequest<'h> {
                 lines.header("x-amz-restore", status);
             }
         }
+
         if self.version.is_none() {
             expiry::write_expiration_header(ex, version, &mut lines);
         }
@@ -387,6 +408,7 @@ impl<'h> ReadRequest<'h> {
         {
             lines.number("x-amz-tagging-count", tags.all.len() as u64);
         }
+
         encryption::write_version_headers(version, self.customer_key.as_ref(), &mut lines);
         write_checksum(&mut lines, self.head, version, selection);
         reply
@@ -418,6 +440,7 @@ fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
             part: None,
         });
     }
+
     let mut offset = 0;
     for blob in &version.blobs {
         if blob.part_number == number {
@@ -430,6 +453,7 @@ fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
         }
         offset += blob.size;
     }
+
     Err(Code::InvalidPartNumber
         .field("PartNumberRequested", number.to_string())
         .field("ActualPartCount", version.part_count.max(1).to_string()))
@@ -449,6 +473,7 @@ fn write_checksum(
     if !enabled {
         return;
     }
+
     let Some(object_checksum) = headers::checksum_of(version) else {
         return;
     };
@@ -460,6 +485,7 @@ fn write_checksum(
             .map(|blob| &blob.checksum),
         ChecksumType::FullObject => None,
     };
+
     let text = match part {
         Some(value) if value.is_empty() => return,
         Some(value) => checksum::base64_encode(value),
@@ -467,6 +493,7 @@ fn write_checksum(
         None if selection.partial && selection.length != version.size => return,
         None => object_checksum.text,
     };
+
     lines
         .header(checksum::header(object_checksum.algorithm), text)
         .header(

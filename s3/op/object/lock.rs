@@ -11,7 +11,7 @@ use crate::pipeline::{Exchange, xml_body};
 use crate::request::object_lock::{asks_to_bypass, check_until, not_enabled};
 use crate::xml::object_lock as xml;
 
-/// The lock of the object that the request names.
+/// Returns the lock of the requested object. Fails if the bucket has no Object Lock.
 async fn lock(ex: &Exchange<'_, '_>) -> S3Result<ObjectLock> {
     let object = existing_object(ex).await?;
     if ex.bucket_record().await?.object_lock.is_none() {
@@ -36,6 +36,7 @@ pub(crate) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     if let Some(retention) = &retention {
         check_until("RetainUntilDate", retention.until_ms, ex.now_ms)?;
     }
+
     let change = ChangeRetention {
         retention,
         bypasses_governance: asks_to_bypass(ex.head),

@@ -31,7 +31,7 @@ use crate::service::audit;
 use crate::xml;
 use crate::xml::write::Xml;
 
-/// The fields without the prefix `x-amz-` that stand for the header of the same name.
+/// The form fields without the prefix `x-amz-` that are converted to the header of the same name.
 const HEADER_FIELDS: [&str; 11] = [
     "cache-control",
     "content-disposition",
@@ -53,7 +53,7 @@ const SIGNATURE_FIELDS: [&str; 5] = [
     "x-amz-signature",
 ];
 
-/// The bytes of the body that were read and not yet used.
+/// The bytes of the body that have been read but not yet consumed.
 struct Buffer {
     bytes: Vec<u8>,
     filled: usize,
@@ -85,7 +85,7 @@ impl Buffer {
         self.filled -= count;
     }
 
-    /// Reads more of the body. Returns false at its end.
+    /// Reads more of the body. Returns false at the end of the body.
     async fn fill(
         &mut self,
         ex: &mut Exchange<'_, '_>,
@@ -95,6 +95,7 @@ impl Buffer {
             return Err(Code::MaxPostPreDataLengthExceededError
                 .field("MaxPostPreDataLengthBytes", FIELDS_BYTES_MAX.to_string()));
         }
+
         loop {
             match ex.body.read(&mut self.bytes[self.filled..]).await? {
                 BodyEvent::Data(count) => {
@@ -128,10 +129,13 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     form.expand_filename()?;
     ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
+
     // The policy's conditions must see the request's bucket, whatever the form says.
     let form_bucket = form
         .fields
         .insert("bucket".to_owned(), ex.bucket()?.to_owned());
+
+    // The credentials are form fields, so the caller can only be authenticated now.
     let claimed_access_key = match form.fields.get("x-amz-credential") {
         Some(credential) => audit::access_key_of(credential),
         None => form.fields.get("awsaccesskeyid").map(String::as_str),
@@ -146,6 +150,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         )
         .await?;
     let admitted = ex.admit_caller(&verified).await?;
+
     let policy = form
         .fields
         .get("policy")
@@ -158,6 +163,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::AccessDenied
             .with("The form's bucket field does not match the bucket of the request."));
     }
+
     minio_keys::resolve(ex).await?;
     let head = equivalent_head(ex.head, &form.fields).await?;
     let holder = ex.holder;
@@ -169,7 +175,8 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             Box::pin(store(&mut put, &form, buffer, sizes)).as_mut(),
         )
         .await;
-    // Only the derived head has the form's conditions.
+
+    // Add the error fields here, because only the derived head has the form's conditional headers.
     let (version, put_reply) = stored.map_err(|error| put.add_error_fields(error))?;
     respond(ex, &form.fields, &version, &put_reply)
 }
@@ -183,6 +190,7 @@ async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<R
             push_header(name, value, &mut text)?;
         }
     }
+
     for (name, value) in fields {
         match name.as_str() {
             "acl" => push_header("x-amz-acl", value.as_bytes(), &mut text)?,
@@ -194,7 +202,9 @@ async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<R
             _ => {}
         }
     }
+
     text.extend_from_slice(b"\r\n");
+
     let mut head = RequestHead::new();
     match head.parse(&text)? {
         Some(_) => Ok(head),
@@ -202,14 +212,14 @@ async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<R
     }
 }
 
-/// Whether a field stands for the header of the same name.
+/// Whether a form field is converted to the header of the same name.
 fn is_header_field(name: &str) -> bool {
     HEADER_FIELDS.contains(&name)
         || name.starts_with("x-minio-")
         || (name.starts_with("x-amz-") && !SIGNATURE_FIELDS.contains(&name))
 }
 
-/// Appends a header line. Fails if the name or the value could forge another line.
+/// Appends a header line. Fails if the name or the value could inject another line.
 fn push_header(name: &str, value: &[u8], text: &mut Vec<u8>) -> S3Result<()> {
     let is_valid_name = name
         .bytes()
@@ -220,6 +230,7 @@ fn push_header(name: &str, value: &[u8], text: &mut Vec<u8>) -> S3Result<()> {
             Code::InvalidArgument.with(format!("The field \"{name}\" is not valid as a header."))
         );
     }
+
     text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
     Ok(())
 }
@@ -246,6 +257,7 @@ async fn store(
 ) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
     check_head(ex, Operation::PutObject).await?;
     let (new_object, customer_key) = put::describe(ex).await?;
+
     let declared = DeclaredDigests::from_head(ex.head)?;
     let plan = Plan {
         md5: true,
@@ -259,6 +271,7 @@ async fn store(
         plan,
         customer_key.as_ref(),
     )?;
+
     let max_size = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
     loop {
         let (length, is_last) = form.file_content(buffer.buffered());
@@ -279,6 +292,7 @@ async fn store(
             content = &content[count..];
         }
         buffer.consume(length);
+
         if is_last {
             break;
         }
@@ -286,22 +300,25 @@ async fn store(
             return Err(form::malformed());
         }
     }
+
     // Read what follows the file.
     while buffer.fill(ex, Some(&mut writer)).await? {}
     form.check_end(buffer.buffered())?;
     drop(buffer);
+
     if writer.received() < *sizes.start() {
         return Err(Code::EntityTooSmall
             .field("ProposedSize", writer.received().to_string())
             .field("MinSizeAllowed", sizes.start().to_string()));
     }
+
     let mut received = Received::finish(writer, key).await?;
     received.hide_md5(ex, customer_key.as_ref())?;
     let received = received.verify(ex, &declared).await?;
     put::commit(ex, received, new_object, customer_key.as_ref()).await
 }
 
-/// Builds the reply that the form asks for: a redirect, a document, or none.
+/// Builds the reply that the form asks for: a redirect, an XML document, or an empty reply.
 fn respond(
     ex: &Exchange<'_, '_>,
     fields: &Fields,
@@ -312,6 +329,7 @@ fn respond(
     let key = ex.key()?;
     let etag = version.etag();
     let mut location = complete::location(ex, bucket, key).into_bytes();
+
     let redirect = fields
         .get("success_action_redirect")
         .or(fields.get("redirect"));
@@ -340,6 +358,7 @@ fn respond(
         }
         (None, _) => Reply::empty(204),
     };
+
     reply
         .lines()
         .raw(&put_reply.headers)

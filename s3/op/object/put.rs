@@ -15,13 +15,14 @@ use crate::request::{checksum, object_headers, tags};
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut described = describe(ex).await;
     if described.is_err() && ex.must_confirm_before(&described) {
-        // The caller may have a right that this node has yet to learn of.
+        // The caller may have been given a permission that this node does not know about yet.
         Box::pin(ex.confirm()).await?;
         described = Box::pin(describe(ex)).await;
         if described.is_ok() {
             ex.access.denial.take();
         }
     }
+
     let (new_object, customer_key) = described?;
     let destination = new_object.destination(ex)?;
     let received =
@@ -39,10 +40,12 @@ pub(crate) async fn describe(
     let tags = tags::from_head(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
     let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
+
     let bucket = ex.bucket_for_write().await?;
     let storage_class = storage_class.unwrap_or_else(|| bucket.default_storage_class());
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
+
     let new_object = Box::new(NewObject {
         version_id: Bytes16::default(),
         headers,
@@ -65,6 +68,7 @@ pub(crate) async fn commit(
     let checksum = received.checksum();
     new_object.version_id = ex.service.new_id(ex.now_ms).into();
     let version = received.put_version(ex, new_object).await?;
+
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(version.md5, version.part_count);

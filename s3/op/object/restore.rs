@@ -1,5 +1,5 @@
-//! RestoreObject (AWS, "RestoreObject"). An object of an archive class is always readable, so it is
-//! restored already, and nothing changes.
+//! RestoreObject (AWS, "RestoreObject"). An object of an archive class is always readable in Hamster, so it counts as
+//! already restored, and the operation changes nothing.
 
 use raft::state::record::StorageClass;
 
@@ -10,7 +10,7 @@ use crate::pipeline::lookup::existing_object;
 use crate::pipeline::{Exchange, xml_body};
 use crate::xml::tree::Element;
 
-/// The children of `RestoreRequest` that ask for a query of the object.
+/// The children of `RestoreRequest` that ask for an S3 Select query.
 const SELECT_ELEMENTS: [&str; 3] = ["Type", "SelectParameters", "OutputLocation"];
 
 /// Handles RestoreObject.
@@ -24,6 +24,7 @@ pub(crate) async fn restore(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             )));
         }
     }
+
     let object = existing_object(ex).await?;
     if !StorageClass::from_stored(object.version.storage_class.as_deref()).is_archive() {
         return Err(Code::InvalidObjectState.into());
