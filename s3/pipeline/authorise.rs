@@ -41,45 +41,45 @@ use crate::service::{Peer, Port};
 pub(crate) struct Access {
     pub(crate) principal: Principal,
     pub(crate) signature: Option<Signature>,
-    /// The other end of the connection, and the client behind any trusted proxies.
+    /// The other end of the connection, which may be a proxy. `client` is the client behind any trusted proxies.
     pub(crate) peer: Peer,
     pub(crate) client: Option<SocketAddr>,
     connection: Rc<Deadline>,
     pub(crate) dialect: Dialect,
     /// The request's bucket, as of its authorisation.
     pub(crate) bucket: Option<LoadedBucket>,
-    /// The view of that bucket, if the request names one.
+    /// The view of that bucket, if the request addresses one.
     pub(crate) view: Option<Box<View>>,
-    /// The request has passed a read barrier, which its first read need not repeat.
+    /// Whether the request has just passed a read barrier, so that its first read need not pass another.
     pub(crate) is_fresh: Cell<bool>,
     /// Set while the caller is [unconfirmed](super::confirm).
     pub(crate) unconfirmed: Option<KnownVersions>,
-    /// The permission for the operation depends on the object's tags or ACL.
+    /// Whether the permission for the operation depends on the object's tags or ACL.
     pub(crate) depends_on_object: bool,
     /// The object that a copy reads.
     pub(crate) source: Option<Box<AuthorisedSource>>,
-    /// The names of that object, if its bucket has the form of a view and has been looked up.
+    /// The names under which policies see the source of a copy. Set once the source's bucket has been looked up, and
+    /// only if its name has the form of a view's name.
     pub(crate) source_names: Option<Box<SourceNames>>,
     /// The open upload that the request completes.
     pub(crate) upload: Option<Box<UploadRecord>>,
-    /// What the request's new blob may take of its quotas, if the blob is large.
+    /// The quota that is reserved for the request's new blob, if the blob is large.
     pub(crate) reservation: Option<Box<crate::service::upload_ledger::Reservation>>,
     /// When the request was last authorised.
     pub(crate) authorised_at: Option<Instant>,
-    /// When the request was last authorised, in milliseconds since 1970; `None` if it was
-    /// authorised only once.
+    /// When the request was last authorised again, in milliseconds since 1970; `None` if it was authorised only once.
     pub(crate) reauthorised_ms: Option<u64>,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
     /// Notes for the access log.
     pub(crate) audit: RefCell<Audit>,
     pub(crate) stopwatch: Stopwatch,
-    /// Counts the request among those that the core works on.
+    /// While this is held, the request counts as in flight on this core.
     pub(crate) in_flight: Option<RequestInFlight>,
 }
 
 impl Access {
-    /// Starts with an anonymous caller.
+    /// Creates the state of a new request, whose caller is anonymous at first.
     pub(crate) fn new(
         peer: Peer,
         client: Option<SocketAddr>,
@@ -112,7 +112,7 @@ impl Access {
         }
     }
 
-    /// Describes the sender for the throttle.
+    /// Describes the client for the throttle of failed authentications.
     pub(crate) fn as_client(&self, head: &RequestHead) -> Client<'_> {
         Client {
             port: self.peer.port,
@@ -122,7 +122,7 @@ impl Access {
         }
     }
 
-    /// Counts the connection among those of this request's caller.
+    /// Assigns the connection to the connection group of this request's caller.
     pub(crate) fn claim_connection(&self) {
         let slot = &self.connection.slot;
         slot.set_address(self.client);
@@ -139,8 +139,7 @@ impl Access {
         });
     }
 
-    /// Takes the caller from a result of
-    /// [`Service::authenticate`](crate::service::Service::authenticate).
+    /// Sets the caller from a result of [`Service::authenticate`](crate::service::Service::authenticate).
     pub(crate) fn adopt(&mut self, verified: &Verified) {
         self.principal = verified.principal.clone();
         self.signature = verified.signature;
@@ -148,7 +147,7 @@ impl Access {
         self.is_fresh.set(!self.principal.is_root());
     }
 
-    /// Like [`Access::adopt`], if the read barrier was deferred.
+    /// Like [`Access::adopt`], but for a request whose read barrier was deferred.
     pub(crate) fn adopt_unconfirmed(&mut self, verified: &Verified, known: KnownVersions) {
         self.principal = verified.principal.clone();
         self.signature = verified.signature;
@@ -170,8 +169,8 @@ pub(crate) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Returns the same check for another action, or for that action's version form if the check
-    /// names a version.
+    /// Returns the same check for another action. If the check addresses a version, the action's form for versions is
+    /// used, such as `s3:GetObjectVersion` for `s3:GetObject`.
     pub(crate) fn for_action(self, action: Action) -> Self {
         let action = if self.details.version_id.is_some() {
             action.of_version()
@@ -223,6 +222,7 @@ impl Exchange<'_, '_> {
         } = *check;
         let principal = &self.access.principal;
         let bucket = check.bucket.map(LoadedBucket::borrowed);
+
         let context = &RequestContext {
             ex: self,
             action,
@@ -240,7 +240,8 @@ impl Exchange<'_, '_> {
 
     /// Decides a check on its bucket or object.
     pub(crate) fn decide(&self, check: &Check<'_>) -> Decision {
-        // Only a bucket policy can deny the root credential anything, and none applies to replication.
+        // Only a bucket policy can deny the root credential anything, and bucket policies do not apply on the
+        // replication port.
         let has_policy = check
             .bucket
             .is_some_and(|bucket| bucket.record.policy.is_some());
@@ -253,6 +254,7 @@ impl Exchange<'_, '_> {
                 depends_on_object: false,
             };
         }
+
         self.decide_on(check, &access::arn(check.bucket_name, check.key))
     }
 
@@ -261,13 +263,14 @@ impl Exchange<'_, '_> {
         self.with_request(check, resource, |request| request.decide())
     }
 
-    /// Records a denial for the access log, and returns its error. Only the log names the
-    /// statement.
+    /// Records a denial for the access log, and returns the error for the client. Only the log shows which statement
+    /// denied the request.
     pub(crate) fn deny(&self, action: Action, resource: &str, reason: &Reason) -> S3Error {
         self.access
             .denial
             .borrow_mut()
             .get_or_insert_with(|| format!("{action} on {resource}: {reason}"));
+
         let cause = if matches!(reason, Reason::Statement(..)) {
             "a policy denies it"
         } else {
@@ -306,7 +309,9 @@ impl Exchange<'_, '_> {
         if listing_decision.is_allowed {
             return Ok(());
         }
-        // The access log gets the real reason, and the client the error that reveals nothing.
+
+        // Record the real reason for the access log first. The client gets an error that does not reveal whether the
+        // object exists.
         self.deny_check(&check.listing(), &listing_decision.reason);
         let object_decision = self.decide(check);
         let reason = if object_decision.is_allowed {
@@ -330,10 +335,12 @@ impl Exchange<'_, '_> {
             Ok(version_id) if operation.takes_version() => version_id,
             _ => None,
         };
+
         // The handler makes sure that the version is a delete marker.
         if version_id.is_some() && super::import::removes_marker(self) {
             action = Action::REPLICATE_DELETE;
         }
+
         let details = Details {
             version_id: version_id.as_deref(),
             ..Details::default()
@@ -346,21 +353,24 @@ impl Exchange<'_, '_> {
         then(check.for_action(action))
     }
 
-    /// Authorises the request's operation. The root credential and an unconfirmed caller have
-    /// skipped the read barrier, so they may see a stale policy. Before denying such a request,
-    /// this passes the barrier and decides again.
+    /// Authorises the request's operation.
+    ///
+    /// The root credential and an unconfirmed caller have skipped the read barrier, so they may see a stale policy.
+    /// Before denying such a request, this function passes the barrier and decides again.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::recent_time());
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;
-                // A bucket that version 0.3 has created may have such a name.
+                // Look for a real bucket first, because a bucket created by version 0.3 may have a name in the form of
+                // a view's name.
                 if self.access.bucket.is_none()
                     && let Some(view) = ViewName::parse(name)?
                 {
                     return Box::pin(self.authorise_view(view)).await;
                 }
             }
+
             let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
             if decision.is_allowed && !decision.depends_on_object {
                 return Ok(());
@@ -369,6 +379,8 @@ impl Exchange<'_, '_> {
                 self.access.depends_on_object = decision.depends_on_object;
                 return Box::pin(self.authorise_with_lookup(decision)).await;
             }
+
+            // The decision may rest on stale state, so catch up and decide again.
             self.service.metadata.read_barrier().await?;
             self.access.is_fresh.set(true);
             self.confirm_identity()?;
@@ -385,10 +397,12 @@ impl Exchange<'_, '_> {
         {
             return Err(no_such_bucket(name.as_str()));
         }
+
         // The handler authorises each listed object separately.
         if operation == Operation::DeleteObjects && self.may_delete_some_object() {
             return Ok(());
         }
+
         // The handler lists only the buckets that the caller may use.
         if operation == Operation::ListBuckets
             && self.access.principal != Principal::Anonymous
@@ -396,6 +410,7 @@ impl Exchange<'_, '_> {
         {
             return Ok(());
         }
+
         // A caller who may list the bucket may learn that a key is missing, even if it could not
         // read the object.
         let may_list = matches!(operation, Operation::GetObject | Operation::HeadObject)
@@ -427,6 +442,7 @@ impl Exchange<'_, '_> {
                 return Err(not_found_code.into());
             }
         }
+
         if decision.is_allowed {
             return Ok(());
         }
@@ -447,7 +463,7 @@ impl Exchange<'_, '_> {
         self.with_request(&self.check(action), "", |request| request.may_allow())
     }
 
-    /// Authorises the request again for the version that it has resolved; `None` if there is none.
+    /// Authorises the request again for the version that it has resolved. `version` is `None` if no version was found.
     pub(crate) fn authorise_found(&self, version: Option<&VersionRecord>) -> S3Result<()> {
         match version.filter(|version| !version.is_delete_marker()) {
             Some(_) if !self.access.depends_on_object => Ok(()),
@@ -490,6 +506,7 @@ impl Exchange<'_, '_> {
             if !bucket.has_acls() {
                 return Err(Code::AccessControlListNotSupported.into());
             }
+
             let blocks_public_acls = bucket
                 .public_access_block
                 .is_some_and(|block| block.block_acls);
@@ -519,6 +536,7 @@ impl Exchange<'_, '_> {
                 })
             )
             && dialect.ignores_acl(self.bucket_record().await?.ownership());
+
         let grants = if is_ignored {
             0
         } else {
@@ -528,8 +546,8 @@ impl Exchange<'_, '_> {
         Ok(grants)
     }
 
-    /// Authorises the object that a completion creates, as if the caller created its upload now.
-    /// Otherwise an open upload would keep rights that its key has lost.
+    /// Authorises the object that a CompleteMultipartUpload creates, as if the caller were creating the upload now.
+    /// Otherwise an open upload would keep permissions that its key has lost.
     pub(crate) async fn authorise_upload(&self) -> S3Result<()> {
         let upload = self.access.upload.as_ref().ok_or(Code::InternalError)?;
         self.authorise_grants(upload.grants).await?;
@@ -548,11 +566,13 @@ impl Exchange<'_, '_> {
             legal_hold,
         } = lock.unwrap_or_default();
         let no_tags = Tags::default();
-        // The first check of these operations could not know all properties.
+        // The first check of these operations had to defer some conditions, because it did not know all properties of
+        // the object.
         let was_deferred = matches!(
             self.route.operation,
             Operation::CopyObject | Operation::CompleteMultipartUpload
         );
+
         let details = Details {
             tags: Some(tags.unwrap_or(&no_tags)),
             ..Details::default()
@@ -561,6 +581,7 @@ impl Exchange<'_, '_> {
             details,
             ..self.check(Action::PUT_OBJECT)
         };
+
         for (action, is_needed) in [
             (Action::PUT_OBJECT, was_deferred),
             (Action::PUT_OBJECT_RETENTION, retention.is_some()),
@@ -571,6 +592,7 @@ impl Exchange<'_, '_> {
             if !is_needed {
                 continue;
             }
+
             let check = Check {
                 action,
                 ..put_check
@@ -579,7 +601,8 @@ impl Exchange<'_, '_> {
             if decision.is_allowed {
                 continue;
             }
-            // A writer whom the bucket's ACL admits may set the tags and the ACL of its own object.
+
+            // A caller who may write because of the bucket's ACL may also set the tags and the ACL of its own object.
             let describes_own_object =
                 matches!(action, Action::PUT_OBJECT_TAGGING | Action::PUT_OBJECT_ACL)
                     && decision.reason == Reason::NoAllow

@@ -1,9 +1,12 @@
-//! Commits the write of a request, under the authority that allowed it.
+//! Commits the write of a request, and makes sure that the write is still authorised when it takes effect.
 //!
-//! A client can hold back its body for as long as it likes, and a copy can take hours. So the
-//! command names the versions of the key and the buckets that allowed it ([`Authority`]), and apply
-//! hands it back if one has changed. Every check that the write needs is then repeated. If the
-//! write is still allowed, it is proposed again with the same blob; if not, the blob is deleted.
+//! Much time can pass between authorisation and commit: a client can delay its body for as long as it likes, and a copy
+//! can take hours. The command therefore carries an [`Authority`], which lists the versions of the access key and of
+//! the buckets that allowed the write. If one of them has changed, apply does not execute the command, but hands it
+//! back as [`Outcome::Stale`].
+//!
+//! Every check that the write needs is then repeated. If the write is still allowed, it is proposed again with the same
+//! blob. Otherwise the blob is deleted.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -24,22 +27,21 @@ use crate::service::{Port, audit};
 /// An authorisation older than this is repeated before the commit, because a policy may depend on
 /// the time.
 const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
-/// The interval at which a request that waits for a commit checks that its client is still there. A
-/// quicker commit is never cancelled, so a client that only closes its sending half is served.
+/// The interval at which a request that waits for a commit checks that its client is still connected. A commit that
+/// takes less time is never cancelled, so a client that closes only its sending half of the connection is still served.
 const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of times that a write is proposed while its permissions keep changing. After
 /// that the client gets SlowDown.
 pub(crate) const ATTEMPTS_MAX: usize = 20;
 
 impl Exchange<'_, '_> {
-    /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was
-    /// refused.
+    /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was rejected.
     pub(crate) async fn commit(&mut self, write: CommandKind) -> S3Result<Outcome> {
         outcome::to_result(self.try_commit(write, None).await?)
     }
 
-    /// Like [`Exchange::commit`], but leaves a refusal by apply to the caller. The write may refer to a new blob, which is deleted
-    /// if the write is not allowed.
+    /// Like [`Exchange::commit`], but returns a rejection by apply as an outcome, for the caller to handle. The write
+    /// may refer to a new blob, which is deleted if the write is not allowed.
     pub(crate) async fn try_commit(
         &mut self,
         mut write: CommandKind,
@@ -48,10 +50,12 @@ impl Exchange<'_, '_> {
         if let Some((key, replica)) = import::replica_of(&mut write) {
             Box::pin(import::find_place(self, key, replica)).await?;
         }
+
         if self.is_authorisation_due() {
             Box::pin(self.renew_authorisation()).await?;
             Box::pin(self.authorise_write(&mut write)).await?;
         }
+
         let mut attempts = 1;
         loop {
             let claim = blob.as_ref().and_then(Finished::claim);
@@ -66,19 +70,21 @@ impl Exchange<'_, '_> {
                 self.access.unconfirmed = None;
                 return Ok(outcome);
             };
+
             // Apply has handed the command back. Keep the blob for the next attempt.
             blob = claim.map(|claim| Finished::Stored(claim.take_back()));
             if attempts == ATTEMPTS_MAX {
                 return Err(outcome::permissions_keep_changing());
             }
             attempts += 1;
+
             write = *returned;
             Box::pin(self.authorise_after_change()).await?;
             Box::pin(self.authorise_write(&mut write)).await?;
         }
     }
 
-    /// Proposes a command once, and takes its blob. The bytes of a small blob travel with it.
+    /// Proposes a command once, and consumes `blob`. The bytes of a small blob are sent together with the command.
     async fn propose(
         &mut self,
         command: CommandKind,
@@ -90,6 +96,7 @@ impl Exchange<'_, '_> {
         let cost_bytes = self.cost_bytes(&command);
         let actor = command.is_audited().then(|| Box::new(self.actor()));
         let cancellation = self.body.wire().cancellation();
+
         let work = pin!(async {
             let _in_flight = admission.admit_command_bytes(share, cost_bytes).await?;
             let outcome = match blob.take() {
@@ -133,6 +140,7 @@ impl Exchange<'_, '_> {
             if let Ok(output) = io::timeout(pause, work.as_mut()).await {
                 return output;
             }
+
             if until_keepalive == Some(pause) {
                 let keepalive = self.early_reply.send_keepalive(self.body);
                 if let Some(output) = poll_alongside(work.as_mut(), keepalive).await {
@@ -146,7 +154,7 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Returns the versions of the records that have allowed the request.
+    /// Returns the versions of the records that allowed the request.
     pub(crate) fn authority(&self) -> Authority {
         let bucket = self.access.bucket.as_ref();
         let source = self.access.source.as_ref();
@@ -170,11 +178,12 @@ impl Exchange<'_, '_> {
         self.access.principal.actor(route, self.access.client)
     }
 
-    /// Whether apply records who makes the request's write: in the bucket's history, or with the changed setting.
+    /// Whether apply records who made the request's write, either in the bucket's history or with the changed setting.
     fn records_caller(&self) -> bool {
         let bucket = self.access.bucket.as_ref();
         let keeps_history = bucket.is_some_and(|bucket| bucket.record.keeps_history());
-        // Neither the root credential nor an anonymous client has a key, so only the caller tells them apart.
+        // Neither the root credential nor an anonymous client has a stored key, so only the command's `caller`
+        // distinguishes them.
         let is_anonymous = self.access.principal.name().is_none();
         (keeps_history || is_anonymous || self.is_change_of_a_bucket())
             && self.service.metadata.generation() >= CALLER_GENERATION
@@ -191,7 +200,7 @@ impl Exchange<'_, '_> {
 
     fn caller(&self) -> Box<Caller> {
         let mut caller = self.access.principal.caller();
-        // Only a caller that may replicate gets past this check, so that nobody else can pose as replication.
+        // `import::fields` succeeds only for a caller that may replicate, so nobody else can pose as replication.
         if import::fields(self).is_ok_and(|fields| fields.is_some_and(|it| it.is_replica)) {
             caller.set_kind(CallerKind::Replication);
         }
@@ -235,8 +244,8 @@ impl Exchange<'_, '_> {
 
     /// Authorises the request's operation again, after apply has handed back its command.
     pub(crate) async fn authorise_after_change(&mut self) -> S3Result<()> {
-        // The change precedes the command in the log, so this node has applied it, but this core
-        // may not have seen it yet.
+        // The change of permissions precedes the command in the Raft log, so this node has applied it. This core may
+        // not have seen it yet, though.
         self.service.metadata.wait_for_cores().await?;
         self.access.is_fresh.set(true);
         self.authorise_again().await
@@ -257,6 +266,7 @@ impl Exchange<'_, '_> {
             self.confirm_identity()?;
         }
         self.access.reauthorised_ms = Some(now_ms);
+
         if let Some(old_identity) = self.access.principal.identity() {
             let token = old_identity
                 .session
@@ -268,7 +278,7 @@ impl Exchange<'_, '_> {
                 now_ms / 1000,
             )?;
 
-            // If the id has another secret by now, the request's signature proves nothing any more.
+            // If the access key id now has another secret, the request's signature is no longer valid.
             let new_identity = signer.principal.identity();
             let has_same_secret = new_identity
                 .is_some_and(|new_identity| new_identity.secret_id == old_identity.secret_id);
@@ -279,6 +289,7 @@ impl Exchange<'_, '_> {
             }
             self.access.principal = signer.principal;
         }
+
         self.authorise().await
     }
 }

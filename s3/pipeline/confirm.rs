@@ -1,11 +1,12 @@
 //! Lets the most frequent requests begin before their read barrier, which saves them a round trip to the leader.
 //!
-//! Such a request is authenticated and authorised by this node's keys and policies, which may lack a change that another node
-//! has acknowledged. Its caller is *unconfirmed* until one of two things has happened:
-//! - Apply has executed its command, and so has found those records unchanged ([`super::commit`]).
-//! - It has passed the read barrier, and was checked again if the records have changed.
+//! Such a request is authenticated and authorised with this node's keys and policies, which may be missing a change
+//! that another node has already acknowledged. Its caller is *unconfirmed* until one of two things has happened:
+//! - Apply has executed the request's command, which shows that those records are unchanged ([`super::commit`]).
+//! - The request has passed the read barrier, and has been checked again if the records had changed.
 //!
-//! An unconfirmed caller gets no final reply but a server error, and is not refused for lack of a right.
+//! The only final reply that an unconfirmed caller can get is a server error. In particular, such a caller is never
+//! rejected for a missing permission.
 
 use super::Exchange;
 use crate::error::S3Result;
@@ -14,7 +15,7 @@ use crate::operation::Operation;
 use crate::service::Service;
 use crate::service::access::Barrier;
 
-/// The versions of this core's keys and buckets by which an unconfirmed caller was checked.
+/// The versions of this core's tables of keys and buckets at the time when an unconfirmed caller was checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KnownVersions {
     keys: u64,
@@ -39,7 +40,9 @@ pub(crate) fn barrier_for(
     if service.metadata.is_alone() {
         return Barrier::First;
     }
-    // The `100 Continue` of a conditional write would tell the caller about the current object.
+
+    // Do not defer the barrier for a conditional write, because its `100 Continue` would tell the caller about the
+    // current object.
     let is_conditional =
         || head.header("if-match").is_some() || head.header("if-none-match").is_some();
     match operation {
@@ -67,6 +70,7 @@ impl Exchange<'_, '_> {
             .unconfirmed
             .is_some_and(|known| known != KnownVersions::of(self.service));
         self.confirm_identity()?;
+
         if has_changed {
             engine::reach!("unconfirmed-caller-checked-again");
             self.access.is_fresh.set(true);
@@ -76,8 +80,10 @@ impl Exchange<'_, '_> {
         Ok(())
     }
 
-    /// Verifies the signature of an unconfirmed caller again if the keys have changed. This core must have seen every change
-    /// that was acknowledged before the request began, and the request must be authorised again afterwards.
+    /// Verifies the signature of an unconfirmed caller again if the keys have changed.
+    ///
+    /// Before the call, this core must have seen every change that was acknowledged before the request began. After the
+    /// call, the request must be authorised again.
     pub(super) fn confirm_identity(&mut self) -> S3Result<()> {
         if let Some(known) = self.access.unconfirmed.take()
             && known.keys != self.service.metadata.keys().version()
@@ -90,7 +96,8 @@ impl Exchange<'_, '_> {
 
     /// Whether the caller must be confirmed before it may see this result of its request.
     pub(crate) fn must_confirm_before<T>(&self, result: &S3Result<T>) -> bool {
-        // A server error reveals nothing, and may say that the outcome of a write is unknown, which must not be replaced.
+        // A server error reveals nothing. It may also report that the outcome of a write is unknown, and such an error
+        // must not be replaced by another.
         let is_server_error = result.as_ref().is_err_and(|error| error.status() >= 500);
         self.is_unconfirmed() && !is_server_error
     }

@@ -1,7 +1,7 @@
-//! The values of the condition keys of a request.
+//! Supplies the values of a request's condition keys, such as `aws:SourceIp`, to the evaluation of policies.
 //!
-//! A key has a value only in the operations that act on it. Otherwise a caller could meet a
-//! condition with a header or a parameter that has no effect.
+//! A condition key has a value only in the operations that act on the corresponding header or parameter. Otherwise a
+//! caller could meet a condition by sending a header or a parameter that has no effect.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -41,8 +41,8 @@ pub(crate) struct HeadValues {
     texts: OnceCell<Box<ParsedText>>,
 }
 
-/// An entry of a list that only grows, so that its values can be borrowed. It has at most one entry
-/// for each condition key that names a header or a parameter.
+/// An entry of an append-only linked list. Entries are never moved or removed, so their values can be borrowed. The
+/// list has at most one entry for each condition key that refers to a header or a parameter.
 struct ParsedText {
     key: Key,
     text: Option<String>,
@@ -50,14 +50,14 @@ struct ParsedText {
 }
 
 impl HeadValues {
-    /// Returns the tags in the head. Invalid tags count as absent: the handler refuses them.
+    /// Returns the tags in the head. Invalid tags count as absent, because the handler rejects them later.
     fn tags(&self, head: &RequestHead) -> Option<&Tags> {
         self.tags
             .get_or_init(|| tags::from_head(head).ok().flatten())
             .as_ref()
     }
 
-    /// Returns the lock in the head. An invalid lock counts as absent: the handler refuses it.
+    /// Returns the lock in the head. An invalid lock counts as absent, because the handler rejects it later.
     fn lock(&self, head: &RequestHead, now_ms: u64) -> ObjectLock {
         *self
             .lock
@@ -73,6 +73,7 @@ impl HeadValues {
         while let Some(other) = slot.get().filter(|entry| entry.key != *key) {
             slot = &other.next;
         }
+
         let entry = slot.get_or_init(|| {
             Box::new(ParsedText {
                 key: key.clone(),
@@ -99,7 +100,7 @@ pub(crate) struct Details<'a> {
     pub(crate) prefix: Option<&'a str>,
     /// The check asks whether some listing is allowed, whatever its parameters.
     pub(crate) is_any_listing: bool,
-    /// The results that the entries of a DeleteObjects share.
+    /// The cache of condition results that the entries of a DeleteObjects share.
     pub(crate) cache: Option<&'a ConditionCache>,
 }
 
@@ -143,7 +144,8 @@ fn warn_of_unknown_source(cause: UnknownSource, address: IpAddr) {
     }
 }
 
-/// Returns the value of `s3:TlsVersion`. A proxy does not pass on the version that its client uses.
+/// Returns the value of `s3:TlsVersion`. It is unknown behind a proxy, which does not pass on the version that its
+/// client uses.
 fn tls_version(ex: &Exchange<'_, '_>) -> Value<'static> {
     let peer = ex.access.peer;
     if !ex.is_secure() {
@@ -192,6 +194,7 @@ impl Context for RequestContext<'_, '_, '_> {
         let takes_conditions =
             creates_object || (*key == Key::IfMatch && operation == Operation::DeleteObject);
         let current_ms = access.reauthorised_ms.unwrap_or(*now_ms);
+
         match key {
             Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
             Key::EpochTime => Some((current_ms / 1000).to_string()).into(),
@@ -238,10 +241,11 @@ impl Context for RequestContext<'_, '_, '_> {
                 Some((!prepares_upload).to_string()).into()
             }
             Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
-            // The remaining keys describe the target of a write, and not the source of a copy.
+            // The remaining keys describe the object that is written, so they do not apply to reads, such as that of a
+            // copy's source.
             _ if self.action.is_get() || self.action == Action::LIST_BUCKET => Value::Absent,
-            // For a multipart upload they are checked at its creation, and again at its completion,
-            // once the upload's record has been read.
+            // For a multipart upload, these keys are checked when the upload is created. They are checked again at its
+            // completion, once the upload's record has been read.
             _ if continues_upload && access.upload.is_none() => Value::Deferred,
             Key::ObjectHeader(name) => self.object_header(key, name),
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
@@ -264,8 +268,8 @@ fn canonical_version_id(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Returns the value that takes effect: every line of a grant, but only the first line of another
-/// header. An empty `x-amz-acl` has no effect.
+/// Returns the value of a header as it takes effect: all lines of an `x-amz-grant-*` header, but only the first line of
+/// any other header. An empty `x-amz-acl` has no effect.
 fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> {
     if name.starts_with("x-amz-grant-") {
         head.header_list(name)
@@ -276,10 +280,10 @@ fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> 
     }
 }
 
-/// Returns the headers that a new upload keeps, so that its completion can be authorised with them.
+/// Returns the headers to store with a new upload, so that its completion can be authorised with them.
 ///
 /// # Errors
-/// InvalidArgument if a header is too long for a policy to compare.
+/// Returns InvalidArgument if a header is too long for a policy to compare.
 pub(crate) fn policy_headers(head: &RequestHead) -> S3Result<PolicyHeaders> {
     let mut headers = PolicyHeaders::default();
     for name in OBJECT_HEADERS {
@@ -311,7 +315,8 @@ impl RequestContext<'_, '_, '_> {
         head_values.text(key, || head.header(name).map(String::from_utf8_lossy))
     }
 
-    /// Returns the source of a copy. A view counts as its bucket, so that it is no way around a condition.
+    /// Returns the source of a copy. A source in a view counts as being in the view's bucket, so that a view cannot be
+    /// used to bypass a condition.
     fn copy_source(&self, key: &Key) -> Value<'_> {
         if let Some(names) = &self.ex.access.source_names {
             return Value::Spelled(names.in_bucket.as_str().into(), &names.in_view);
@@ -331,16 +336,18 @@ impl RequestContext<'_, '_, '_> {
         if let Some(upload) = &self.ex.access.upload {
             return match &upload.policy_headers {
                 Some(headers) => headers.values.get(name).into(),
-                // The upload began before uploads kept these headers.
+                // The upload was created by an older version, which did not store these headers.
                 None => Value::Deferred,
             };
         }
+
         let is_acl = name.starts_with("x-amz-grant-") || name == "x-amz-acl";
         // `Feature::Tags` identifies the operations that create an object.
         let feature = if is_acl { Feature::Acl } else { Feature::Tags };
         if !self.supports(feature) {
             return Value::Absent;
         }
+
         let Exchange {
             head, head_values, ..
         } = self.ex;
@@ -359,6 +366,7 @@ impl RequestContext<'_, '_, '_> {
             (None, _) if !self.supports(Feature::Tags) => None,
             (None, _) => self.ex.head_values.tags(self.ex.head),
         };
+
         let mut tags = tags.into_iter().flat_map(|tags| &tags.all);
         match key {
             Key::RequestTag(name) => tags
@@ -376,6 +384,7 @@ impl RequestContext<'_, '_, '_> {
         let now_ms = upload.map_or(self.ex.now_ms, |upload| {
             upload.authorised_ms.unwrap_or(upload.created_ms)
         });
+
         let lock = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,
             (None, Operation::CompleteMultipartUpload) => {
@@ -388,6 +397,7 @@ impl RequestContext<'_, '_, '_> {
             (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
             (None, _) => self.ex.head_values.lock(self.ex.head, now_ms),
         };
+
         if *key == Key::LegalHold {
             return lock.legal_hold.map(object_lock::hold_name).into();
         }

@@ -23,17 +23,17 @@ use crate::request::tags;
 use crate::service::access::LoadedBucket;
 use crate::service::audit;
 
-/// The object that a copy reads, with the bucket that has allowed it.
+/// The object that a copy reads, with the bucket whose settings allowed the read.
 pub(crate) struct AuthorisedSource {
     name: CopySource,
     bucket: LoadedBucket,
-    /// The view of that bucket, if the request names one.
+    /// The view of that bucket, if the source is in a view.
     pub(crate) view: Option<View>,
     version: Arc<VersionRecord>,
 }
 
 impl AuthorisedSource {
-    /// Names all blobs of the source.
+    /// Returns a reference to all blobs of the source.
     pub(crate) fn blobs(&self) -> BlobSource {
         BlobSource::all_of(
             &self.bucket.record.name,
@@ -50,8 +50,8 @@ impl AuthorisedSource {
     }
 }
 
-/// What conditions on `s3:x-amz-copy-source` see of a source whose bucket has the form of a view. Both fields have the form
-/// `bucket/key`.
+/// The names that conditions on `s3:x-amz-copy-source` compare, for a source whose bucket name has the form of a view's
+/// name. Both fields have the form `bucket/key`.
 pub(crate) struct SourceNames {
     /// The source with the name of the bucket that it really belongs to.
     pub(super) in_bucket: String,
@@ -59,14 +59,15 @@ pub(crate) struct SourceNames {
     pub(super) in_view: String,
 }
 
-/// Whether the bucket of a source, which has the form `bucket/key`, must be looked up before policies can compare it.
+/// Whether the bucket name in `source` (`bucket/key`) has the form of a view's name. If so, the bucket must be looked
+/// up before policies can compare the source.
 pub(super) fn may_be_in_view(source: &str) -> bool {
     let bucket = source.split_once('/').map_or(source, |(bucket, _)| bucket);
     split_name(bucket).is_some()
 }
 
-/// Authorises the copy again if its first check had to defer the conditions on the source. `view` is `None` for a bucket that
-/// version 0.3 has created under the name of a view.
+/// Authorises the copy again if its first check had to defer the conditions on the source. `view` is `None` if the
+/// source is in a real bucket. A real bucket can have the name of a view if version 0.3 created it.
 fn authorise_source_name(
     ex: &mut Exchange<'_, '_>,
     name: &CopySource,
@@ -105,6 +106,7 @@ fn authorise_source(
         read_action = read_action.of_version();
         read_tags_action = read_tags_action.of_version();
     }
+
     let check = Check {
         action: read_action,
         bucket_name: &bucket.record.name,
@@ -116,10 +118,12 @@ fn authorise_source(
             ..Details::default()
         },
     };
+
     let Some(version) = source_version else {
         return ex.require_listing(&check);
     };
     ex.require(&check)?;
+
     let copies_tags = version.tags.is_some()
         && ex.route.operation == Operation::CopyObject
         && tags::for_copy(ex.head)?.is_none();
@@ -138,10 +142,11 @@ pub(crate) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Resul
     let Some(source) = &mut ex.access.source else {
         return Ok(());
     };
-    // If the bucket was deleted after the read, its last settings decide.
+    // If the bucket was deleted after the source was read, its last known settings apply.
     if let Some(bucket) = ex.service.load_bucket(&source.bucket.record.name).await? {
         source.bucket = bucket;
     }
+
     if let Some(source) = &ex.access.source {
         if source.view.is_some() {
             require_history(ex, &source.bucket)?;
@@ -164,6 +169,7 @@ pub(crate) async fn find_source(
         Some(id) => parse_version_id(id)?,
         None => Selector::Current(true),
     };
+
     let metadata = &ex.service.metadata;
     let permit = ex.admit_lookup(&selector).await?;
     let mut resolved_version = metadata.resolve(bucket, key, selector.clone()).await?;
@@ -184,10 +190,12 @@ pub(crate) async fn find_source(
             (source_bucket, Some(view))
         }
     };
+
     let object = resolved_version
         .as_deref()
         .filter(|version| !version.is_delete_marker());
     authorise_source(ex, name, &source_bucket, object)?;
+
     let version = match resolved_version {
         Some(version) if !version.is_delete_marker() => version,
         Some(_) if name.version_id.is_some() => {
@@ -203,9 +211,11 @@ pub(crate) async fn find_source(
             });
         }
     };
+
     encryption::check_customer_key(&version, customer_key)?;
     let conditions = Conditions::from_copy_source(ex.head).without_future_date(ex.now_ms);
     conditions.check_copy_source(&version.etag(), version.modified_ms)?;
+
     ex.access.audit.get_mut().source_version = audit::id_of(&version);
     ex.access.source = Some(Box::new(AuthorisedSource {
         name: name.clone(),

@@ -1,8 +1,10 @@
 //! Adds to an error the fields that AWS sends with its code, such as `BucketName`, `Key` and `Condition`.
 //!
-//! The error of every handler passes through [`Exchange::add_error_fields`], and so does that of a derived exchange.
-//! So an error has the same fields whether an early check has raised it, or apply has after a lost race. A handler
-//! sets a field if the request does not tell its value, as for the key of a copy's source. That is never replaced.
+//! The error of every handler passes through [`Exchange::add_error_fields`], as does the error of a derived exchange.
+//! An error therefore has the same fields whether an early check raised it, or apply did after the request lost a race.
+//!
+//! If a field's value cannot be taken from the request, such as the key of a copy's source, the handler sets the field
+//! itself. A field that is already set is never replaced.
 //!
 //! Source: the responses of AWS that LocalStack has recorded (`tests/aws/services/s3/*.snapshot.json`).
 
@@ -29,18 +31,18 @@ const SHOWN_ARGUMENTS: [&str; 14] = [
     "x-amz-server-side-encryption",
     "x-amz-tagging",
 ];
-/// The most characters of a request's value that a field repeats. The longest key fits.
+/// The maximum number of characters of a request's value that a field repeats. The longest key fits.
 const VALUE_CHARS_MAX: usize = 2048;
 
 impl Exchange<'_, '_> {
-    /// Adds the fields that belong to the error's code, unless the error has them.
+    /// Adds the fields that belong to the error's code, unless the error already has them.
     #[cold]
     pub(crate) fn add_error_fields(&self, error: S3Error) -> S3Error {
         add_fields(error, self.head, &self.route)
     }
 }
 
-/// A field whose value the request tells.
+/// A field whose value can be taken from the request.
 #[derive(Clone, Copy)]
 enum Field {
     ArgumentValue,
@@ -129,7 +131,8 @@ fn add_fields(mut error: S3Error, head: &RequestHead, route: &Route) -> S3Error 
     error
 }
 
-/// Names the condition for which apply has refused a write. Imports and replicas have theirs in a header of their own.
+/// Returns the name of the header whose condition made apply reject a write. For imports and replicas, that is the
+/// import or replica header.
 fn write_condition(head: &RequestHead) -> Option<&'static str> {
     Conditions::from_head(head).refused_at_commit().or_else(|| {
         [crate::REPLICA_HEADER, crate::IMPORT_HEADER]
@@ -142,7 +145,8 @@ fn header(head: &RequestHead, name: &str) -> Option<String> {
     head.header(name).map(shown)
 }
 
-/// A parameter that cannot be decoded is left out, because the request has failed already.
+/// Returns the value of a query parameter. A parameter that cannot be decoded is left out, because the request has
+/// already failed.
 fn parameter(head: &RequestHead, name: &str) -> Option<String> {
     let value = head.query().get(name).ok()??;
     Some(shown(value.as_bytes()))

@@ -37,8 +37,8 @@ use crate::service::stages::Stage;
 pub(crate) struct Exchange<'r, 'w> {
     pub(crate) service: &'r Rc<Service>,
     pub(crate) head: &'r RequestHead,
-    /// The head that came over the connection, even in a [derived](Exchange::derive) exchange. Only
-    /// this one has what proxies say about the client.
+    /// The head that arrived over the connection, even in a [derived](Exchange::derive) exchange. Only this head has
+    /// the headers in which proxies describe the client.
     pub(crate) received_head: &'r RequestHead,
     /// The values of condition keys that were parsed from `head`.
     pub(crate) head_values: HeadValues,
@@ -54,8 +54,8 @@ pub(crate) struct Exchange<'r, 'w> {
 }
 
 impl<'r, 'w> Exchange<'r, 'w> {
-    /// Returns the exchange of a request that this one stands for, such as the PUT of a form. It has
-    /// the same caller and connection, and no signed payload.
+    /// Returns an exchange for a request that is derived from this one, such as the PutObject that a form describes.
+    /// The new exchange has the same caller and connection, and no signed payload.
     pub(crate) fn derive<'d>(
         &'d mut self,
         head: &'d RequestHead,
@@ -89,6 +89,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         self.access.adopt(verified);
         self.access.claim_connection();
         self.access.stopwatch.lap(Stage::Auth);
+
         let admission = &self.service.admission;
         let class = self.route.operation.row().class;
         self.holder
@@ -148,8 +149,8 @@ impl<'r, 'w> Exchange<'r, 'w> {
         record.ok_or_else(|| no_such_bucket(name))
     }
 
-    /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command:
-    /// the command fails if another node has just deleted the bucket, so no read barrier is needed.
+    /// Like [`Exchange::bucket_record`], but may return stale state. Use it for requests that end in a Raft command.
+    /// They need no read barrier, because the command fails if another node has just deleted the bucket.
     pub(crate) async fn bucket_for_write(&self) -> S3Result<Arc<BucketRecord>> {
         let name = self.bucket()?;
         match self.service.metadata.known_bucket(name).await? {
@@ -158,7 +159,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         }
     }
 
-    /// The current object of the request's key, if it has one. Its bucket must exist.
+    /// Returns the current object of the request's key, if there is one. Fails if the bucket does not exist.
     pub(crate) async fn current_object(&self) -> S3Result<Option<Arc<VersionRecord>>> {
         let newest = self
             .service
@@ -195,7 +196,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
     /// Parses the Object Lock headers for a new object; fails if they are present and the bucket
     /// has no Object Lock.
     pub(crate) async fn new_object_lock(&self) -> S3Result<Option<ObjectLock>> {
-        // An imported retention may have ended.
+        // The retention of an imported object may already have expired.
         let earliest_ms = if import::fields(self)?.is_some() {
             0
         } else {
@@ -208,8 +209,9 @@ impl<'r, 'w> Exchange<'r, 'w> {
         Ok(lock)
     }
 
-    /// Whether all members can store the parts of a setting that have no effect. Until then such parts are dropped,
-    /// so that an upgrade in progress refuses nothing that was accepted before.
+    /// Whether all members can store the parts of a setting that have no effect, and are kept only so that clients can
+    /// read them back. Until they can, such parts are dropped, so that a cluster in the middle of an upgrade does not
+    /// reject a request that it accepted before.
     pub(crate) fn can_read_back(&self) -> bool {
         self.service.metadata.generation() >= READ_BACK_GENERATION
     }
@@ -237,7 +239,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         Ok(Reply::empty(status))
     }
 
-    /// Changes the version that the request names, and replies with `status`.
+    /// Changes the version that the request addresses, and replies with `status`.
     pub(crate) async fn change_version(
         &mut self,
         change: VersionChange,
@@ -254,6 +256,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
             as_of_ms: super::import::as_of_ms(self)?,
         };
         self.authorise_change(&mut change).await?;
+
         // Another version may have become current by the time of the commit.
         let version = match self
             .commit(CommandKind::ChangeVersion(Box::new(change)))
@@ -267,6 +270,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
             }
             Err(error) => return Err(error),
         };
+
         let mut reply = Reply::empty(status);
         if let Some(id) = &headers::reported_version_id(self, self.bucket()?, &version).await? {
             reply.lines().header("x-amz-version-id", id);
@@ -285,8 +289,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         Ok(scan.await?)
     }
 
-    /// Waits until the caller may read the selected version. The current one is usually cached, and
-    /// needs no permit.
+    /// Waits for a permit to look up the selected version. The current version is usually cached, and needs no permit.
     pub(crate) async fn admit_lookup(&self, selector: &Selector) -> S3Result<Option<FairPermit>> {
         if let Selector::Current(_) = selector {
             return Ok(None);
@@ -295,7 +298,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         Ok(Some(permit))
     }
 
-    /// Returns about how many bytes a command makes every node write.
+    /// Returns an estimate of the bytes that every node writes for a command.
     pub(crate) fn cost_bytes(&self, kind: &CommandKind) -> usize {
         let mut bytes = kind.encoded_len();
         match kind.operation() {
@@ -322,8 +325,8 @@ impl<'r, 'w> Exchange<'r, 'w> {
             .map_or(0, |bucket| prost::Message::encoded_len(&*bucket.record))
     }
 
-    /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.
-    /// The caller pins the work, so that its state, several KiB for a PUT, is not moved.
+    /// Waits for work that may take a long time, and meanwhile sends keepalives to the client of a copy. The caller
+    /// pins the work, so that its state, which is several KiB for a PUT, is not moved.
     pub(crate) async fn with_keepalive<T>(
         &mut self,
         mut work: Pin<&mut impl Future<Output = T>>,
@@ -374,22 +377,23 @@ pub(crate) fn no_such_bucket(name: &str) -> S3Error {
     Code::NoSuchBucket.field("BucketName", name)
 }
 
-/// Makes the checks that precede a handler: the sizes of lists in the head, the caller's
-/// permission, and input that `operation` would ignore. A form's fields are checked here too, as
-/// the head of a PutObject.
+/// Makes the checks that precede a handler. They cover the sizes of lists in the head, the caller's permission, and
+/// input that `operation` would ignore. A form's fields are checked here too, as the head of a PutObject.
 pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
-    // Conditions of policies parse these lists.
+    // Check the sizes before authorising, because the conditions of policies parse these lists.
     condition::check_list_sizes(ex.head)?;
     if operation.row().action.is_some() {
         ex.authorise().await?;
         super::minio_keys::authorise_exact_write(ex, operation)?;
     }
+
     // A preflight has the query of the request that it announces.
     if operation != Operation::PreflightRequest {
         inputs::check(ex.head, operation, OWNER)?;
         ineffective::refuse(ex.head, operation)?;
     }
-    // This refuses the import header from a caller or in an operation that may not use it.
+
+    // The call rejects the import or replica header if the caller or the operation may not use it.
     import::fields(ex)?;
     super::replication::check_identity(ex)
 }

@@ -44,6 +44,7 @@ pub(crate) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option
     let Some(precondition) = parse_precondition(ex) else {
         return Ok(None);
     };
+
     let current = ex.current_object().await?;
     check_precondition(ex, &precondition, current.as_deref())?;
     let base_version = Some(Precondition::base_version_of(current.as_deref()));
@@ -63,8 +64,8 @@ pub(crate) fn check_precondition(
     Conditions::from_head(ex.head).check_write(current.map(VersionRecord::etag).as_deref())
 }
 
-/// A condition on the ETag reveals the ETag, so it needs the permission to read the object (AWS,
-/// "Conditional writes").
+/// Authorises a precondition. A condition on the ETag reveals the ETag, so it needs the permission to read the object
+/// (AWS, "Conditional writes").
 pub(crate) fn authorise_precondition(
     ex: &Exchange<'_, '_>,
     precondition: &Precondition,
@@ -79,7 +80,7 @@ pub(crate) fn authorise_precondition(
     })
 }
 
-/// Whether a precondition names ETags, and not only `*`.
+/// Whether a precondition lists ETags, rather than only `*`.
 pub(crate) fn reveals_etag(precondition: &Precondition) -> bool {
     !precondition.if_match.is_empty() || !precondition.if_none_match.is_empty()
 }

@@ -1,5 +1,6 @@
-//! The headers with which a version keeps its history from another server: `x-amz-hamster-import`, which `hamster import`
-//! sends, and `x-amz-hamster-replica`, which replication sends. Their values have the form of a query string:
+//! The headers with which a version that is copied from another server keeps its modification time and its place among
+//! the key's versions. `hamster import` sends `x-amz-hamster-import`, and replication sends `x-amz-hamster-replica`.
+//! Their values have the form of a query string:
 //!
 //! | operation | value | effect |
 //! |---|---|---|
@@ -9,8 +10,9 @@
 //! | CreateMultipartUpload | `mark=HEX` | the upload's id ends with `ff` and these 7 bytes, by which a later run finds it |
 //! | HeadBucket | any | the response has the header too; see [`ReplicaBucket`](crate::replica::ReplicaBucket) |
 //!
-//! Only an administrator may import: a backdated version makes lifecycle rules expire its predecessor early, and escapes the
-//! default retention. A replica does neither, so it needs only `s3:ReplicateObject`, or `s3:ReplicateDelete` for a delete marker.
+//! Only an administrator may import, because a backdated version makes lifecycle rules expire its predecessor early,
+//! and escapes the default retention. A replica has neither effect, so it needs only `s3:ReplicateObject`, or
+//! `s3:ReplicateDelete` for a delete marker.
 
 use raft::state::command::{CommandKind, Import, Precondition, Selector};
 use raft::state::record::Bytes16;
@@ -27,10 +29,11 @@ use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::{IMPORT_HEADER, REPLICA_HEADER};
 
-/// A replica's time may be this far ahead of the node's clock, like that of a signature.
+/// How far a replica's modification time may be ahead of the node's clock. The time of a signature has the same limit.
 const REPLICA_AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
-/// A replica's id may be this far ahead, because version 0.3 moved a key's ids on by six hours with each slow copy. There must be
-/// a limit: the id takes precedence over all that other sites write until then.
+/// How far the time in a replica's version id may be ahead of the node's clock. The limit is generous, because version
+/// 0.3 advanced a key's ids by six hours with each slow copy. There must be a limit, because the version takes
+/// precedence over everything that other sites write until that time.
 const REPLICA_ID_AHEAD_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 
 /// The value of one of the two headers.
@@ -50,7 +53,7 @@ impl Fields<'_> {
         Code::InvalidArgument.field("ArgumentName", name)
     }
 
-    /// Returns the time in the field `modified`, milliseconds since 1970.
+    /// Returns the time in the field `modified`, in milliseconds since 1970.
     fn modified_ms(self, now_ms: u64) -> S3Result<u64> {
         let text = self.values.get("modified")?;
         let modified_ms = text
@@ -78,17 +81,18 @@ fn from_the_future() -> S3Error {
         .with("The version's time is in the future. Check the clocks of both sites.")
 }
 
-/// Returns the fields of the header, if the request has one. Always read the header through this
-/// function: a form's fields become headers only after the dispatch, so one check before the
-/// dispatch would miss them.
+/// Returns the fields of the import or replica header, if the request has one. Always read these headers through this
+/// function, which also authorises them. A single check before the dispatch would not be enough, because a form's
+/// fields become headers only after the dispatch.
 ///
 /// # Errors
-/// The caller or the operation does not allow the header.
+/// Fails if the caller may not send the header, or if the operation does not accept it.
 pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> {
     use Operation::{
         CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject,
         PutObjectLegalHold, PutObjectTagging,
     };
+
     let (value, is_replica) = match (
         ex.head.header(IMPORT_HEADER),
         ex.head.header(REPLICA_HEADER),
@@ -104,11 +108,13 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> 
         values: Query::new(value),
         is_replica,
     };
+
     if is_replica {
         authorise_replica(ex)?;
     } else {
         authorise_import(ex)?;
     }
+
     let takes_header = matches!(
         ex.route.operation,
         PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
@@ -132,6 +138,7 @@ fn authorise_replica(ex: &Exchange<'_, '_>) -> S3Result<()> {
     if ex.access.principal == Principal::Anonymous {
         return Err(Code::AccessDenied.into());
     }
+
     match ex.route.operation {
         Operation::HeadBucket if ex.may_act_on_some_object(Action::REPLICATE_OBJECT) => {}
         Operation::DeleteObject => ex.require(&ex.check(Action::REPLICATE_DELETE))?,
@@ -140,12 +147,13 @@ fn authorise_replica(ex: &Exchange<'_, '_>) -> S3Result<()> {
     Ok(())
 }
 
-/// Whether a request that names a version is replication's removal of a delete marker.
+/// Whether a request that addresses a version id was sent by replication to remove a delete marker.
 pub(crate) fn removes_marker(ex: &Exchange<'_, '_>) -> bool {
     ex.route.operation == Operation::DeleteObject && ex.head.header(REPLICA_HEADER).is_some()
 }
 
-/// Fails if a statement denies the deletion of versions. The removal of a marker needs no Allow for that action.
+/// Fails if a policy statement denies `s3:DeleteObjectVersion`. Replication needs no Allow for that action to remove a
+/// delete marker, but a Deny still applies.
 pub(crate) fn check_deny_of_removal(ex: &Exchange<'_, '_>) -> S3Result<()> {
     ex.with_own_check(Object::Missing, |check| {
         let action = Action::DELETE_OBJECT_VERSION;
@@ -157,11 +165,13 @@ pub(crate) fn check_deny_of_removal(ex: &Exchange<'_, '_>) -> S3Result<()> {
     })
 }
 
-/// Fails unless the version of such a request is a delete marker. Only a null version can turn into an object.
+/// Fails unless the version that replication wants to remove is a delete marker. The version must be selected by its
+/// id: the null version, unlike any other, could turn into an object before the commit.
 pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> S3Result<()> {
     fields(ex)?;
     ex.read_barrier().await?;
     check_deny_of_removal(ex)?;
+
     let _permit = ex.admit_lookup(selector).await?;
     let version = ex
         .service
@@ -176,7 +186,7 @@ pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> 
     }
 }
 
-/// Adds the request's import, if it has one, to its precondition.
+/// Adds the fields of the import or replica header, if the request has one, to the request's precondition.
 pub(crate) fn add_to(
     ex: &Exchange<'_, '_>,
     precondition: Option<Precondition>,
@@ -184,6 +194,7 @@ pub(crate) fn add_to(
     let Some(fields) = fields(ex)? else {
         return Ok(precondition);
     };
+
     let values = fields.values;
     let mut import = Import {
         modified_ms: fields.modified_ms(ex.now_ms)?,
@@ -202,6 +213,7 @@ pub(crate) fn add_to(
         import.replica_id = Some(id);
         import.replica_alias = fields.id("alias")?;
     }
+
     Ok(Some(Precondition {
         import: Some(Box::new(import)),
         ..precondition.unwrap_or_default()
@@ -220,7 +232,8 @@ pub(crate) fn replica_of(write: &mut CommandKind) -> Option<(&str, &mut Import)>
     import.replica_id.is_some().then_some((key, import))
 }
 
-/// Sets the hint of a replica to the version below which it belongs, because apply passes only a few versions.
+/// Sets `import.follows` of a replica to the next newer version of its key. Apply needs this hint to place the replica,
+/// because it searches only a few versions itself.
 pub(crate) async fn find_place(
     ex: &Exchange<'_, '_>,
     key: &str,
@@ -245,14 +258,16 @@ pub(crate) async fn find_place(
     Ok(())
 }
 
-/// Returns the time at which the original had the tags or the legal hold of the request, if replication sends it.
+/// For a request from replication, returns the time at which the original version had the tags or the legal hold that
+/// the request sets.
 pub(crate) fn as_of_ms(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
     fields(ex)?
         .map(|fields| fields.modified_ms(ex.now_ms))
         .transpose()
 }
 
-/// Returns the id of a new upload. A marked id has `ff` in byte 8, which no UUID has.
+/// Returns the id of a new upload. If the request has the import or replica header, the id ends with that header's
+/// `mark`. Such an id has `ff` in byte 8, which no UUID has.
 pub(crate) fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let mut id = ex.service.new_id(ex.now_ms);
     if let Some(fields) = fields(ex)? {

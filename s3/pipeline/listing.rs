@@ -1,8 +1,10 @@
 //! Charges the memory of a listing to the budget and to its caller, from before its scan until its reply is sent.
 //!
-//! A listing first reserves the memory for the largest page and for a usual document. A key can hold only as many of these
-//! reservations as it can have scans. Once the page is known, the document counts against the key's share of the memory for
-//! replies, and stays there while the client reads. So a key whose clients do not read delays only its own long replies.
+//! A listing first reserves memory for the largest possible page and for an XML document of typical size. Each
+//! reservation also holds a scan permit, which limits the number of reservations per access key.
+//!
+//! Once the page is known, the document counts against the access key's share of the memory for replies, until the
+//! client has read it. An access key whose clients stop reading therefore delays only its own long replies.
 
 use engine::budget::BudgetPermit;
 
@@ -31,7 +33,7 @@ impl Listing {
     /// holds the result.
     ///
     /// # Errors
-    /// `SlowDown` if the permit or the memory does not become free in time.
+    /// Returns `SlowDown` if the permit or the memory does not become free in time.
     pub(crate) async fn admit(ex: &Exchange<'_, '_>, entries: u32) -> S3Result<Listing> {
         let scan = ex.service.admission.admit_scan(ex.share()).await?;
 
@@ -51,7 +53,8 @@ impl Listing {
     /// Waits until the caller may write a document of at most `bytes`, and returns its empty buffer.
     ///
     /// # Errors
-    /// `SlowDown` if the caller's earlier replies are not read in time, or the node has no memory for an unusually long document.
+    /// Returns `SlowDown` if the caller's earlier replies are not read in time, or if the node has no memory for an
+    /// unusually long document.
     pub(crate) async fn reserve_document(
         &mut self,
         ex: &Exchange<'_, '_>,
@@ -65,18 +68,20 @@ impl Listing {
             return Ok(Vec::new());
         }
 
-        // The request holds memory already, so it must not wait for more.
+        // The request already holds memory, so it must not wait for more.
         self.document.shrink(0);
         if let Some(larger) = charge_memory(ex.holder, bytes)? {
             self.document = larger;
         }
-        // A buffer that doubles would take up to three times the memory.
+
+        // Allocate the full size now, because a buffer that grows by doubling would take up to three times the memory.
         Ok(Vec::with_capacity(bytes))
     }
 
-    /// Ends the scan, and returns the reply. It holds the memory of the document until it is sent.
+    /// Releases the scan permit, and returns the reply. The reply holds the memory of the document until it is sent.
     pub(crate) fn reply(self, document: Vec<u8>) -> Reply {
-        // The parameters that a document echoes can make it longer than its entries. It is then charged as it is sent.
+        // The request parameters that a document echoes can make it longer than the reservation. It is then charged
+        // when it is sent.
         let is_covered = document.len() <= self.document.bytes();
         Reply {
             reserved: is_covered.then_some(self.document),

@@ -50,6 +50,7 @@ pub(crate) async fn find(
     if let Some(view) = &ex.access.view {
         return Box::pin(find_in_view(ex, view, version)).await;
     }
+
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;
     let _permit = ex.admit_lookup(&selector).await?;
@@ -76,7 +77,8 @@ async fn find_in_view(
     })
 }
 
-/// Authorises the request for the version that was resolved after a read barrier. Fails if that is not an object.
+/// Authorises the request for the version that was resolved after a read barrier. Fails if there is no version, or if
+/// it is a delete marker.
 pub(crate) async fn accept(
     ex: &Exchange<'_, '_>,
     version: &Option<Selector>,
@@ -89,10 +91,12 @@ pub(crate) async fn accept(
         version: resolved_version,
         located,
     } = resolved;
+
     if resolved_version.is_none() && metadata.local_bucket(bucket).await?.is_none() {
         return Err(no_such_bucket(bucket));
     }
     ex.authorise_found(resolved_version.as_deref())?;
+
     match resolved_version {
         Some(marker) if marker.is_delete_marker() => {
             use crate::operation::Operation::{

@@ -1,7 +1,10 @@
-//! Keys that begin with a slash. MinIO reads such a key as a path: `/a//b` names the object `a/b`.
+//! MinIO compatibility for keys that begin with a slash. MinIO treats such a key as a path, so `/a//b` refers to the
+//! object `a/b`. This module replaces such a key with its path.
 //!
-//! Guarantees: a key is replaced before its request is authorised, so policies see the object that is used. A key under which a
-//! version or the request's upload is stored is never replaced, so nothing becomes unreachable when the setting is turned on.
+//! It guarantees two things:
+//! - A key is replaced before its request is authorised, so policies see the object that is really used.
+//! - A key is never replaced if a version or the request's upload is stored under it, so nothing becomes unreachable
+//!   when the setting is turned on.
 
 use raft::state::command::Selector;
 use raft::state::record::Bytes16;
@@ -14,11 +17,12 @@ use crate::name::ObjectKey;
 use crate::operation::Operation;
 use crate::xml::request::DeleteObject;
 
-/// Replaces the request's key and the source of its copy.
+/// Replaces the request's key and the source of its copy with their paths, where necessary.
 pub(crate) async fn resolve(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
     if ex.access.dialect == Dialect::Aws {
         return Ok(());
     }
+
     if let Some(key) = &ex.route.key
         && let Some(path) = as_path(ex, key.as_str())
     {
@@ -28,6 +32,7 @@ pub(crate) async fn resolve(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
             Box::pin(refuse_ambiguous_delete(ex, &path)).await?;
         }
     }
+
     if matches!(
         ex.route.operation,
         Operation::CopyObject | Operation::UploadPartCopy
@@ -37,7 +42,8 @@ pub(crate) async fn resolve(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
     Ok(())
 }
 
-/// Authorises an import or a replica for the key that other clients mean by its own, because its version hides that key from them.
+/// For an import or a replica whose key begins with a slash, also authorises the write for the key's path. Other
+/// clients reach the object at that path through the same key, and the new version would hide that object from them.
 pub(super) fn authorise_exact_write(ex: &Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
     let row = operation.row();
     if ex.access.dialect == Dialect::Minio
@@ -55,7 +61,7 @@ pub(super) fn authorise_exact_write(ex: &Exchange<'_, '_>, operation: Operation)
     Ok(())
 }
 
-/// Replaces the keys of a DeleteObjects. The reply names the new keys, as MinIO's does.
+/// Replaces the keys of a DeleteObjects with their paths. The reply lists the new keys, as MinIO's reply does.
 pub(crate) async fn resolve_listed(
     ex: &Exchange<'_, '_>,
     objects: &mut [DeleteObject],
@@ -63,9 +69,10 @@ pub(crate) async fn resolve_listed(
     if ex.access.dialect == Dialect::Aws {
         return Ok(());
     }
+
     let mut has_passed_barrier = false;
     for object in objects {
-        // No import or replica sends this request, so their headers do not make its keys exact.
+        // Imports and replication never send this request, so their headers do not prevent the replacement here.
         let Some(path) = path_of(&object.key) else {
             continue;
         };
@@ -73,6 +80,7 @@ pub(crate) async fn resolve_listed(
             ex.service.metadata.read_barrier().await?;
             has_passed_barrier = true;
         }
+
         if has_version(ex, ex.bucket()?, &object.key).await? {
             refuse_ambiguous_delete(ex, &path).await?;
         } else {
@@ -82,7 +90,7 @@ pub(crate) async fn resolve_listed(
     Ok(())
 }
 
-/// Fails if an object is stored under `path` too, because a retry of the delete would remove that one.
+/// Fails if an object is also stored under `path`, because a retry of the delete would remove that object too.
 async fn refuse_ambiguous_delete(ex: &Exchange<'_, '_>, path: &ObjectKey) -> S3Result<()> {
     if !has_version(ex, ex.bucket()?, path.as_str()).await? {
         return Ok(());
@@ -94,10 +102,11 @@ async fn refuse_ambiguous_delete(ex: &Exchange<'_, '_>, path: &ObjectKey) -> S3R
 }
 
 async fn resolve_copy_source(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
-    // The handler refuses an invalid source.
+    // The handler rejects an invalid source.
     let Ok(mut source) = ex.copy_source() else {
         return Ok(());
     };
+
     if let Some(path) = as_path(ex, source.key.as_str()) {
         ex.service.metadata.read_barrier().await?;
         if !has_version(ex, source.bucket.as_str(), source.key.as_str()).await? {
@@ -108,12 +117,12 @@ async fn resolve_copy_source(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
     Ok(())
 }
 
-/// Returns the other key that MinIO would use; `None` if there is none, or if the request means its keys exactly.
+/// Like [`path_of`], but returns `None` if the request's keys must be used exactly as they are.
 fn as_path(ex: &Exchange<'_, '_>, key: &str) -> Option<ObjectKey> {
     path_of(key).filter(|_| !is_exact_copy(ex.head))
 }
 
-/// Returns the other key that MinIO would use; `None` if there is none.
+/// Returns the key that MinIO would use instead of `key`; `None` if MinIO would use `key` itself.
 fn path_of(key: &str) -> Option<ObjectKey> {
     if !key.starts_with('/') {
         return None;
@@ -121,7 +130,8 @@ fn path_of(key: &str) -> Option<ObjectKey> {
     without_empty_segments(&ObjectKey::parse(key).ok()?)
 }
 
-/// Returns `None` for a key that has only slashes. A slash at the end marks a folder, and stays.
+/// Removes leading and repeated slashes. A slash at the end marks a folder, and is kept. Returns `None` for a key that
+/// has only slashes.
 fn without_empty_segments(key: &ObjectKey) -> Option<ObjectKey> {
     let segments = key.as_str().split_inclusive('/');
     let path: String = segments.filter(|segment| *segment != "/").collect();
@@ -133,6 +143,7 @@ async fn is_own_key_stored(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     let bucket = ex.bucket()?;
     let key = ex.key()?;
     metadata.read_barrier().await?;
+
     let upload_id = ex.head.query().get("uploadId")?;
     if let Some(id) = upload_id.and_then(|text| Bytes16::from_hex(&text))
         && metadata.upload(bucket, key, id).await?.is_some()

@@ -83,8 +83,8 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     Err(refusal)
 }
 
-/// Like [`to_result`], for an operation that changes a setting of a bucket. AWS words a conflict between two
-/// settings by the one that is being changed.
+/// Like [`to_result`], but for an operation that changes a setting of a bucket. If two settings conflict, AWS's error
+/// depends on which of them is being changed.
 pub(crate) fn of_setting(outcome: Outcome, operation: Operation) -> S3Result<Outcome> {
     let changes_versioning = operation == Operation::PutBucketVersioning;
     let refusal = match outcome {
@@ -119,7 +119,8 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
             "The history of the tenant or folder has reached its quota. Deleting objects does not help, because the history \
              keeps them. Wait until some of it expires, or ask an operator to raise `hamster quota NAME --history`.",
         ),
-        // Terraform answers BucketNotEmpty by emptying the bucket again, for an hour and without a message.
+        // Do not return BucketNotEmpty: Terraform would keep emptying the bucket and retrying for an hour, without a
+        // message.
         HistoryRefusal::HasHistory => Code::InvalidBucketState.with(
             "The bucket has a history. Run `hamster history BUCKET --window off` on a node, and \
              wait until the history is gone.",

@@ -1,4 +1,4 @@
-//! Checks a large upload against its quotas while its bytes are written, and so before apply makes the final check.
+//! Checks a large upload against its quotas while its bytes are being written, before apply makes the final check.
 //!
 //! Apply counts an object only at its commit. Without this module, a key with a small quota could fill the drives with
 //! uploads that it never finishes.
@@ -11,7 +11,7 @@ use crate::error::{Code, S3Result};
 use crate::limits::UNRESERVED_BYTES_MAX;
 use crate::service::upload_ledger::Reservation;
 
-/// A body of unknown length reserves this much more whenever it outgrows its reservation, bytes.
+/// A body of unknown length reserves this many more bytes whenever it outgrows its reservation.
 const STEP_BYTES: u64 = 1 << 20;
 
 impl Exchange<'_, '_> {
@@ -24,7 +24,8 @@ impl Exchange<'_, '_> {
     /// Reserves room for a new blob of at least `bytes`, until the request ends.
     ///
     /// # Errors
-    /// QuotaExceeded if the blob certainly exceeds a quota. SlowDown if too many bytes are being uploaded under one.
+    /// Returns QuotaExceeded if the blob is certain to exceed a quota, and SlowDown if too many bytes are being
+    /// uploaded under one of the quotas.
     pub(crate) async fn reserve_quota(&mut self, bytes: u64) -> S3Result<()> {
         let mut reservation = match self.access.reservation.take() {
             Some(reservation) => reservation,
@@ -34,7 +35,8 @@ impl Exchange<'_, '_> {
             }
         };
 
-        // This node may not have seen a deletion or a higher quota yet, so look again before refusing.
+        // This node may not have seen a deletion or a higher quota yet, so pass the read barrier and check again before
+        // rejecting.
         if !allow(reservation.quotas(), bytes) {
             self.service.metadata.read_barrier().await?;
             let replaced_bytes = self.replaceable_bytes().await?;
@@ -58,8 +60,8 @@ impl Exchange<'_, '_> {
         Ok(metadata.byte_quotas(self.bucket()?, self.key()?).await?)
     }
 
-    /// Returns the most bytes that the write can free. That is `u64::MAX` if they are not looked up: for a part, and for
-    /// the null version under suspended versioning.
+    /// Returns the maximum number of bytes that the write can free by replacing data. Returns `u64::MAX` where the size
+    /// is not looked up: for a part, and for the null version while versioning is suspended.
     async fn replaceable_bytes(&self) -> S3Result<u64> {
         if self.head.query().get("uploadId")?.is_some() {
             return Ok(u64::MAX);

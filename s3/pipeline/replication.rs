@@ -1,4 +1,5 @@
-//! The headers that describe replication: `x-amz-replication-status`, and a bucket's answer to a source that probes it.
+//! The headers that describe replication: `x-amz-replication-status`, and the description that a bucket returns when a
+//! replication source probes it.
 
 use std::sync::Arc;
 
@@ -11,13 +12,14 @@ use crate::error::{Code, S3Result};
 use crate::replica::ReplicaBucket;
 use crate::service::Port;
 
-/// Whether [`add_status`] may have something to add. Most reads end here.
+/// Whether [`add_status`] may have a header to add. This cheap check lets most reads skip that call.
 pub(crate) fn has_status(ex: &Exchange<'_, '_>, version: &VersionRecord) -> bool {
     let bucket = ex.access.bucket.as_ref();
     version.arrived_ms.is_some() || bucket.is_some_and(|bucket| bucket.record.replication.is_some())
 }
 
-/// Adds `x-amz-replication-status`. A replica that is replicated further shows the status of its own copies.
+/// Adds `x-amz-replication-status`. A replica that is itself replicated to another site shows the status of that onward
+/// replication.
 pub(crate) async fn add_status(
     ex: &Exchange<'_, '_>,
     version: &Arc<VersionRecord>,
@@ -33,6 +35,7 @@ pub(crate) async fn add_status(
             .replication_status(&bucket.record, ex.key()?, version)
             .await?;
     }
+
     let text = match status {
         Some(ReplicationStatus::Completed) => "COMPLETED",
         Some(ReplicationStatus::Pending) => "PENDING",
@@ -44,11 +47,13 @@ pub(crate) async fn add_status(
     Ok(())
 }
 
-/// Fails if the request is meant for another bucket of this name. The source itself would answer that it has every version.
+/// Fails if the request is meant for another bucket with the same name. Without this check, a misrouted request could
+/// reach the source bucket itself, which would answer that it already has every version.
 pub(crate) fn check_identity(ex: &Exchange<'_, '_>) -> S3Result<()> {
     let Some(expected) = ex.head.header(crate::BUCKET_IDENTITY_HEADER) else {
         return Ok(());
     };
+
     let bucket = ex.access.bucket.as_ref();
     let identity = bucket.map(|bucket| ex.service.metadata.bucket_identity(&bucket.record));
     if identity.is_none() || identity != Bytes16::from_hex(&String::from_utf8_lossy(expected)) {
@@ -73,6 +78,7 @@ pub(crate) async fn describe(
     }
     downstream.sort();
     downstream.dedup();
+
     Ok(ReplicaBucket {
         identity: metadata.bucket_identity(bucket),
         is_versioned: bucket.versioning() == Versioning::Enabled,

@@ -1,7 +1,8 @@
 //! Decides who may connect a bucket to a target.
 //!
-//! Only administrators define targets, so nobody else can choose an address that nodes call. A rule still sends what it learns
-//! elsewhere, so its author needs more than the permission to set it.
+//! Only administrators define targets, so nobody else can choose an address that nodes connect to. Even so, a rule
+//! sends information about a bucket out of the cluster. Its author therefore needs more than the permission to change
+//! the bucket's rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +19,12 @@ use crate::error::{Code, S3Result};
 use crate::iam::action::Action;
 use crate::service::ReplicaCheck;
 
-/// How long the replicas may take to show that they are unfit. One that is down must not prevent a configuration.
+/// The time limit for checking the replicas. After it the configuration is accepted, because a replica that is down
+/// must not prevent a configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fails unless the caller is an administrator. Replication reads objects regardless of policies, and an attacker who could
-/// change it could end or empty the replica.
+/// Fails unless the caller is an administrator. Replication reads objects regardless of policies, and an attacker who
+/// could change its rules could stop it or empty the replica.
 pub(crate) fn authorise_replication(ex: &Exchange<'_, '_>) -> S3Result<()> {
     if ex.access.principal.is_administrator() {
         return Ok(());
@@ -32,7 +34,7 @@ pub(crate) fn authorise_replication(ex: &Exchange<'_, '_>) -> S3Result<()> {
     ))
 }
 
-/// Fails unless the caller may add each of these rules that the bucket does not have yet.
+/// Fails unless the caller may add these rules. Rules that the bucket already has are not checked.
 pub(crate) async fn authorise_notifications(
     ex: &Exchange<'_, '_>,
     rules: &[NotificationRule],
@@ -51,6 +53,7 @@ pub(crate) async fn authorise_notifications(
             .any(|name| name == "*" || *name == bucket.name);
         !target.is_s3() && (is_administrator || is_open)
     };
+
     for rule in rules {
         if bucket
             .notification_rules()
@@ -59,6 +62,7 @@ pub(crate) async fn authorise_notifications(
         {
             continue;
         }
+
         if !targets
             .iter()
             .any(|target| target.name == rule.target && is_usable(target))
@@ -71,7 +75,8 @@ pub(crate) async fn authorise_notifications(
                 ))
                 .field("ArgumentValue", &rule.arn));
         }
-        // Events show the keys and the versions under the prefix.
+
+        // Events reveal the keys and the versions under the prefix, so the caller must be allowed to list both.
         for prefix in rule.prefixes() {
             authorise_prefix(ex, Action::LIST_BUCKET, prefix)?;
             authorise_prefix(ex, Action::LIST_BUCKET_VERSIONS, prefix)?;
@@ -80,7 +85,7 @@ pub(crate) async fn authorise_notifications(
     Ok(())
 }
 
-/// Fails unless the caller may make a listing of this prefix.
+/// Fails unless the caller may list this prefix.
 pub(crate) fn authorise_prefix(
     ex: &Exchange<'_, '_>,
     action: Action,
@@ -103,10 +108,11 @@ fn sends_the_same(old: &NotificationRule, new: &NotificationRule) -> bool {
         && old.suffixes() == new.suffixes()
 }
 
-/// Fails if a new rule could never work. The rules in effect are not checked, so that a broken one does not prevent changes.
+/// Fails if a new rule could never work. The rules that are already in effect are not checked, so that a broken rule
+/// does not prevent other changes.
 ///
 /// # Errors
-/// InvalidBucketState without versioning, and InvalidRequest for a missing target or an unfit replica.
+/// Returns InvalidRequest if versioning is not enabled, if a target is missing, or if a replica bucket is unsuitable.
 pub async fn check_replicas(
     metadata: &Metadata,
     check_replica: &ReplicaCheck,
@@ -126,6 +132,7 @@ async fn check_new_rules(
     if bucket.versioning() != Versioning::Enabled {
         return Err(outcome::replication_needs_versioning());
     }
+
     let targets = metadata.read_applied(|rows| read::targets(rows)).await?;
     for rule in replication.rules.iter().filter(|rule| rule.is_enabled) {
         let mut in_effect = bucket
@@ -147,6 +154,7 @@ async fn check_new_rules(
         }) {
             continue;
         }
+
         let Some(target) = targets
             .iter()
             .find(|target| target.name == rule.target && target.is_s3())
@@ -156,6 +164,7 @@ async fn check_new_rules(
                 rule.target
             )));
         };
+
         let check = check_replica(bucket.clone(), target.clone(), rule.clone());
         if let Err(why) = check.await {
             return Err(

@@ -1,7 +1,9 @@
-//! Serves the views of a bucket: read-only buckets such as `photos--at-20270102t140000z`, which show it at the start of a second.
+//! Serves the views of a bucket. A view is a read-only bucket such as `photos--at-20270102t140000z`, which shows the
+//! bucket as it was at the start of that second.
 //!
-//! A request for a view is authorised as one for its bucket, so that every Deny applies. It also needs `s3:ReadBucketHistory`,
-//! which an anonymous caller never has: a deleted object must not stay public.
+//! A request for a view is authorised like a request for its bucket, so that every Deny applies. It also needs
+//! `s3:ReadBucketHistory`. An anonymous caller never has that permission, because a deleted object must not stay
+//! public.
 
 use std::sync::Arc;
 
@@ -22,7 +24,7 @@ use crate::name::BucketName;
 use crate::operation::Operation;
 use crate::service::access::LoadedBucket;
 
-/// A view that a request names.
+/// A view that a request addresses.
 #[derive(Clone)]
 pub(crate) struct View {
     pub(crate) name: BucketName,
@@ -32,14 +34,15 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Authorises the caller to read the bucket's history, and checks that it has this view. Returns the bucket. The request has
-    /// passed the read barrier.
+    /// Authorises the caller to read the bucket's history, checks that the history covers this view, and returns the
+    /// bucket. The request must have passed the read barrier.
     pub(crate) async fn open(&self, ex: &Exchange<'_, '_>) -> S3Result<LoadedBucket> {
         let name = self.bucket.as_str();
         let Some(bucket) = ex.service.load_bucket(name).await? else {
             return Err(no_such_bucket(name));
         };
         require_history(ex, &bucket)?;
+
         let why = match ex.service.metadata.open_view(name, self.second).await? {
             Ok(()) => return Ok(bucket),
             Err(ViewRefusal::NoWindow) => format!(
@@ -66,7 +69,8 @@ impl View {
                 iso8601_seconds(newest_s)
             ),
         };
-        // With a 404, a backup whose view has just expired could take its objects for deleted.
+
+        // Do not return 404: a backup tool whose view has just expired could conclude that the objects were deleted.
         Err(Code::InvalidArgument
             .with(why)
             .field("BucketName", self.name.as_str()))
@@ -82,11 +86,13 @@ impl View {
         if let Selector::Id(_) = selector {
             return Ok(Resolved::default());
         }
+
         let metadata = &ex.service.metadata;
         let _permit = ex.service.admission.admit_lookup(ex.share()).await?;
         let object = metadata
             .resolve_in_view(self.bucket.as_str(), key, self.second)
             .await?;
+
         let version = object.map(|object| {
             Arc::new(VersionRecord {
                 null_version: true,
@@ -139,7 +145,7 @@ fn check_operation(operation: Operation, name: &BucketName) -> S3Result<()> {
 }
 
 impl Exchange<'_, '_> {
-    /// Authorises a request for a view. From then on its route names the view's bucket.
+    /// Authorises a request for a view. Afterwards, the request's route refers to the view's bucket.
     pub(super) async fn authorise_view(&mut self, view: ViewName) -> S3Result<()> {
         self.read_barrier().await?;
         self.confirm_identity()?;
@@ -150,10 +156,11 @@ impl Exchange<'_, '_> {
         self.route.bucket = Some(view.bucket.clone());
         self.access.view = Some(Box::new(view));
 
-        // The read of the view passes another barrier.
+        // The read of the view passes its own barrier, so the handler need not pass one first.
         self.access.is_fresh.set(true);
         let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
-        // The handler checks the object that it finds.
+
+        // If the decision depends on the object, the handler checks it once it has found the object.
         self.access.depends_on_object = decision.depends_on_object;
         if decision.is_allowed || (decision.depends_on_object && self.route.key.is_some()) {
             return Ok(());
@@ -161,7 +168,7 @@ impl Exchange<'_, '_> {
         self.with_own_check(Object::Missing, |check| self.require(&check))
     }
 
-    /// Returns the name of the bucket or the view that the request has given.
+    /// Returns the name of the bucket or the view as the request gave it.
     pub(crate) fn requested_bucket(&self) -> S3Result<&str> {
         match &self.access.view {
             Some(view) => Ok(view.name.as_str()),

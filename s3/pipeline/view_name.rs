@@ -1,7 +1,7 @@
-//! The names of views: a *stem* that stands for the bucket, `--at-`, and a time.
+//! The names of views. A name consists of a *stem*, which identifies the bucket, then `--at-`, then a time.
 //!
-//! A bucket's name is always a stem. Clients refuse names of over 63 characters, though, so a bucket with a long name also has a
-//! *short stem*: the start of its name, a digest of the whole name, and a hyphen.
+//! A bucket's name is always a valid stem. Clients reject names of over 63 characters, though, so a bucket with a long
+//! name also has a *short stem*: the start of its name, a digest of the whole name, and a hyphen.
 //!
 //! Invariants:
 //! - No bucket's name ends with a hyphen, so nobody can take over a short stem by creating a bucket with that name.
@@ -24,12 +24,12 @@ const DIGEST_DIGITS: usize = 20;
 /// How much of a bucket's name fits into a short stem, beside the digest and two hyphens.
 const START_BYTES: usize = STEM_BYTES_MAX - DIGEST_DIGITS - 2;
 
-/// Returns the name of a bucket's view of a second, counted since 1970. It has at most 63 characters.
+/// Returns the name of a bucket's view at `second` (seconds since 1970). The name has at most 63 characters.
 pub fn view_name(bucket: &str, second: u64) -> String {
     view_name_with_stem(&view_stem(bucket), second)
 }
 
-/// Returns the name of the view of a second that begins with this stem.
+/// Returns the name of the view at `second`, with the given stem.
 pub fn view_name_with_stem(stem: &str, second: u64) -> String {
     let time = String::from_utf8_lossy(&amz_date(second)).to_ascii_lowercase();
     [stem, NAME_INFIX, &time].concat()
@@ -85,11 +85,12 @@ impl ViewName {
         }))
     }
 
-    /// Finds the bucket that the stem stands for. That costs less than a ListBuckets, which every key may ask for.
+    /// Finds the bucket that the stem identifies. For a short stem this scans the buckets, but costs less than a
+    /// ListBuckets, which every key may send.
     pub(crate) async fn find(self, ex: &Exchange<'_, '_>) -> S3Result<View> {
         let bucket = match start_in_short_stem(&self.stem) {
             None => self.stem,
-            // An anonymous caller can read no view, and must not cause a scan.
+            // An anonymous caller may not read any view, and must not be able to cause a scan.
             Some(_) if ex.access.principal == Principal::Anonymous => {
                 return Err(Code::AccessDenied.into());
             }

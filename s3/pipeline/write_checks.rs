@@ -24,6 +24,7 @@ impl Exchange<'_, '_> {
     pub(crate) async fn authorise_write(&mut self, write: &mut CommandKind) -> S3Result<()> {
         import::fields(self)?;
         copy_source::authorise_source_again(self).await?;
+
         match write {
             CommandKind::PutVersion(put) => {
                 self.authorise_new_object(put.version.tags.as_ref(), put.version.lock)
@@ -168,11 +169,12 @@ impl Exchange<'_, '_> {
         Ok(())
     }
 
-    /// Authorises a change of the version that the request names. If the decision depends on that
-    /// version, the command is bound to it.
+    /// Authorises a change of the version that the request addresses. If the decision depends on that version, the
+    /// command is bound to it, so that it cannot apply to another version.
     pub(crate) async fn authorise_change(&self, command: &mut ChangeVersion) -> S3Result<()> {
         // This lookup gives a more specific not-found error than the state machine does.
         let found = lookup::existing_object(self).await?.version;
+
         let mut details = Details::default();
         let mut bypasses = false;
         match &command.change {
@@ -201,6 +203,7 @@ impl Exchange<'_, '_> {
             Some(VersionChange::Grants(grants)) => self.authorise_grants(*grants).await?,
             Some(VersionChange::Tags(_) | VersionChange::Metadata(_)) | None => {}
         }
+
         let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
             let check = Check {
                 details: Details {
@@ -236,12 +239,13 @@ pub(crate) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool)
     })
 }
 
-/// Authorises each setting of a new bucket that needs an action of its own. Returns whether there
-/// is one.
+/// Authorises each setting of a new bucket that needs an action of its own. Returns whether the bucket has any such
+/// setting.
 pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -> S3Result<bool> {
     let has_acls = create
         .ownership
         .is_some_and(|ownership| ownership != i32::from(Ownership::BucketOwnerEnforced));
+
     let mut has_settings = false;
     for (action, is_needed) in [
         (
@@ -272,6 +276,7 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
     policy
         .check_generation(ex.service.metadata.generation())
         .map_err(malformed_policy)?;
+
     for name in policy.key_names() {
         if ex.service.metadata.keys().named(name).is_none() {
             return Err(malformed_policy(format!(
@@ -279,6 +284,7 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
             )));
         }
     }
+
     let blocks_public_policies = bucket
         .public_access_block
         .is_some_and(|block| block.block_policy);

@@ -45,6 +45,7 @@ impl Document {
         if self.received < self.bytes.len() {
             return Ok(&mut self.bytes[self.received..]);
         }
+
         // A document that outgrows its first buffer counts against its caller's share. The body of
         // an STS request is exempt: it is small, and its caller must not queue behind
         // unauthenticated clients in the anonymous share.
@@ -55,9 +56,10 @@ impl Document {
             let admission = &ex.service.admission;
             self.share = Some(admission.admit_document(ex.share(), bytes).await?);
         }
+
         ex.body.ready().await?;
         let size = self.bytes.len();
-        // One byte beyond the limit shows that a document is too long.
+        // Allow one byte beyond the limit, to detect a document that is too long.
         let extra_bytes = size
             .max(INITIAL_BYTES)
             .min(limits::XML_BODY_BYTES_MAX + 1 - size);
@@ -70,6 +72,7 @@ impl Document {
                 .try_acquire(Class::Large, extra_bytes)
                 .ok_or_else(no_memory)?,
         };
+
         self.memory.push(permit);
         self.bytes.reserve_exact(extra_bytes);
         self.bytes.resize(size + extra_bytes, 0);
@@ -84,20 +87,21 @@ impl Deref for Document {
     }
 }
 
-/// Reads the document of a setting into memory and verifies it against the digests that its headers
-/// declare. Its parsed form can be many times as large, and is charged to the memory budget too.
+/// Reads the document of a setting into memory, and verifies it against the digests that its headers declare. The
+/// parsed form can be many times as large as the document, and is charged to the memory budget too.
 pub(crate) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let declared = DeclaredDigests::from_head(ex.head)?;
     let mut document = read_with_digests(ex, &declared).await?;
+
     let parsed_bytes = tree::memory_bytes(&document);
-    // The buffer of a short document is mostly unused, and covers its parsed form.
+    // The buffer of a short document is mostly unused, so its reservation also covers the parsed form.
     if parsed_bytes > INITIAL_BYTES {
         let class = if parsed_bytes <= SMALL_BLOB_BYTES {
             Class::Small
         } else {
             Class::Large
         };
-        // The request holds memory already, so it must not wait for more.
+        // The request already holds memory, so it must not wait for more.
         let permit = ex.holder.try_acquire(class, parsed_bytes);
         document.memory.push(permit.ok_or_else(no_memory)?);
     }
@@ -114,6 +118,7 @@ pub(crate) async fn read_with_digests(
     if declared_length.is_some_and(|size| size > limits::XML_BODY_BYTES_MAX as u64) {
         return Err(Code::MaxMessageLengthExceeded.into());
     }
+
     let mut document = Document::default();
     let mut chunk_hasher = Sha256::new();
     loop {
@@ -134,6 +139,7 @@ pub(crate) async fn read_with_digests(
             BodyEvent::End => break,
         }
     }
+
     let plan = Plan {
         md5: declared.content_md5.is_some(),
         sha256: matches!(ex.payload, PayloadMode::Signed(_)),

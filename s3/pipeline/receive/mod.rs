@@ -24,8 +24,8 @@ use crate::request::encryption::{CustomerKey, new_data_key, rewrap};
 use crate::request::part_number::PartNumber;
 use crate::service::stages::Stage;
 
-/// A blob whose bytes have all arrived. It is passed in a box, like [`NewObject`], because each `async fn` copies its arguments
-/// and its result.
+/// A blob whose bytes have all arrived. Like [`NewObject`], it is passed in a box, because each `async fn` copies its
+/// arguments and its result.
 pub(crate) struct Received {
     blob: BlobRecord,
     /// The digests of the body. The checksum uses the client's algorithm, the upload's, or the
@@ -56,16 +56,17 @@ impl NewObject {
     }
 }
 
-/// What decides the drives of a new blob, besides its size.
+/// The inputs to the placement of a new blob, besides its size.
 #[derive(Clone, Copy)]
 pub(crate) struct Destination {
     pub(crate) partition: Partition,
     pub(crate) storage_class: StorageClass,
 }
 
-/// Reads the request's body into a new blob, encrypted with the client's key if it
-/// sends one. `default_algorithm` is the checksum to compute if the client sent none; a part is
-/// always stored with it. An error leaves nothing behind.
+/// Reads the request's body into a new blob, which is encrypted with the customer key (SSE-C) if there is one.
+///
+/// `default_algorithm` is the checksum to compute if the client sent none. A part is always stored with a checksum of
+/// that algorithm. After an error, nothing remains stored.
 pub(crate) async fn receive(
     ex: &mut Exchange<'_, '_>,
     destination: Destination,
@@ -76,6 +77,7 @@ pub(crate) async fn receive(
     if !ex.head.is_chunked() && ex.head.content_length().is_none() {
         return Err(Code::MissingContentLength.into());
     }
+
     let size = ex.body.declared_length();
     if let Some(size) = size
         && size > limits::OBJECT_PUT_BYTES_MAX
@@ -95,15 +97,18 @@ pub(crate) async fn receive(
         checksum: Some(declared.algorithm().unwrap_or(default_algorithm)),
     };
     let (mut writer, key) = new_writer(ex, destination, size, plan, customer_key)?;
+
     // A part is stored with its upload's algorithm, even if the client sends another checksum.
     let needs_two_checksums =
         ex.route.operation == Operation::UploadPart && plan.checksum != Some(default_algorithm);
     let mut upload_checksum =
         needs_two_checksums.then(|| Box::new(ChecksumState::new(default_algorithm)));
+
     ex.access.stopwatch.lap(Stage::Metadata);
     let read_result = read_body_into(ex, &mut writer, upload_checksum.as_deref_mut()).await;
     ex.access.stopwatch.lap(Stage::Receive);
     read_result?;
+
     let finished = Received::finish(writer, key).await;
     ex.access.stopwatch.lap(Stage::Sync);
     let mut received = finished?;
@@ -128,6 +133,7 @@ pub(crate) fn new_writer(
     let data_id = ex.service.metadata.new_data_id();
     let master = ex.service.master_key();
     let (encryptor, key) = new_data_key(&ex.service.keys, master, customer_key, data_id)?.unzip();
+
     let mut writer = BlobWriter::new(
         &ex.service.shard_store,
         ex.service.cluster.place(partition, size, drive_class)?,
@@ -154,9 +160,9 @@ async fn read_body_into(
         if !writer.has_buffer() {
             ex.body.ready().await?;
         }
+
         let space = writer.space().await?;
-        // Once the declared length has arrived, read on into one spare byte to see the end of the
-        // body.
+        // Once the declared length has arrived, keep reading into one spare byte, to check that the body really ends.
         let is_full = space.is_empty();
         let target = if is_full { &mut overflow[..] } else { space };
         match ex.body.read(target).await? {
@@ -181,13 +187,14 @@ async fn read_body_into(
             BodyEvent::ChunkEnd => writer.end_chunk().await,
             BodyEvent::End => return Ok(()),
         }
+
         while let Some(chunk) = writer.next_chunk() {
             ex.body.verify_chunk(&chunk)?;
         }
     }
 }
 
-/// EntityTooLarge. If the size of a body was not declared, `size_bytes` is what has arrived so far.
+/// Returns EntityTooLarge. If the size of a body was not declared, `size_bytes` is the number of bytes received so far.
 #[cold]
 pub(crate) fn too_large(size_bytes: u64, max_bytes: u64) -> S3Error {
     Code::EntityTooLarge
@@ -203,7 +210,7 @@ fn sha256_mismatch(signed: &[u8; 32], digests: &Digests) -> S3Error {
         .field("S3ComputedContentSHA256", computed)
 }
 
-/// AWS gives the declared digest in hexadecimal, and the calculated one in base64.
+/// Returns BadDigest. As at AWS, the declared digest is in hexadecimal, and the calculated digest in base64.
 #[cold]
 fn md5_mismatch(declared: &DeclaredDigests, digests: &Digests) -> S3Error {
     let expected = declared.content_md5.map(hex::encode);
@@ -213,8 +220,8 @@ fn md5_mismatch(declared: &DeclaredDigests, digests: &Digests) -> S3Error {
         .field("CalculatedDigest", calculated.unwrap_or_default())
 }
 
-/// Verifies the body against its declared signatures and checksums. `digests` includes the chunks
-/// not yet verified.
+/// Verifies the body against its declared signatures and checksums. `digests` includes the hashes of the signed chunks
+/// that have not been verified yet.
 pub(crate) fn verify_body(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,
@@ -224,6 +231,7 @@ pub(crate) fn verify_body(
         ex.body.verify_chunk(chunk)?;
     }
     ex.body.verify_end()?;
+
     if let PayloadMode::Signed(expected) = &ex.payload
         && digests.sha256.as_ref() != Some(expected)
     {
@@ -232,6 +240,7 @@ pub(crate) fn verify_body(
     if declared.content_md5.is_some() && declared.content_md5 != digests.md5 {
         return Err(md5_mismatch(declared, digests));
     }
+
     let expected = match (declared.value, declared.trailer) {
         (Some(value), _) => Some(value),
         (None, Some(algorithm)) => {
@@ -256,13 +265,15 @@ pub(crate) fn verify_body(
 }
 
 impl Received {
-    /// Finishes a writer. If its digests lack the MD5, call [`Received::set_md5`]. `key` is the blob's wrapped data key.
+    /// Finishes a writer. `key` is the blob's wrapped data key. If the writer did not compute the MD5, call
+    /// [`Received::set_md5`] afterwards.
     pub(crate) async fn finish(
         writer: Box<BlobWriter>,
         key: Option<Box<WrappedKey>>,
     ) -> S3Result<Box<Received>> {
         let size = writer.received();
         let (finished, digests) = writer.finish().await?;
+
         let blob_ref = finished.blob_ref();
         let mut blob = BlobRecord {
             data_id: blob_ref.data_id.0.into(),
@@ -281,6 +292,7 @@ impl Received {
             ..BlobRecord::default()
         };
         blob.set_drives(&finished.drives());
+
         Ok(Box::new(Received {
             blob,
             digests,
@@ -303,7 +315,7 @@ impl Received {
         Ok(self)
     }
 
-    /// With SSE-C, replaces the MD5 that is stored and shown as the ETag by a keyed hash.
+    /// With SSE-C, replaces the MD5 with a keyed hash, because it is stored and shown as the ETag.
     pub(crate) fn hide_md5(
         &mut self,
         ex: &Exchange<'_, '_>,
@@ -358,12 +370,14 @@ impl Received {
             precondition,
         } = *new_object;
         self.rewrap_key(ex);
+
         // An empty object needs a blob only if it is encrypted, to hold its wrapped data key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
-        // Only the blob of a part needs digests of its own.
+        // Only the blob of a part needs digests of its own. Here they are stored in the version instead.
         let md5 = self.md5();
         self.blob.md5 = None;
         self.blob.checksum = Vec::new();
+
         let version = VersionRecord {
             version_id,
             kind: VersionKind::Object.into(),
@@ -385,6 +399,7 @@ impl Received {
             },
             ..VersionRecord::default()
         };
+
         let bucket = ex.bucket()?.to_owned();
         let key = ex.key()?.to_owned();
         let put = CommandKind::PutVersion(Box::new(PutVersion {
@@ -393,6 +408,7 @@ impl Received {
             version,
             precondition,
         }));
+
         ex.access.stopwatch.lap(Stage::Receive);
         let outcome = ex.try_commit(put, Some(self.finished)).await;
         ex.access.stopwatch.lap(Stage::Commit);
@@ -423,6 +439,7 @@ impl Received {
             checksum: blob.checksum.clone(),
             blob,
         };
+
         let bucket = ex.bucket()?.to_owned();
         let key = ex.key()?.to_owned();
         let put = PutPart {
@@ -432,6 +449,7 @@ impl Received {
             part: part.clone(),
         };
         let put = CommandKind::PutPart(Box::new(put));
+
         ex.access.stopwatch.lap(Stage::Receive);
         let outcome = ex.try_commit(put, Some(self.finished)).await;
         ex.access.stopwatch.lap(Stage::Commit);
