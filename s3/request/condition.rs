@@ -11,7 +11,7 @@ use crate::http::time;
 
 /// The maximum number of entity tags in one condition.
 pub const TAGS_MAX: usize = 100;
-/// The maximum size of the list of one condition, in bytes. [`TAGS_MAX`] of our tags fit.
+/// The maximum size of the list of one condition, in bytes. It fits [`TAGS_MAX`] of Hamster's ETags.
 pub const LIST_BYTES_MAX: usize = 4 << 10;
 
 const LIST_HEADERS: [&str; 4] = [
@@ -26,12 +26,13 @@ const LIST_HEADERS: [&str; 4] = [
 /// need no memory from the budget.
 ///
 /// # Errors
-/// InvalidArgument if a list exceeds [`TAGS_MAX`] or [`LIST_BYTES_MAX`].
+/// Returns InvalidArgument if a list exceeds [`TAGS_MAX`] or [`LIST_BYTES_MAX`].
 pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
     for name in LIST_HEADERS {
         if head.header(name).is_none() {
             continue;
         }
+
         let bytes: usize = head.header_all(name).map(<[u8]>::len).sum();
         let mut tags = head
             .header_all(name)
@@ -88,9 +89,10 @@ impl EntityTags {
         if list.trim() == "*" {
             return Some(EntityTags::Any);
         }
+
         let tags = list.split(',').map(|tag| opaque_tag(tag, comparison));
-        // As an ordinary tag, a quoted or repeated `*` would match nothing, and If-None-Match would
-        // then protect nothing.
+        // Treat a quoted or repeated `*` as the wildcard. As an ordinary tag it would match nothing, and If-None-Match
+        // would then protect nothing.
         if comparison == Comparison::Weak && tags.clone().any(|tag| tag == "*") {
             return Some(EntityTags::Any);
         }
@@ -122,12 +124,12 @@ enum Comparison {
     Weak,
 }
 
-/// Returns the text of a listed tag that is compared.
+/// Returns the part of a listed tag that is compared with an ETag.
 fn opaque_tag(listed: &str, comparison: Comparison) -> &str {
     let tag = listed.trim();
     match comparison {
         Comparison::Weak => tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"'),
-        // A weak tag keeps its prefix, so it equals none of our tags.
+        // A weak tag keeps its prefix, so it equals no ETag of an object.
         Comparison::Strong => tag.trim_matches('"'),
     }
 }
@@ -193,17 +195,16 @@ impl Conditions {
         }
     }
 
-    /// Drops an If-Modified-Since that lies in the future, as AWS does (RFC 2616, 14.25). A date
-    /// that is less than a minute ahead stays, because it may be a Last-Modified from another
-    /// node's clock.
+    /// Drops an If-Modified-Since that lies in the future, as AWS does (RFC 2616, 14.25). A date that is less than a
+    /// minute ahead is kept, because it may be a Last-Modified from another node's clock.
     pub fn without_future_date(mut self, now_ms: u64) -> Conditions {
         self.if_modified_since
             .take_if(|since| *since > now_ms / 1000 + 60);
         self
     }
 
-    /// Checks a GET or HEAD of an object with this tag (without quotes) and time of last
-    /// modification: NotModified or PreconditionFailed if a condition does not hold.
+    /// Checks a GET or HEAD of an object with this ETag (without quotes) and modification time. Returns NotModified or
+    /// PreconditionFailed if a condition does not hold.
     pub fn check_read(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
         match self.first_failure(etag, modified_ms / 1000) {
             None => Ok(()),
@@ -233,6 +234,7 @@ impl Conditions {
             (None, Some(since)) if modified_s > since => return Some(Condition::UnmodifiedSince),
             _ => {}
         }
+
         match (&self.if_none_match, self.if_modified_since) {
             (Some(tags), _) if tags.matches(etag) => Some(Condition::NoneMatch),
             (None, Some(since)) if modified_s <= since => Some(Condition::ModifiedSince),
@@ -256,10 +258,11 @@ impl Conditions {
         }
     }
 
-    /// Names the condition for which apply has refused a write; `None` if the request has none.
+    /// Returns the name of the condition that made apply reject a write; `None` if the request has no condition.
     ///
-    /// Apply does not say which one has failed. Of two, it is If-Match if every object that meets If-Match also meets
-    /// If-None-Match. Otherwise If-None-Match comes first, as in [`Conditions::check_write`].
+    /// Apply does not report which condition failed. If the request has both, If-Match is reported when every object
+    /// that meets If-Match also meets If-None-Match. Otherwise If-None-Match takes precedence, as in
+    /// [`Conditions::check_write`].
     pub fn refused_at_commit(&self) -> Option<&'static str> {
         match (&self.if_match, &self.if_none_match) {
             (None, None) => None,

@@ -22,7 +22,7 @@ impl CopySource {
         CopySource::parse(head, Plus::Space)
     }
 
-    /// Like [`CopySource::from_head`], with this meaning of `+`.
+    /// Like [`CopySource::from_head`], but `plus` decides how a `+` is decoded.
     pub(crate) fn parse(head: &RequestHead, plus: Plus) -> Result<CopySource, S3Error> {
         let source = head
             .header("x-amz-copy-source")
@@ -32,12 +32,14 @@ impl CopySource {
                 Code::NotImplemented.with("Copy sources by access point are not implemented.")
             );
         }
+
         // In an encoded source the query begins at the last '?', since a '?' in the key is encoded
         // as %3F. An unencoded key may itself contain '?'.
         let (path, query) = match memchr::memmem::rfind(source, b"?versionId=") {
             Some(question_mark) => (&source[..question_mark], &source[question_mark + 1..]),
             None => (source, &source[..0]),
         };
+
         // Some clients also encode the first slash.
         let decoded = uri::decode_str(path, plus)?;
         let path = decoded.strip_prefix('/').unwrap_or(&decoded);
@@ -45,12 +47,14 @@ impl CopySource {
             Some((bucket, key)) if !key.is_empty() => (bucket, key),
             _ => return Err(invalid("The copy source must have the form bucket/key.")),
         };
+
         let version_id = Query::new(query)
             .get("versionId")?
             .map(|id| id.into_owned());
         if version_id.as_deref() == Some("") {
             return Err(invalid("Version id cannot be the empty string"));
         }
+
         Ok(CopySource {
             bucket: BucketName::parse(bucket)?,
             key: ObjectKey::parse(key)?,

@@ -1,8 +1,7 @@
-//! Refuses protective input that would have no effect: a condition, a lock or a version id that the
-//! operation does not evaluate. Ignoring it would let a request succeed without the protection that
-//! its sender relies on.
+//! Rejects protective input that would have no effect: a condition, a lock or a version id that the operation does not
+//! evaluate. Ignoring such input would let a request succeed without the protection that its sender relies on.
 //!
-//! [`super::inputs`] refuses the headers and parameters that request an unsupported feature.
+//! [`super::inputs`] rejects the headers and parameters that request an unsupported feature.
 
 use std::sync::LazyLock;
 
@@ -51,8 +50,8 @@ static NARROWING_PARAMETERS: LazyLock<Vec<&str>> = LazyLock::new(|| {
 /// Fails if the request has protective input that `operation` would ignore.
 ///
 /// # Errors
-/// NotImplemented for a condition that the operation does not have, and InvalidArgument for input
-/// in the wrong form or place.
+/// Returns NotImplemented for a condition that the operation does not evaluate, and InvalidArgument for input in the
+/// wrong form or place.
 pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
     refuse_headers(head, operation)?;
     refuse_parameters(head, operation)
@@ -61,13 +60,14 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
 fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.feature_headers() {
         if has_one_value(name) && head.header(&String::from_utf8_lossy(name)) != Some(value) {
-            // Signatures join the lines with commas, so the holder of a URL could cut a signed
-            // value at a comma.
+            // A signature covers the lines joined with commas, but only the first line is read. The holder of a
+            // presigned URL could therefore cut a signed value short by splitting it at a comma.
             return Err(invalid(
                 name,
                 "is sent twice with different values: send it once",
             ));
         }
+
         if !is_evaluated(name, operation) {
             let name = String::from_utf8_lossy(name);
             return Err(Code::NotImplemented
@@ -77,6 +77,7 @@ fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
                 ))
                 .field("Header", name));
         }
+
         if is_if_none_match(name) && !is_read(operation) && condition::is_empty_list(value) {
             return Err(invalid(
                 name,
@@ -99,13 +100,16 @@ fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
         let Ok(name) = uri::decode(name, Plus::Space) else {
             continue;
         };
-        // The parameters of a presigned URL have become headers.
+
+        // The parameters of a presigned URL have already been converted to headers, so this rejects only other
+        // requests.
         if is_protective(&name) && head.header(&String::from_utf8_lossy(&name)).is_none() {
             return Err(invalid(
                 &name,
                 "is allowed as a query parameter only in a presigned URL: send it as a header",
             ));
         }
+
         // A read that ignores a parameter destroys nothing.
         if is_read(operation) {
             continue;
@@ -126,14 +130,15 @@ fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
     Ok(())
 }
 
-/// Returns the narrowing parameter from which a name differs only in its case, hyphens and
-/// underscores.
+/// If `name` is a misspelling of a narrowing parameter, returns the correct spelling. A misspelling differs only in
+/// case, hyphens and underscores.
 fn corrected_parameter(name: &[u8]) -> Option<&'static str> {
-    // This is longer than every parameter, and bounds the time of the comparisons.
+    // This is longer than every parameter, and limits the time that the comparisons take.
     const NAME_BYTES_MAX: usize = 32;
     if name.len() > NAME_BYTES_MAX {
         return None;
     }
+
     let correct_name = NARROWING_PARAMETERS
         .iter()
         .find(|parameter| normalised_name(parameter.as_bytes()).eq(normalised_name(name)))?;
@@ -208,8 +213,9 @@ fn is_evaluated(name: &[u8], operation: Operation) -> bool {
         operation,
         PutObject | CopyObject | CreateMultipartUpload | CompleteMultipartUpload | DeleteObject
     );
-    // Caches add If-None-Match and If-Modified-Since to any read. A full response to them does no
-    // harm.
+
+    // Caches add If-None-Match and If-Modified-Since to any read. Ignoring them there is harmless, because the client
+    // just gets a full response.
     if is_named(name, "if-match") {
         reads_object || writes_object
     } else if is_named(name, "if-none-match") {

@@ -1,10 +1,10 @@
-//! The one table of request headers and query parameters: each is served, harmless or refused, so that
-//! no request succeeds without doing what it asked for.
+//! The table of all request headers and query parameters. Each is served, harmless or refused, so that no request
+//! succeeds without doing what it asked for.
 //!
-//! It has every name that botocore and minio-go can send, which `tests/compat/api/test_inputs.py`
-//! checks. Only the parameters that select an operation, such as `acl`, are in [`crate::operation`]
-//! instead. A name without a row is ignored, as at AWS. [`super::ineffective`] refuses served input
-//! in the wrong form or place.
+//! The table has every name that botocore and minio-go can send, which `tests/compat/api/test_inputs.py` checks. The
+//! exception is the parameters that select an operation, such as `acl`, which are in [`crate::operation`]. A name that
+//! is not in the table is ignored, as at AWS. [`super::ineffective`] rejects served input that is in the wrong form or
+//! place.
 
 use std::sync::LazyLock;
 
@@ -22,19 +22,19 @@ use crate::operation::{Feature, Operation};
 /// What Hamster does with a header or a parameter.
 #[derive(Clone, Copy)]
 enum Treatment {
-    /// It takes effect in the operations that have it.
+    /// The input takes effect in the operations that define it.
     Served,
-    /// It is ignored, because the result is what the client asked for even so.
+    /// The input is ignored, because the client still gets the result that it asked for.
     Harmless,
-    /// It gets 501. The text begins the error's message.
+    /// The request gets 501 NotImplemented. The text is the start of the error's message.
     Refused(&'static str),
-    /// It is served by the operations with this feature, and refused by the others.
+    /// The input is served by the operations with this feature, and refused by all others.
     Needs(Feature, &'static str),
-    /// Its value or its operation decides.
+    /// A function decides, based on the value and the operation.
     Checked(fn(&Input<'_>) -> S3Result<()>),
 }
 
-/// A treatment and its names. A name that ends in `*` is a prefix. The longest match counts.
+/// A treatment and the names that get it. A name that ends in `*` is a prefix. The longest match is used.
 type Row = (Treatment, &'static [&'static str]);
 
 /// The headers, in lower case.
@@ -129,14 +129,15 @@ const PARAMETERS: &[Row] = &[
         "start-after", "suffix", "upload-id-marker", "version-id-marker",
     ]),
     (Checked(listed_metadata), &["metadata"]),
-    // A sorted listing will do for `unsorted`, and clients do not rely on the time of the lifecycle rules.
+    // A sorted listing satisfies `unsorted`, and clients do not rely on the update time of the lifecycle rules.
     (Harmless, &["unsorted", "withUpdatedAt"]),
-    // These have a meaning only beside a parameter or in an operation that is refused.
+    // These have a meaning only together with a parameter or an operation that is refused anyway.
     (Harmless, &[
         "annotation-prefix", "arn", "generate", "max-annotation-results", "max-directory-buckets", "node",
         "older-than", "reset-id", "select-type", "status",
     ]),
-    // Most of these select an operation at MinIO. A request with one would be taken for CreateBucket or DeleteBucket.
+    // Most of these select an operation at MinIO. If they were ignored, the request would be mistaken for CreateBucket
+    // or DeleteBucket.
     (Refused("This extension of MinIO is"), &[
         "lambdaArn", "minio-inventory", "qos", "qos-metrics", "replication-check", "replication-metrics",
         "replication-reset*", "x-minio-*",
@@ -150,8 +151,8 @@ static PARAMETER_INDEX: LazyLock<Index> = LazyLock::new(|| Index::of(PARAMETERS)
 /// buckets. The [routine headers](crate::http::head::ROUTINE_HEADERS) are not looked up.
 ///
 /// # Errors
-/// NotImplemented for a feature that Hamster or the operation lacks, and a client error for a value
-/// that is not valid.
+/// Returns NotImplemented for a feature that Hamster or the operation does not support, and a client error for an
+/// invalid value.
 pub fn check(head: &RequestHead, operation: Operation, owner: Owner<'_>) -> S3Result<()> {
     let check_one = |index: &Index, name: &[u8], value: &[u8]| {
         let input = Input {
@@ -168,11 +169,12 @@ pub fn check(head: &RequestHead, operation: Operation, owner: Owner<'_>) -> S3Re
             Some(Checked(rule)) => rule(&input),
         }
     };
+
     for (name, value) in head.lower_feature_headers() {
         check_one(&HEADER_INDEX, name, value)?;
     }
     for (name, value) in head.query().pairs() {
-        // A name with a broken escape is in no row.
+        // A name with a broken escape cannot be in the table.
         if let Ok(name) = uri::decode(name, Plus::Space) {
             check_one(&PARAMETER_INDEX, &name, value)?;
         }
@@ -184,7 +186,7 @@ pub fn check(head: &RequestHead, operation: Operation, owner: Owner<'_>) -> S3Re
 #[derive(Default)]
 struct Index {
     names: HashMap<&'static [u8], Treatment, FixedState>,
-    /// The longest first.
+    /// Sorted with the longest prefix first.
     prefixes: Vec<(&'static [u8], Treatment)>,
 }
 
@@ -201,6 +203,7 @@ impl Index {
                 }
             }
         }
+
         index
             .prefixes
             .sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
@@ -288,7 +291,7 @@ fn canned_acl(input: &Input<'_>) -> S3Result<()> {
     }
 }
 
-/// The handlers refuse the headers and values of KMS.
+/// Checks only that the operation supports encryption. The handlers reject the headers and values of KMS.
 fn encryption(input: &Input<'_>) -> S3Result<()> {
     if input.supports(Feature::Encryption) {
         return Ok(());
@@ -317,8 +320,8 @@ fn expected_owner(input: &Input<'_>) -> S3Result<()> {
     }
 }
 
-/// MinIO deletes everything under a prefix or in a bucket. DeleteBucket needs no refusal: it fails
-/// unless nothing is left to delete.
+/// With this header, MinIO deletes everything under a prefix or in a bucket. DeleteBucket can ignore it, because that
+/// operation fails anyway unless the bucket is empty.
 fn forced_delete(input: &Input<'_>) -> S3Result<()> {
     if input.is_false() || input.operation == Operation::DeleteBucket {
         return Ok(());
@@ -350,8 +353,8 @@ fn object_ownership(input: &Input<'_>) -> S3Result<()> {
     )
 }
 
-/// MinIO unpacks the archive in a PutObject. An object that already has this metadata can still be
-/// copied, imported and replicated.
+/// With this header, MinIO unpacks the archive in a PutObject. Hamster rejects that, but an object that already has
+/// this metadata can still be copied, imported and replicated.
 fn snowball(input: &Input<'_>) -> S3Result<()> {
     let is_transfer = [crate::IMPORT_HEADER, crate::REPLICA_HEADER]
         .iter()

@@ -84,6 +84,7 @@ pub fn from_head(head: &RequestHead, now_ms: u64) -> Result<Option<ObjectLock>, 
             ));
         }
     };
+
     let legal_hold = match head.header(LEGAL_HOLD) {
         None => None,
         Some(b"ON") => Some(true),
@@ -95,6 +96,7 @@ pub fn from_head(head: &RequestHead, now_ms: u64) -> Result<Option<ObjectLock>, 
             ));
         }
     };
+
     let lock = ObjectLock {
         retention,
         legal_hold,

@@ -24,15 +24,16 @@ pub struct ResolvedRange {
 }
 
 impl ByteRange {
-    /// Parses the header. Returns `None` for a range that has to be ignored: another unit, several
-    /// ranges (S3 answers those with the whole object), an end before the start, or white space,
-    /// which the grammar does not allow.
+    /// Parses the header. Returns `None` if the header must be ignored. That is the case for another unit, for several
+    /// ranges (S3 answers those with the whole object), for an end before the start, and for white space, which the
+    /// grammar does not allow.
     pub fn parse(header: &[u8]) -> Option<ByteRange> {
         let text = std::str::from_utf8(header).ok()?;
         let (unit, set) = text.split_once('=')?;
         if !unit.eq_ignore_ascii_case("bytes") {
             return None;
         }
+
         match set.split_once('-')? {
             ("", last) => Some(ByteRange::Last(number(last)?)),
             (first, "") => Some(ByteRange::From(number(first)?)),
@@ -59,6 +60,7 @@ impl ByteRange {
                 .field("ActualObjectSize", size.to_string())
                 .header("Content-Range", format!("bytes */{size}")));
         }
+
         Ok(ResolvedRange {
             start,
             length: end - start,

@@ -30,6 +30,7 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     if tags.all.len() > max {
         return Err(too_many(max));
     }
+
     tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     for (index, Tag { key, value }) in tags.all.iter().enumerate() {
         let why = if !is_valid_key(key) {
@@ -91,6 +92,7 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
         }
         tags.all.push(Tag { key, value });
     }
+
     if tags.all.is_empty() {
         return Ok(None);
     }

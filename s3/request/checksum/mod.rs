@@ -121,13 +121,14 @@ pub struct DeclaredDigests {
 }
 
 impl DeclaredDigests {
-    /// Reads Content-MD5, the one `x-amz-checksum-*` that is allowed, `x-amz-trailer` and
-    /// `x-amz-sdk-checksum-algorithm`, and refuses contradictions.
+    /// Reads Content-MD5, the single `x-amz-checksum-*` value that is allowed, `x-amz-trailer` and
+    /// `x-amz-sdk-checksum-algorithm`. Fails if they contradict each other.
     pub fn from_head(head: &RequestHead) -> Result<DeclaredDigests, S3Error> {
         let content_md5 = head
             .header("content-md5")
             .map(parse_content_md5)
             .transpose()?;
+
         let mut value = None;
         for (name, text) in head.feature_headers() {
             let Some(kind) = checksum_suffix(name) else {
@@ -144,6 +145,7 @@ impl DeclaredDigests {
                 return Err(multiple_checksums_error());
             }
         }
+
         let mut trailer = None;
         let trailers = head
             .sent_header_all("x-amz-trailer")
@@ -157,6 +159,7 @@ impl DeclaredDigests {
                 return Err(multiple_checksums_error());
             }
         }
+
         let declared = DeclaredDigests {
             content_md5,
             value,
@@ -195,9 +198,8 @@ impl DeclaredDigests {
     }
 }
 
-/// Whether a checksum matches an empty body and comes from a presigned query. SDKs add such a
-/// checksum to every URL, because they compute it before there is a body, so it says nothing about
-/// the upload.
+/// Whether a checksum is that of an empty body and comes from a presigned query. SDKs compute a checksum before there
+/// is a body, and add it to every presigned URL. Such a checksum says nothing about the upload.
 pub fn is_placeholder(head: &RequestHead, checksum: &Checksum) -> bool {
     let algorithm = checksum.algorithm();
     head.sent_header_all(header(algorithm)).next().is_none()
@@ -252,6 +254,7 @@ pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S
             )),
         };
     };
+
     let kind = kind.unwrap_or(match algorithm {
         ChecksumAlgorithm::Crc64Nvme => ChecksumType::FullObject,
         _ => ChecksumType::Composite,

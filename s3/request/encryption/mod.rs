@@ -47,7 +47,7 @@ pub const SOURCE_KEY_HEADERS: KeyHeaders = KeyHeaders {
 
 /// A customer-provided (SSE-C) key, sent with a request.
 pub struct CustomerKey {
-    /// Boxed, so that the requests without such a key do not carry its room around.
+    /// Boxed, so that it does not enlarge the state of requests that have no such key.
     key: Box<WrappingKey>,
     /// The key's MD5 in base64, which responses echo.
     md5: String,
@@ -67,11 +67,13 @@ impl CustomerKey {
         if algorithm.is_none() && key.is_none() && key_md5.is_none() {
             return Ok(None);
         }
+
         let algorithm =
             algorithm.ok_or_else(|| missing_key_header("a valid encryption algorithm"))?;
         let key = key.ok_or_else(|| missing_key_header("an appropriate secret key"))?;
         let key_md5 = key_md5
             .ok_or_else(|| missing_key_header("the client calculated MD5 of the secret key"))?;
+
         if algorithm != AES256.as_bytes() {
             return Err(Code::InvalidEncryptionAlgorithmError
                 .field("ArgumentName", METHOD)
@@ -83,6 +85,7 @@ impl CustomerKey {
                  be made over a secure connection.",
             ));
         }
+
         let key = decode(key).ok_or_else(|| {
             invalid_argument("The secret key was invalid for the specified algorithm.")
         })?;
@@ -92,15 +95,16 @@ impl CustomerKey {
                 "The calculated MD5 hash of the key did not match the hash that was provided.",
             ));
         }
+
         Ok(Some(CustomerKey {
             key: Box::new(WrappingKey::new(&key)),
             md5: checksum::base64_encode(&md5),
         }))
     }
 
-    /// Derives the ETag of a body with this MD5. Listings show the ETag without the key, so it must
-    /// not help to guess the body. It differs between objects, but a part that is uploaded twice
-    /// gets the same ETag.
+    /// Derives the ETag of a body with this MD5. Listings show the ETag to callers who do not have the key, so it must
+    /// not help them to guess the body. The ETag differs between objects, but a part that is uploaded twice gets the
+    /// same ETag.
     pub fn etag(&self, bucket: &str, key: &str, md5: [u8; 16]) -> [u8; 16] {
         self.key
             .etag(&[&md5[..], bucket.as_bytes(), &[0], key.as_bytes()].concat())
@@ -124,7 +128,7 @@ fn invalid_method(message: &str) -> S3Result<()> {
     Err(invalid_argument(message))
 }
 
-/// AWS names the same argument whichever encryption header is wrong.
+/// Returns InvalidArgument. AWS reports the same argument name whichever encryption header is wrong.
 fn invalid_argument(message: &str) -> S3Error {
     Code::InvalidArgument
         .with(message)
@@ -234,7 +238,7 @@ pub fn check_upload_key(
     }
 }
 
-/// [`check_upload_key`] for requests that need the key only if the upload has a checksum (AWS,
+/// Like [`check_upload_key`], but for requests that need the key only if the upload has a checksum (AWS,
 /// "CompleteMultipartUpload", "ListParts").
 pub fn check_upload_key_if_needed(
     upload: &UploadRecord,
@@ -262,7 +266,7 @@ pub fn write_headers(
     }
 }
 
-/// [`write_headers`] for a version.
+/// Like [`write_headers`], but for a version.
 pub fn write_version_headers(
     version: &VersionRecord,
     request_key: Option<&CustomerKey>,
@@ -335,6 +339,7 @@ pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     if key.master().is_none_or(|current| current == master) {
         return;
     }
+
     if let (Some(old_master), Some(new_master)) = (ring.get(key.by), ring.get(master))
         && let Some(bytes) = old_master.rewrap(id, &key.bytes, new_master)
     {

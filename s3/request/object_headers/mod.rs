@@ -43,6 +43,7 @@ pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
         user_metadata: user_metadata(head)?,
         website_redirect: website_redirect(head)?,
     };
+
     let system = [
         &stored.content_type,
         &stored.cache_control,
@@ -146,6 +147,7 @@ impl<'a> Overrides<'a> {
             "response-content-language",
             "response-expires",
         ];
+
         let mut overrides = Overrides::default();
         for (value, name) in overrides.values.iter_mut().zip(names) {
             *value = query.get(name)?.filter(|text| !text.is_empty());
@@ -219,6 +221,7 @@ fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
             None => entries.push(UserMetadata { name, value }),
         }
     }
+
     let bytes: usize = entries
         .iter()
         .map(|entry| entry.name.len() + entry.value.len())
@@ -250,14 +253,14 @@ pub fn metadata_directive(head: &RequestHead) -> Result<MetadataDirective, S3Err
     }
 }
 
-/// The end of every restore, 2099-12-31, in seconds since 1970. Clients expect a date, although the
-/// object stays readable for good.
+/// The expiry date that is reported for every restored object: 2099-12-31, in seconds since 1970. Clients expect a
+/// date, although the object stays readable permanently.
 pub const RESTORED_UNTIL_S: u64 = 4_102_358_400;
 
 /// Parses the name of a storage class.
 ///
 /// # Errors
-/// `InvalidStorageClass`.
+/// Returns `InvalidStorageClass` for an unknown name.
 pub fn storage_class_named(value: &[u8]) -> Result<StorageClass, S3Error> {
     StorageClass::named(value).ok_or_else(|| {
         Code::InvalidStorageClass.field("StorageClassRequested", String::from_utf8_lossy(value))
