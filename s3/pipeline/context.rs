@@ -125,21 +125,21 @@ fn warn_of_unknown_source(cause: UnknownSource, address: IpAddr) {
     match cause {
         UnknownSource::Untrusted => tracing::warn!(
             %address,
-            "conditions on aws:SourceIp decide against a request with forwarding headers from an \
-             untrusted address; any client can send those, so add the address to --trust-proxy \
+            "aws:SourceIp is unknown, so conditions on it deny the request: it has forwarding headers from an \
+             untrusted address; any client can send such headers, so add the address to --trust-proxy \
              (HAMSTER_TRUST_PROXY) only if you know that it is your own proxy"
         ),
         UnknownSource::Unnamed => tracing::warn!(
             %address,
-            "conditions on aws:SourceIp decide against a request because a trusted proxy has named \
-             no client: have it set X-Forwarded-For or send a PROXY header, and trust no address \
-             that is not a proxy"
+            "aws:SourceIp is unknown, so conditions on it deny the request: a trusted proxy did not identify the \
+             client; configure the proxy to set X-Forwarded-For or to send a PROXY header, and trust only the \
+             addresses of proxies"
         ),
         UnknownSource::Ambiguous => tracing::warn!(
             %address,
-            "conditions on aws:SourceIp decide against a request that names other addresses than \
-             the client that a trusted proxy has named: have the outermost proxy replace \
-             X-Forwarded-For, and remove X-Real-IP and Forwarded"
+            "aws:SourceIp is unknown, so conditions on it deny the request: its forwarding headers list other \
+             addresses besides the client that a trusted proxy identified; configure the outermost proxy to \
+             replace X-Forwarded-For, and to remove X-Real-IP and Forwarded"
         ),
     }
 }

@@ -143,11 +143,11 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
 fn target_refused(refusal: TargetRefusal) -> S3Error {
     match refusal {
         TargetRefusal::NotFound | TargetRefusal::WrongKind => {
-            Code::InvalidArgument.with("A target of the configuration was removed meanwhile.")
+            Code::InvalidArgument.with("A target in the configuration was removed during this request.")
         }
         TargetRefusal::TooManyConsumers => Code::InvalidRequest.with(format!(
-            "A bucket can have {CONSUMERS_PER_BUCKET_MAX} targets and replication rules, and a cluster {CONSUMERS_MAX}. \
-             A removed one counts until its events are delivered."
+            "A bucket can have at most {CONSUMERS_PER_BUCKET_MAX} targets and replication rules, and a cluster at most \
+             {CONSUMERS_MAX}. A removed target or rule still counts until its events are delivered."
         )),
         TargetRefusal::Changed | TargetRefusal::InUse | TargetRefusal::TooManyTargets => Code::InternalError.into(),
     }
@@ -159,7 +159,7 @@ fn replica_refused(refusal: ReplicaRefusal) -> S3Error {
         ReplicaRefusal::OtherNullVersion => Code::InvalidBucketState
             .with("The key has another null version, which a replica never replaces. Delete that version."),
         ReplicaRefusal::Misordered => Code::InvalidBucketState
-            .with("An older version of the key would hide a newer one, because its id is ahead of its time. Delete the older version."),
+            .with("An older version of the key would hide a newer one, because its id is from the future. Delete the older version."),
         ReplicaRefusal::TooManyNewerVersions => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
@@ -183,7 +183,7 @@ impl From<raft::Error> for S3Error {
             raft::Error::TooLarge { .. } => Code::MaxMessageLengthExceeded.into(),
             raft::Error::InvalidName(_) => Code::InvalidURI.into(),
             raft::Error::NoView => {
-                Code::InvalidArgument.with("The view has left its bucket's window.")
+                Code::InvalidArgument.with("The view is no longer within the window of its bucket's history.")
             }
             raft::Error::MetadataFull => Code::InsufficientStorage.with(
                 "The store has no room for more metadata, not even for a delete marker. Delete objects by their version id, \
@@ -210,7 +210,7 @@ impl From<engine::Error> for S3Error {
             }
             engine::Error::Closed => Code::ServiceUnavailable.into(),
             engine::Error::Unreachable => {
-                Code::SlowDown.with("Too few nodes or drives can be reached. Try again, and if this lasts, see `hamster status`.")
+                Code::SlowDown.with("Too few nodes or drives can be reached. Try again, and if this persists, see `hamster status`.")
             }
             other => Code::InternalError.with(other.to_string()),
         }

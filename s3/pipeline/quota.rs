@@ -48,7 +48,7 @@ impl Exchange<'_, '_> {
 
         if !reservation.raise_to(bytes.next_multiple_of(STEP_BYTES)) {
             return Err(Code::SlowDown.with(
-                "The uploads in progress have reached the size of the quota. Try again when one has finished.",
+                "The total size of the uploads in progress has reached the quota. Try again when one has finished.",
             ));
         }
         self.access.reservation = Some(reservation);

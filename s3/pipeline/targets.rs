@@ -29,9 +29,8 @@ pub(crate) fn authorise_replication(ex: &Exchange<'_, '_>) -> S3Result<()> {
     if ex.access.principal.is_administrator() {
         return Ok(());
     }
-    Err(Code::AccessDenied.with(
-        "A change of replication needs the root credential, or an admin key without a policy.",
-    ))
+    Err(Code::AccessDenied
+        .with("Changing replication needs the root credential, or an admin key without a policy."))
 }
 
 /// Fails unless the caller may add these rules. Rules that the bucket already has are not checked.

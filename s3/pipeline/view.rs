@@ -46,7 +46,7 @@ impl View {
         let why = match ex.service.metadata.open_view(name, self.second).await? {
             Ok(()) => return Ok(bucket),
             Err(ViewRefusal::NoWindow) => format!(
-                "The bucket {name} keeps no history. An administrator can give it a window with \
+                "The bucket {name} keeps no history. An administrator can enable it with \
                  `hamster history`."
             ),
             Err(ViewRefusal::Outside(window)) => format!(

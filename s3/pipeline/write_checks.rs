@@ -280,7 +280,7 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
     for name in policy.key_names() {
         if ex.service.metadata.keys().named(name).is_none() {
             return Err(malformed_policy(format!(
-                "no access key has the name \"{name}\" of a principal"
+                "it has the principal \"{name}\", but no access key has that name"
             )));
         }
     }

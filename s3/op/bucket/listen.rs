@@ -136,7 +136,7 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
 
     Err(Code::ServiceUnavailable
-        .with("The node is stopping. Changes are missed until you listen again."))
+        .with("The node is stopping. You will miss changes until you listen again."))
 }
 
 /// Makes sure that the bucket's changes are logged, and returns the position of the end of the change log.

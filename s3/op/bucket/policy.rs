@@ -16,7 +16,7 @@ async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
     if let Some(view) = &ex.access.view {
         return Err(Code::NoSuchBucketPolicy
             .with(format!(
-                "A view has no policy of its own. Its signed requests obey that of the bucket {}.",
+                "A view has no policy of its own. The policy of the bucket {} applies to its signed requests.",
                 view.bucket
             ))
             .field("BucketName", view.name.as_str()));

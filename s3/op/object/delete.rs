@@ -92,7 +92,7 @@ fn check_write_id(ex: &Exchange<'_, '_>, precondition: Option<&Precondition>) ->
     };
     let Some(current) = precondition.and_then(|precondition| precondition.base_version) else {
         return Err(Code::InvalidArgument
-            .with("A write id needs If-Match.")
+            .with("A request with a write id must also have If-Match.")
             .field("ArgumentName", crate::WRITE_ID_HEADER));
     };
     if current.to_hex().as_bytes() != named {

@@ -103,9 +103,9 @@ def test_an_address_behind_an_undeclared_proxy_decides_against_the_caller(node, 
             assert status(node.admin_port, CONSOLE_READ, token | headers, source) == expected, headers
     finally:
         root.delete_bucket_policy(Bucket=BUCKET)
-    node.wait_logged("any client can send those")
-    node.wait_logged("a trusted proxy has named no client")
-    node.wait_logged("other addresses than the client that a trusted proxy has named")
+    node.wait_logged("any client can send such headers")
+    node.wait_logged("a trusted proxy did not identify the client")
+    node.wait_logged("other addresses besides the client that a trusted proxy identified")
 
 
 @pytest.mark.ci
