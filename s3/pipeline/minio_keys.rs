@@ -26,7 +26,7 @@ pub(crate) async fn resolve(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
     if let Some(key) = &ex.route.key
         && let Some(path) = as_path(ex, key.as_str())
     {
-        if !Box::pin(is_own_key_stored(ex)).await? {
+        if !Box::pin(is_exact_key_stored(ex)).await? {
             ex.route.key = Some(path);
         } else if ex.route.operation == Operation::DeleteObject {
             Box::pin(refuse_ambiguous_delete(ex, &path)).await?;
@@ -138,7 +138,7 @@ fn without_empty_segments(key: &ObjectKey) -> Option<ObjectKey> {
     ObjectKey::parse(path).ok()
 }
 
-async fn is_own_key_stored(ex: &Exchange<'_, '_>) -> S3Result<bool> {
+async fn is_exact_key_stored(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     let metadata = &ex.service.metadata;
     let bucket = ex.bucket()?;
     let key = ex.key()?;

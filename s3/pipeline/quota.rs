@@ -37,11 +37,11 @@ impl Exchange<'_, '_> {
 
         // This node may not have seen a deletion or a higher quota yet, so pass the read barrier and check again before
         // rejecting.
-        if !allow(reservation.quotas(), bytes) {
+        if !have_room(reservation.quotas(), bytes) {
             self.service.metadata.read_barrier().await?;
             let replaced_bytes = self.replaceable_bytes().await?;
             let quotas = self.byte_quotas().await?;
-            if !allow_replacing(&quotas, bytes, replaced_bytes) {
+            if !have_room_replacing(&quotas, bytes, replaced_bytes) {
                 return Err(Code::QuotaExceeded.into());
             }
         }
@@ -76,12 +76,12 @@ impl Exchange<'_, '_> {
 }
 
 /// Whether all quotas have room for this many more bytes.
-fn allow(quotas: &[KeyQuota], bytes: u64) -> bool {
-    allow_replacing(quotas, bytes, 0)
+fn have_room(quotas: &[KeyQuota], bytes: u64) -> bool {
+    have_room_replacing(quotas, bytes, 0)
 }
 
 /// Whether all quotas may have room for `bytes` in place of up to `replaced_bytes`.
-fn allow_replacing(quotas: &[KeyQuota], bytes: u64, replaced_bytes: u64) -> bool {
+fn have_room_replacing(quotas: &[KeyQuota], bytes: u64, replaced_bytes: u64) -> bool {
     quotas.iter().all(|it| {
         let freed_bytes = replaced_bytes.min(it.usage.at_least_zero().charged_bytes());
         let growth = Usage {

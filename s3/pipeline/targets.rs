@@ -57,7 +57,7 @@ pub(crate) async fn authorise_notifications(
         if bucket
             .notification_rules()
             .iter()
-            .any(|old| sends_the_same(old, rule))
+            .any(|old| sends_same_events(old, rule))
         {
             continue;
         }
@@ -100,7 +100,7 @@ pub(crate) fn authorise_prefix(
     })
 }
 
-fn sends_the_same(old: &NotificationRule, new: &NotificationRule) -> bool {
+fn sends_same_events(old: &NotificationRule, new: &NotificationRule) -> bool {
     old.target == new.target
         && old.kinds == new.kinds
         && old.prefixes() == new.prefixes()

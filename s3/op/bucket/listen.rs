@@ -106,7 +106,7 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let filter = Filter::parse(ex)?;
     filter.authorise(ex)?;
 
-    let _place = ex.service.admission.admit_listener(ex.share()).await?;
+    let _listener_permit = ex.service.admission.admit_listener(ex.share()).await?;
     let service = ex.service.clone();
     let mut signal = service.metadata.log_signal(ex.existing_bucket().await?);
     let mut position = start(ex).await?;
@@ -116,18 +116,18 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.early_reply.begin_stream(ex.body).await?;
 
     let mut pinged_at = now();
-    let mut worked_at = now();
+    let mut last_success_at = now();
     while !service.draining() {
         match send_page(ex, &filter, &mut position).await {
             Ok(is_complete) => {
-                worked_at = now();
+                last_success_at = now();
                 if is_complete {
                     let woken = future::or(signal.changed(), service.drain_begun());
                     // The keepalive below is due if the wait times out.
                     let _ = timeout(pinged_at + PING_INTERVAL - now(), woken).await;
                 }
             }
-            Err(error) if error.status() == 503 && worked_at.elapsed() < OUTAGE_MAX => {
+            Err(error) if error.status() == 503 && last_success_at.elapsed() < OUTAGE_MAX => {
                 sleep(RETRY_DELAY).await
             }
             Err(error) => return Err(error),

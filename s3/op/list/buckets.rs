@@ -149,7 +149,7 @@ fn names_objects(identity: &Identity, bucket: &str) -> bool {
         .as_ref()
         .and_then(|session| session.policy.as_ref());
     let mut key_policies = identity.policies.iter();
-    let key_names_it =
+    let key_covers_objects =
         identity.is_admin || key_policies.any(|(_, policy)| policy.names_objects_of(bucket));
-    key_names_it && session_policy.is_none_or(|policy| policy.names_objects_of(bucket))
+    key_covers_objects && session_policy.is_none_or(|policy| policy.names_objects_of(bucket))
 }

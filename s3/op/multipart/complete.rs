@@ -121,12 +121,12 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             let checksum = headers::checksum_of(&version).filter(|_| reports_checksum);
             reply(ex, &version, checksum, customer_key.as_ref())
         }
-        refused => Err(refusal(ex, refused, &parts, spec)),
+        refused => Err(rejection_error(ex, refused, &parts, spec)),
     }
 }
 
 /// Returns the error for a completion that apply has rejected, and adds details that are known only from the request.
-fn refusal(
+fn rejection_error(
     ex: &Exchange<'_, '_>,
     refused: Outcome,
     parts: &[CompletePart],
