@@ -3,10 +3,12 @@
 //! Blobs are immutable, so entries are never invalidated. Blocks are admitted when they are read twice in close succession, so a
 //! scan over many blobs evicts nothing and copies nothing.
 //!
-//! Short reads (small objects, and ranges such as the footer of a Parquet file) are remembered block by block. Long reads have a
-//! filter of their own, which counts bytes: a loop over more large objects than the cache holds would otherwise flush it.
+//! Short reads (small objects, and ranges such as the footer of a Parquet file) are tracked block by block. Long reads
+//! have a separate admission filter, which counts the volume read in between. Without it, a loop over more large
+//! objects than the cache holds would flush the cache.
 //!
-//! The cache shares its memory with the index of the shards, which cannot be evicted and so comes first.
+//! The cache shares its memory budget with the shard index. The index cannot be evicted, so the cache shrinks when the
+//! index grows.
 
 use std::hash::BuildHasher;
 use std::ops::Range;
@@ -47,16 +49,17 @@ impl std::ops::Deref for CachedBytes {
 
 /// Caches the verified and decrypted payloads of blocks, for all cores.
 pub(crate) struct BlockCache {
-    /// The capacity while none is given up, bytes.
+    /// The capacity before any memory is given up to the index, bytes.
     full_bytes: usize,
     /// The present capacity of each section, bytes.
     section_bytes: AtomicUsize,
-    /// Each has its own lock, and is small enough that an eviction holds it only briefly.
+    /// Each section has its own lock, and is small enough that an eviction holds the lock only briefly.
     sections: Box<[CachePadded<Mutex<Section>>]>,
     /// The admission filter: fingerprints of recently read blocks, indexed by a hash of their keys.
     recent_reads: Box<[AtomicU32]>,
-    /// The admission filter of long reads: the fingerprint of a read's first block, and below it the value of `long_blocks` before
-    /// that read. Its length is the number of blocks within which a read must recur.
+    /// The admission filter for long reads. The upper half of a slot is the fingerprint of a read's first block, and
+    /// the lower half is the value of `long_blocks` before that read. The number of slots is also the window, in
+    /// blocks, within which a read must recur to be admitted.
     long_reads: Box<[AtomicU64]>,
     /// Counts the blocks of long reads, and wraps around.
     long_blocks: CachePadded<AtomicU32>,
@@ -74,6 +77,7 @@ impl BlockCache {
         let slots = (capacity_bytes / CACHE_BYTES_PER_FILTER_SLOT).max(1);
         let new_section = |_| Mutex::new(LruCache::new(capacity_bytes / sections)).into();
         let long_slots = (capacity_bytes / CACHE_LONG_READS_DIVISOR / BLOCK_BYTES).max(1);
+
         BlockCache {
             full_bytes: capacity_bytes,
             section_bytes: AtomicUsize::new(capacity_bytes / sections),
@@ -84,7 +88,7 @@ impl BlockCache {
         }
     }
 
-    /// Returns the capacity while none is given up, bytes.
+    /// Returns the capacity before any memory is given up to the index, bytes.
     pub(crate) fn full_bytes(&self) -> u64 {
         self.full_bytes as u64
     }
@@ -110,6 +114,7 @@ impl BlockCache {
         blocks_of(range.clone()).map(move |block| {
             let key = key(blob, block);
             let payload = self.section(FixedState.hash_one(key)).get(&key)?;
+
             let block_offset = block * BLOCK_PAYLOAD_BYTES as u64;
             let from = range.start.saturating_sub(block_offset) as usize;
             let to = (range.end - block_offset).min(BLOCK_PAYLOAD_BYTES as u64) as usize;
@@ -133,29 +138,32 @@ impl BlockCache {
         }
     }
 
-    /// Records that a long read takes `blocks` from disk. Returns whether it should [insert](BlockCache::insert) them, because it
-    /// repeats a recent read.
+    /// Records that a long read fetches `blocks` from disk. Returns true if it repeats a recent read, in which case the
+    /// caller should [insert](BlockCache::insert) the blocks.
     pub(crate) fn admits_long_read(&self, blob: DataId, blocks: Range<u64>) -> bool {
         let window_blocks = self.long_reads.len() as u64;
         let count = blocks.end - blocks.start;
         if count > window_blocks {
             return false;
         }
+
         let hash = FixedState.hash_one(key(blob, blocks.start));
         let fingerprint = hash >> 32;
         let position = self.long_blocks.fetch_add(count as u32, Ordering::Relaxed);
         let slot = &self.long_reads[hash as usize % self.long_reads.len()];
         let previous = slot.swap((fingerprint << 32) | u64::from(position), Ordering::Relaxed);
+
         let blocks_since = position.wrapping_sub(previous as u32);
         previous >> 32 == fingerprint && u64::from(blocks_since) <= window_blocks
     }
 
     /// Caches the payload of a block.
     pub(crate) fn insert(&self, blob: DataId, block: u64, payload: &[u8]) {
-        // A section would keep one entry of any size.
+        // A section always keeps one entry, however large, so reject a payload that exceeds its capacity.
         if payload.len() > self.section_bytes.load(Ordering::Relaxed) {
             return;
         }
+
         let key = key(blob, block);
         let copy = payload.into();
         self.section(FixedState.hash_one(key))

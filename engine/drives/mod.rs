@@ -1,18 +1,17 @@
 //! The drives of this node, as all cores share them: their free space and health, which core owns
 //! which store, and the status that is reported to peers.
 //!
-//! A drive is a directory on a file system of its own. It holds a fixed number of *stores*
-//! ([`crate::segment`]), and a shard lies in the store that its partition selects. The stores of
-//! all drives are assigned to the cores round-robin at each start. So the number of cores can
-//! change, and there are about as many open log segments as cores or drives, whichever is more.
+//! A drive is a directory on a file system of its own. It holds a fixed number of *stores* ([`crate::segment`]), and a
+//! shard's partition determines its store. At each startup, the stores of all drives are assigned to the cores
+//! round-robin. So the number of cores can change, and there are about as many open log segments as cores or drives,
+//! whichever is more.
 //!
 //! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so an
 //! operation that still refers to an earlier slot fails, and never touches the files of the
 //! reopened drive.
 //!
-//! A drive is *opening* until each of its stores has loaded its index, which takes minutes on a
-//! large hard drive. It has no fault then, but cannot tell what it holds, so it refuses all
-//! operations.
+//! A drive is *opening* until each of its stores has loaded its index, which takes minutes on a large hard drive. An
+//! opening drive has no fault, but it rejects all operations because it does not know yet which shards it holds.
 
 mod block_cache;
 mod health;
@@ -48,7 +47,7 @@ use crate::limits::{
 };
 use crate::placement::{DriveId, Partition, owning_core};
 
-/// How often a wait for an opening drive looks at it.
+/// How often a task that waits for an opening drive polls it.
 pub(crate) const OPENING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often the cache of blocks is resized to make room for the index.
@@ -85,13 +84,13 @@ pub struct NodeDrive {
     pub stores: usize,
     /// The drive's open segment files.
     pub open_files: Arc<OpenFiles>,
-    /// Whether the inventory keeps the drive's unnamed shards, because they look like a mistake.
+    /// Whether the inventory must keep the drive's unreferenced shards, because they suggest a mistake.
     pub sweep_hold: SweepHold,
     /// The total number of stores of the drives in earlier slots.
     first_store: usize,
     /// The disk's count of lost files when the last complete inventory began; `u64::MAX` before the first.
     verified_losses: AtomicU64,
-    /// Whether a look-up by the drive's id finds this slot.
+    /// Whether a lookup by the drive's id finds this slot.
     is_current: AtomicBool,
     /// Whether the drive's stores are closed, or being closed.
     is_closed: AtomicBool,
@@ -110,8 +109,8 @@ impl NodeDrive {
         self.unopened_stores.load(Ordering::Acquire) > 0 && !self.is_gone()
     }
 
-    /// Returns the fault of the drive's disk. A drive whose opening is overdue counts as hung, so that its shards are rebuilt
-    /// elsewhere. It goes on opening, because they may be needed.
+    /// Returns the fault of the drive's disk. A drive that takes too long to open counts as hung, so that its shards
+    /// are rebuilt elsewhere. It still continues to open, because its shards may be needed.
     pub fn fault(&self) -> Option<DiskFault> {
         let is_overdue = self.is_opening() && self.disk.is_past_opening_deadline();
         self.disk.fault().or(is_overdue.then_some(DiskFault::Hung))
@@ -144,7 +143,7 @@ impl NodeDrive {
         !self.is_working() || disk.is_slow() || disk.is_unstable() || disk.is_corrupting()
     }
 
-    /// Records that the drive has compared its contents with the placement index, and reported what it lacks.
+    /// Records that the drive has compared its contents with the placement index, and reported its missing shards.
     /// `lost_files` is the value of [`Disk::lost_files`] from before the comparison.
     pub fn set_verified(&self, lost_files: u64) {
         self.verified_losses.store(lost_files, Ordering::Relaxed);
@@ -182,9 +181,9 @@ pub struct NodeDrives {
     filled: AtomicUsize,
     /// See [`NodeDrives::allow_summaries`].
     pub(crate) allows_summaries: Arc<AtomicBool>,
-    /// Why a store in the data directory could not be opened. The node cannot do without that disk.
+    /// Why a store in the data directory could not be opened. The node cannot run without that disk.
     pub(crate) system_error: OnceLock<Error>,
-    /// The number of slots that were filled at start-up.
+    /// The number of slots that were filled at startup.
     initial: usize,
     cores: usize,
     keeps_headroom: AtomicBool,
@@ -222,6 +221,7 @@ impl NodeDrives {
             is_metadata_full: AtomicBool::new(false),
             open_files_limit: AtomicUsize::new(DEFAULT_OPEN_FILES),
         };
+
         for config in drives {
             if let Some(slot) = node_drives.fill_slot(config) {
                 node_drives.make_current(slot);
@@ -230,12 +230,13 @@ impl NodeDrives {
         Arc::new(node_drives)
     }
 
-    /// Puts a drive into the next free slot and returns that slot; `None` if all are used. Look-ups
-    /// do not find it before [`NodeDrives::make_current`]. Only one core may call this.
+    /// Puts a drive into the next free slot and returns that slot; `None` if all slots are used. Lookups do not find
+    /// the drive until [`NodeDrives::make_current`] is called. Only one core may call this.
     pub(crate) fn fill_slot(&self, config: DriveConfig) -> Option<usize> {
         let slot = self.filled.load(Ordering::Acquire);
         let first_store = (0..slot).map(|earlier| self.in_slot(earlier).stores).sum();
         let stores = usize::from(config.stores.max(1));
+
         self.slots.get(slot)?.get_or_init(|| NodeDrive {
             id: DriveId::new(self.node, config.number),
             disk: config.disk,
@@ -248,6 +249,7 @@ impl NodeDrives {
             is_closed: AtomicBool::new(false),
             unopened_stores: AtomicUsize::new(stores),
         });
+
         self.filled.store(slot + 1, Ordering::Release);
         Some(slot)
     }
@@ -255,7 +257,7 @@ impl NodeDrives {
     /// Checks that another drive can be opened.
     ///
     /// # Errors
-    /// [`Error::Busy`] if all slots are used.
+    /// Returns [`Error::Busy`] if all slots are used.
     pub fn check_free_slot(&self) -> Result<()> {
         if self.filled.load(Ordering::Acquire) < self.slots.len() {
             Ok(())
@@ -264,7 +266,7 @@ impl NodeDrives {
         }
     }
 
-    /// Makes look-ups of a drive find this slot instead of an earlier one.
+    /// Makes lookups of a drive find this slot instead of an earlier one.
     pub(crate) fn make_current(&self, slot: usize) {
         let earlier = self.slot_of(self.in_slot(slot).id);
         self.in_slot(slot).is_current.store(true, Ordering::Release);
@@ -290,15 +292,15 @@ impl NodeDrives {
         self.all().map(|drive| drive.disk.usage().index_bytes).sum()
     }
 
-    /// Returns the most memory that the index can take within the node's budget, bytes: its allowance, and all of the cache of
-    /// blocks. Nothing keeps it from growing further.
+    /// Returns the most memory that the index can take within the node's budget, in bytes: its allowance plus the whole
+    /// block cache. The limit is not enforced, so the index can grow beyond it.
     pub fn index_limit_bytes(&self) -> u64 {
         let cache_bytes = self.block_cache.get().map_or(0, |cache| cache.full_bytes());
         let allowance = self.index_allowance.load(Ordering::Relaxed);
         allowance.saturating_add(cache_bytes)
     }
 
-    /// Keeps the cache of blocks as small as the index needs it to be.
+    /// Periodically shrinks the block cache by the amount by which the index exceeds its allowance.
     async fn make_room_for_index(self: Arc<Self>) {
         loop {
             sleep(CACHE_RESIZE_INTERVAL).await;
@@ -324,7 +326,7 @@ impl NodeDrives {
         }
     }
 
-    /// Hides this slot from look-ups.
+    /// Hides this slot from lookups.
     pub(crate) fn forget(&self, slot: usize) {
         self.in_slot(slot)
             .is_current
@@ -349,7 +351,8 @@ impl NodeDrives {
     /// Waits until no drive is opening, but no longer than `limit`.
     ///
     /// # Errors
-    /// The stores in the data directory cannot be opened. Any other drive that fails is marked as missing.
+    /// Fails if the stores in the data directory cannot be opened. Any other drive that fails to open is only marked as
+    /// missing.
     pub async fn wait_until_open(&self, limit: Duration) -> Result<()> {
         let began = now();
         while self.all().any(NodeDrive::is_opening) && began.elapsed() < limit {
@@ -366,8 +369,8 @@ impl NodeDrives {
         self.slot_of(id).map(|slot| self.in_slot(slot))
     }
 
-    /// The slots of all drives, in ascending order. A slot that is being replaced comes before its
-    /// successor, so a reader that passes both cannot miss the drive.
+    /// Returns the slots of all drives in ascending order. A slot that is being replaced comes before its successor, so
+    /// a concurrent iteration always sees at least one of the two.
     pub(crate) fn current_slots(&self) -> impl Iterator<Item = usize> {
         let filled = self.slots.iter().map_while(OnceLock::get).enumerate();
         filled
@@ -376,7 +379,7 @@ impl NodeDrives {
     }
 
     pub(crate) fn slot_of(&self, id: DriveId) -> Option<usize> {
-        // Most look-ups are for drives of other nodes.
+        // Most lookups are for drives of other nodes.
         if id.node() != self.node {
             return None;
         }
@@ -395,7 +398,7 @@ impl NodeDrives {
         self.slots.len()
     }
 
-    /// The number of slots that were filled at start-up.
+    /// The number of slots that were filled at startup.
     pub(crate) fn initial_slot_count(&self) -> usize {
         self.initial
     }
@@ -410,18 +413,20 @@ impl NodeDrives {
         self.allows_summaries.store(true, Ordering::Relaxed);
     }
 
-    /// Sets whether clients leave the [`repair_headroom`] of each drive. The only drive of a cluster needs none.
+    /// Sets whether client writes must leave the [`repair_headroom`] of each drive free. A cluster with a single drive
+    /// needs no headroom.
     pub(crate) fn set_keeps_headroom(&self, keeps_headroom: bool) {
         self.keeps_headroom.store(keeps_headroom, Ordering::Relaxed);
     }
 
-    /// Sets the room that new objects leave for a checkpoint and for a merge of the store on the disk of the data directory, in
-    /// addition to [`Disk::metadata_reserve_bytes`].
+    /// Sets the space that new objects must leave free on the disk of the data directory, for a checkpoint and for a
+    /// merge of the metadata store. This is in addition to [`Disk::metadata_reserve_bytes`].
     pub fn set_metadata_room_bytes(&self, bytes: u64) {
         self.system.metadata_room.store(bytes, Ordering::Relaxed);
     }
 
-    /// Whether the cluster admits no more metadata, as [`ClusterView::check_metadata_space`] has last found.
+    /// Whether the cluster accepts no more metadata, according to the last call of
+    /// [`ClusterView::check_metadata_space`].
     ///
     /// [`ClusterView::check_metadata_space`]: crate::shard::ClusterView::check_metadata_space
     pub fn is_metadata_full(&self) -> bool {
@@ -456,6 +461,7 @@ impl NodeDrives {
             .room_bytes()
             .saturating_sub(headroom)
             .min(self.room_beside_metadata(drive));
+
         DriveStatus {
             fault: drive.fault().or(self.system.fault()),
             is_full: room < LEAST_ROOM_BYTES,
@@ -481,7 +487,7 @@ impl NodeDrives {
         report
     }
 
-    /// Returns the number of suspect shards on the drives that work. The others are verified later.
+    /// Returns the number of suspect shards on working drives. Suspects on the other drives are verified later.
     pub fn suspects_waiting(&self) -> usize {
         let working = self.all().filter(|drive| drive.is_working());
         working

@@ -15,12 +15,12 @@ use crate::format::Class;
 use crate::io::File;
 use crate::limits::DEFAULT_OPEN_FILES;
 
-/// Names a segment of a drive: its store, its class and its id.
+/// Identifies a segment of a drive by its store, its class and its id.
 pub(crate) type SegmentKey = (usize, Class, u32);
 
 /// The open segment files of one drive.
 pub struct OpenFiles {
-    /// Every read of a shard takes this lock, so the cores do not all share one word of it.
+    /// Every read of a shard takes this lock, so it is sharded to avoid contention between cores.
     table: ShardedLock<Table>,
     limit: AtomicUsize,
 }
@@ -28,7 +28,7 @@ pub struct OpenFiles {
 #[derive(Default)]
 struct Table {
     files: BTreeMap<SegmentKey, Arc<File>>,
-    /// Files are evicted in turn, so that a hit has nothing to record.
+    /// Files are evicted round-robin, so that a hit does not have to update the table.
     last_evicted: Option<SegmentKey>,
 }
 
@@ -97,12 +97,13 @@ impl OpenFiles {
         }
     }
 
-    /// Takes a file out of the table if it has too many.
+    /// Removes and returns one file if the table exceeds its limit.
     fn take_excess(&self) -> Option<Arc<File>> {
         let mut table = self.write();
         if table.files.len() <= self.limit.load(Ordering::Relaxed) {
             return None;
         }
+
         let key = table.after(table.last_evicted)?;
         table.last_evicted = Some(key);
         table.files.remove(&key)

@@ -1,4 +1,4 @@
-//! Shards of this node that a background job has to compare with the metadata. Any core adds them.
+//! Shards on this node that a background job has to check against the metadata. Any core can add shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
@@ -30,8 +30,8 @@ pub struct UnconfirmedShard {
 /// For each shard, its partition and the time at which its write ended.
 type Table = HashMap<(DriveId, DataId), (Partition, Option<Instant>), FixedState>;
 
-/// The shards that peers have stored here, until a command references them or their writer deletes
-/// them. A peer's failure can leave no other orphans, so collecting them needs no scan.
+/// The shards that peers have stored on this node. A shard stays listed until a command references it or its writer
+/// deletes it. These are the only orphans that a peer's failure can leave, so they can be collected without a scan.
 #[derive(Debug, Default)]
 pub struct Arrivals([Mutex<Table>; TABLES]);
 
@@ -60,7 +60,8 @@ impl Arrivals {
         }
     }
 
-    /// Forgets a shard whose write has ended: it is referenced, queued for reclaim, or deleted.
+    /// Forgets a shard that is now referenced, queued for reclaim, or deleted. Does nothing if the shard is still being
+    /// written.
     pub fn remove(&self, drive: DriveId, data_id: DataId) {
         let mut table = self.table(data_id);
         if table
@@ -108,8 +109,8 @@ impl Suspects {
         has_room
     }
 
-    /// Returns up to `count` shards of a drive, starting behind `after` and wrapping around at the
-    /// end. They stay queued until they are removed.
+    /// Returns up to `count` shards of a drive, starting after `after` and wrapping around at the end. The shards stay
+    /// queued until they are removed.
     pub fn next(
         &self,
         drive: DriveId,
@@ -120,6 +121,7 @@ impl Suspects {
         let Some(queue) = queues.get(&drive) else {
             return Vec::new();
         };
+
         let later = queue.range((
             after.map_or(Bound::Unbounded, Bound::Excluded),
             Bound::Unbounded,

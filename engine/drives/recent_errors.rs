@@ -1,6 +1,5 @@
-//! The drives of the cluster on which a write of this node has just failed. A drive counts as
-//! failing only after some seconds of errors, but a client retries sooner, and its retry should
-//! avoid the drive.
+//! The drives, on any node, on which a write from this node has just failed. A drive counts as failing only after
+//! several seconds of errors. A client retries sooner than that, and its retry should avoid the drive.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +14,7 @@ use crate::placement::DriveId;
 /// drive is retried often enough for its errors to add up to a fault.
 const AVOID_FOR: Duration = Duration::from_secs(3);
 
-/// The times of the last errors. All cores share it.
+/// The drives with recent write errors, and until when each is avoided. All cores share it.
 #[derive(Debug, Default)]
 pub struct RecentErrors {
     expiries: Mutex<BTreeMap<DriveId, Instant>>,
@@ -37,6 +36,7 @@ impl RecentErrors {
         if self.last_expiry.load(Ordering::Relaxed) <= time.0 {
             return Vec::new();
         }
+
         let mut expiries = self.expiries.lock();
         expiries.retain(|_, expiry| *expiry > time);
         expiries.keys().copied().collect()

@@ -20,7 +20,8 @@ use crate::limits::{
 };
 use crate::placement::layout::DriveClass;
 
-/// Returns the free bytes that new data leaves for deletes and metadata on a file system of this size. 0 stands for an unknown size.
+/// Returns the free bytes that new data must leave for deletes and metadata on a file system of this size. A
+/// `total_bytes` of 0 means that the size is unknown.
 pub fn reserve_for(total_bytes: u64) -> u64 {
     if total_bytes == 0 {
         return RESERVE_BYTES;
@@ -28,14 +29,14 @@ pub fn reserve_for(total_bytes: u64) -> u64 {
     (total_bytes / RESERVE_DIVISOR).clamp(MIN_RESERVE_BYTES, RESERVE_BYTES)
 }
 
-/// The space inside the files of stores, and their memory.
+/// The disk space used inside the files of stores, and the memory of their indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreUsage {
     /// The space that the shards take, with their headers, checksums and padding, bytes.
     pub live_bytes: u64,
     /// The space that is allocated on the disk and free for new extents, bytes.
     pub reusable_bytes: u64,
-    /// The memory of the index, with the accounts of segments and extents, bytes.
+    /// The memory of the index, including the bookkeeping for segments and extents, bytes.
     pub index_bytes: u64,
 }
 
@@ -56,14 +57,14 @@ pub struct Disk {
     index: AtomicU64,
     /// How often a failed write or delete may have left an orphan.
     orphan_events: AtomicU64,
-    /// How often a store has given up a segment file that was removed or replaced.
+    /// How often a store has abandoned a segment file that was removed or replaced.
     lost_files: AtomicU64,
-    /// The number of removed logs whose records are not copied yet.
+    /// The number of removed logs whose records have not been copied yet.
     rescues: AtomicU64,
-    /// The log segments that the stores have found when they opened, and how many of them they have replayed.
+    /// The number of log segments that the stores found when they opened, and how many of those they have replayed.
     logs_found: AtomicU64,
     logs_replayed: AtomicU64,
-    /// The [`Instant`] at which the opening of the stores is overdue; `u64::MAX` before it begins.
+    /// The [`Instant`] after which opening the stores is overdue; `u64::MAX` until they begin to open.
     opening_deadline: AtomicU64,
     /// The class that an operator has given the disk.
     pub(super) declared_class: AtomicCell<Option<DriveClass>>,
@@ -117,27 +118,32 @@ impl Disk {
         own.disks.iter().any(|disk| other.disks.contains(disk))
     }
 
-    /// Claims `bytes`, if that leaves `reserve` bytes free.
+    /// Claims `bytes`. Returns `None` if that would leave fewer than `reserve` bytes free.
     pub async fn claim(self: &Arc<Disk>, bytes: u64, reserve: u64) -> Option<Claim> {
         let needed_bytes = |already_claimed: u64| {
             already_claimed
                 .saturating_add(bytes)
                 .saturating_add(reserve)
         };
-        // A claim that does not fit must not count even for a moment: smaller ones that fit would be refused.
+
+        // Check before claiming. A claim that does not fit must not be counted even briefly, because concurrent smaller
+        // claims that do fit would be rejected.
         if self.measure().await < needed_bytes(self.claimed.load(Ordering::Acquire)) {
             return None;
         }
+
         let already_claimed = self.claimed.fetch_add(bytes, Ordering::AcqRel);
         let claim = Claim {
             space: self.clone(),
             bytes,
         };
+
         // Measure again after claiming: growth that is no longer claimed shows up in the free bytes.
         (self.measure().await >= needed_bytes(already_claimed)).then_some(claim)
     }
 
-    /// Returns the bytes that are free and not claimed, by the last measurement. The monitor repeats that every second.
+    /// Returns the bytes that are free and not claimed, according to the last measurement. The monitor measures every
+    /// second.
     pub fn unclaimed_bytes(&self) -> u64 {
         self.free
             .load(Ordering::Relaxed)
@@ -180,12 +186,13 @@ impl Disk {
         reserve_for(self.total_bytes())
     }
 
-    /// Returns the part of the reserve that new log segments, which deletes need, leave for the metadata, bytes.
+    /// Returns the part of the reserve that is kept for metadata, bytes. Even the new log segments that deletes need
+    /// must leave it free.
     pub fn metadata_reserve_bytes(&self) -> u64 {
         self.reserve_bytes() / 2
     }
 
-    /// Returns the part of the metadata's reserve that the Raft log leaves for the metadata store, bytes.
+    /// Returns the part of the metadata reserve that the Raft log must leave free for the metadata store, bytes.
     pub fn metadata_store_reserve_bytes(&self) -> u64 {
         self.metadata_reserve_bytes() / 2
     }
@@ -208,7 +215,7 @@ impl Disk {
         }
     }
 
-    /// Replaces the usage that one store has published before.
+    /// Replaces a store's previously published usage, `old`, with `new`.
     pub(crate) fn replace_usage(&self, old: StoreUsage, new: StoreUsage) {
         // Additions wrap, so this also subtracts.
         self.live.fetch_add(
@@ -225,16 +232,16 @@ impl Disk {
         );
     }
 
-    /// Returns the bytes of new shards that fit, and leave the reserve for deletes and metadata. Growth in progress is
-    /// for new shards too, so claims do not count.
+    /// Returns how many bytes of new shards fit without using the reserve for deletes and metadata. Claims are not
+    /// subtracted, because the growth in progress is also for new shards.
     pub fn room_bytes(&self) -> u64 {
         let free = self.free.load(Ordering::Relaxed);
         free.saturating_sub(self.reserve_bytes())
             .saturating_add(self.reusable.load(Ordering::Relaxed))
     }
 
-    /// For the disk of the data directory: returns the free bytes beyond those that the log, the store
-    /// and a checkpoint need to go on with deletes.
+    /// For the disk of the data directory: returns the free bytes beyond what the Raft log, the metadata store and a
+    /// checkpoint need to keep processing deletes.
     pub(super) fn bytes_above_metadata_reserve(&self) -> u64 {
         let free = self.free.load(Ordering::Relaxed);
         free.saturating_sub(self.metadata_reserve_bytes())
@@ -253,13 +260,13 @@ impl Disk {
         self.bytes_above_metadata_reserve() == 0
     }
 
-    /// For the disk of the data directory: whether the node should free what its metadata can spare, so that it need not refuse new
-    /// objects. The margin lasts for the writes during one paced checkpoint.
+    /// For the disk of the data directory: whether the node should free any space that its metadata can do without,
+    /// before it has to reject new objects. The margin is enough for the writes during one paced checkpoint.
     pub fn is_near_metadata_reserve(&self) -> bool {
         self.bytes_above_metadata_reserve() < self.metadata_room.load(Ordering::Relaxed) / 2
     }
 
-    /// Makes the disk count as one of this class whatever the kernel says, or ends that.
+    /// Overrides the class that the kernel reports for the disk. `None` removes the override.
     pub fn declare_class(&self, class: Option<DriveClass>) {
         self.declared_class.store(class);
     }
@@ -274,13 +281,15 @@ impl Disk {
         self.note_opening_step();
     }
 
-    /// Records that a store begins to open, or has finished a step such as one file. Each step earns
-    /// [`OPENING_STEP_TIMEOUT`], and at most [`DISK_TIMEOUT`] can be saved up. So a stall and a crawl are both noticed.
-    /// An opening that is overdue stays so.
+    /// Records that a store has begun to open, or has finished a step such as one file.
+    ///
+    /// Each step extends the deadline by [`OPENING_STEP_TIMEOUT`], to at most [`DISK_TIMEOUT`] from now. This detects
+    /// both a stall and very slow progress. A deadline that has passed is never extended.
     pub(crate) fn note_opening_step(&self) {
         if self.is_past_opening_deadline() {
             return;
         }
+
         let latest = now() + DISK_TIMEOUT;
         let extend = |deadline| latest.min(Instant(deadline) + OPENING_STEP_TIMEOUT).0;
         self.opening_deadline
@@ -305,17 +314,17 @@ impl Disk {
 
     /// Records that shards may have been lost with a segment file. The drive is unverified until its next inventory.
     pub(crate) fn note_lost_file(&self) {
-        // This makes the inventory also follow the shards whose writes are not committed yet.
+        // This makes the inventory also track the shards whose writes are not committed yet.
         self.note_orphans();
         self.lost_files.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// How often a segment file was given up, because it was removed or replaced.
+    /// How often a segment file was abandoned because it had been removed or replaced.
     pub fn lost_files(&self) -> u64 {
         self.lost_files.load(Ordering::Acquire)
     }
 
-    /// Records that a restart would lose the records of a log, until [`Disk::end_rescue`].
+    /// Records that a restart would lose the records of a removed log. This lasts until [`Disk::end_rescue`] is called.
     pub(crate) fn begin_rescue(&self) {
         self.rescues.fetch_add(1, Ordering::AcqRel);
     }
@@ -324,7 +333,7 @@ impl Disk {
         self.rescues.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Whether some records exist only in a log that was removed, and is still open.
+    /// Whether some records exist only in a log that has been removed but is still open.
     pub fn is_rescuing(&self) -> bool {
         self.rescues.load(Ordering::Acquire) > 0
     }
@@ -336,7 +345,7 @@ impl Disk {
 }
 
 impl Claim {
-    /// Ends the claim once the free bytes show the growth.
+    /// Measures the free space again, so that it reflects the growth, and then releases the claim.
     pub async fn settle(self) {
         self.space.measure().await;
     }

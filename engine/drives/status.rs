@@ -1,10 +1,12 @@
 //! The status that a node reports to its peers for each of its drives, and its encoding in a pong.
 //!
-//! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
-//! flags, the second its room for clients, and the third its room for repair. A room that is unknown is left out.
+//! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive
+//! holds its flags, the second its room for clients, and the third its room for repair. An entry is omitted if the room
+//! is unknown.
 //!
-//! A fourth entry says that the drive seeks or is opening, and that its node lacks space for metadata. Version 0.3 ignores it, so the first three describe an opening drive
-//! as full and slow: such a peer neither writes to it nor marks it out, and reads it last.
+//! A fourth entry holds further flags: the drive seeks, the drive is opening, or its node is short of space for
+//! metadata. Version 0.3 ignores this entry, so the first three describe an opening drive as full and slow. A 0.3 peer
+//! then neither writes to the drive nor marks it out, and reads from it last.
 //!
 //! | bits of the flags | meaning |
 //! |---|---|
@@ -30,11 +32,12 @@ const LACKS_METADATA_SPACE: u8 = 1 << 2;
 pub struct DriveStatus {
     /// Why the drive accepts no writes. It includes a fault of the disk that holds the node's metadata.
     pub fault: Option<DiskFault>,
-    /// Whether the drive has no room for the data of clients, or its node has none for their metadata.
+    /// Whether the drive has no room for client data, or its node has no room for the metadata.
     pub is_full: bool,
     /// Whether the drive has room for repair and drains, even if it is full.
     pub has_repair_room: bool,
-    /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
+    /// The size of the largest client shard that fits, bytes; `None` if unknown. For a peer's drive, the figure is up
+    /// to a fifth too low.
     pub room_bytes: Option<u64>,
     /// Like `room_bytes`, for a shard of a repair or a drain, which may use the headroom that clients leave.
     pub repair_room_bytes: Option<u64>,
@@ -48,14 +51,15 @@ pub struct DriveStatus {
     pub is_unstable: bool,
     /// Whether the drive keeps corrupting shards.
     pub is_corrupting: bool,
-    /// Whether the drive may be a hard drive, and its node can tell where shards lie and read neighbours together.
+    /// Whether the drive may be a hard drive, and its node can report the locations of shards and read adjacent shards
+    /// together.
     pub seeks: bool,
     /// Whether the disk of its node's data directory is too full for more metadata.
     pub lacks_metadata_space: bool,
 }
 
 impl DriveStatus {
-    /// The status of a drive that its node does not have.
+    /// The status of a drive that its node does not list.
     pub(crate) fn missing() -> DriveStatus {
         DriveStatus {
             fault: Some(DiskFault::Missing),
@@ -105,6 +109,7 @@ impl DriveStatus {
             report.push(OPENING);
             return;
         }
+
         let flags = u8::from(self.is_full)
             | (u8::from(self.is_verified) << 1)
             | (DiskFault::encode(self.fault) << 2)
@@ -114,6 +119,7 @@ impl DriveStatus {
             | (u8::from(self.is_corrupting) << 7);
         let more_flags = (u8::from(self.seeks) * SEEKS)
             | (u8::from(self.lacks_metadata_space) * LACKS_METADATA_SPACE);
+
         let values = [
             Some(flags),
             self.room_bytes.map(encode_room),
@@ -137,6 +143,7 @@ impl DriveStatus {
         let Some(flags) = values.next() else {
             return DriveStatus::missing();
         };
+
         let has_flag = |bit: u8| flags & (1 << bit) != 0;
         let mut room_bytes = values.next().map(decode_room);
         let mut repair_room_bytes = values.next().map(decode_room);
@@ -146,6 +153,7 @@ impl DriveStatus {
             room_bytes = None;
             repair_room_bytes = None;
         }
+
         DriveStatus {
             is_opening,
             is_full: has_flag(0) && !is_opening,
@@ -163,7 +171,7 @@ impl DriveStatus {
     }
 }
 
-/// Rounds down to a number of pages with three significant bits: a floating-point number of one byte.
+/// Encodes a size as a one-byte floating-point number: a count of pages, rounded down to three significant bits.
 fn encode_room(bytes: u64) -> u8 {
     let pages = bytes / ALIGNMENT as u64;
     let shift = pages.max(4).ilog2() - 2;

@@ -1,11 +1,11 @@
-//! Stops the orphan sweep of a drive whose inventory looks like a mistake. No I/O.
+//! Suspends the orphan sweep of a drive whose inventory suggests a mistake. Does no I/O.
 //!
-//! Lost files leave a drive with missing shards, and abandoned writes leave it with unnamed ones. A similar
-//! number of both suggests that the drive and the metadata do not belong together, and that other metadata
-//! names those shards.
+//! Lost files leave a drive with missing shards. Abandoned writes leave it with *unnamed* shards, to which the metadata
+//! does not refer. A similar number of both suggests that the drive and the metadata do not belong together, and that
+//! the unnamed shards belong to other metadata.
 //!
-//! The hold is not stored. Each inventory judges the drive before it deletes anything, including the first
-//! after startup.
+//! The hold is not stored on disk. Every inventory, including the first after startup, judges the drive before it
+//! deletes anything.
 
 use parking_lot::Mutex;
 
@@ -19,14 +19,14 @@ const MAX_RATIO: u64 = 4;
 /// How a drive's contents differ from the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mismatch {
-    /// The number of shards that the metadata names, and that the drive cannot provide.
+    /// The number of shards that the metadata refers to, but that the drive cannot provide.
     pub missing: u64,
-    /// The shards on the drive that the metadata does not name.
+    /// The shards on the drive that the metadata does not refer to.
     pub unnamed: BlobCount,
 }
 
 impl Mismatch {
-    /// Whether the drive is missing named shards, and has a similar number of unnamed ones.
+    /// Whether the drive is missing shards, and has a similar number of unnamed shards.
     pub fn looks_like_mistake(self) -> bool {
         let fewer = self.missing.min(self.unnamed.blobs);
         let more = self.missing.max(self.unnamed.blobs);
@@ -48,8 +48,8 @@ enum State {
 }
 
 impl SweepHold {
-    /// Begins or ends the hold, given the current state of the drive. A release lasts until that no longer
-    /// looks like a mistake.
+    /// Begins or ends the hold, given the drive's current mismatch. An operator's release lasts until the mismatch no
+    /// longer looks like a mistake.
     pub fn judge(&self, mismatch: Mismatch) {
         let mut state = self.0.lock();
         *state = match *state {
@@ -67,7 +67,7 @@ impl SweepHold {
         }
     }
 
-    /// Lets a sweep that is held go on. It has no effect on a later hold.
+    /// Allows a held sweep to continue. This has no effect on a later hold.
     pub fn release(&self) {
         let mut state = self.0.lock();
         if matches!(*state, State::Held(_)) {
@@ -75,7 +75,8 @@ impl SweepHold {
         }
     }
 
-    /// Notes what a sweep has left. A release ends with the shards that it was given for.
+    /// Records the mismatch that remains after a sweep. A release expires once the shards that it was granted for are
+    /// gone.
     pub fn note_swept(&self, left: Mismatch) {
         let mut state = self.0.lock();
         if matches!(*state, State::Released) && !left.looks_like_mistake() {

@@ -1,4 +1,5 @@
-//! Counts the operations of one source on one disk. Every read changes three counts, so the threads do not all share one set.
+//! Counts the operations of one I/O source on one disk. Every read updates three counters, so the threads are spread
+//! over several sets of counters to reduce contention.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -8,7 +9,7 @@ use crossbeam::utils::CachePadded;
 use super::LATENCY_SMOOTHING;
 use super::detector::Sample;
 
-/// The number of sets of counts. Threads take them in turn.
+/// The number of sets of counters. They are assigned to threads round-robin.
 const SETS: usize = 32;
 
 static NEXT_SET: AtomicUsize = AtomicUsize::new(0);
@@ -17,7 +18,7 @@ thread_local! {
     static SET: usize = NEXT_SET.fetch_add(1, Relaxed) % SETS;
 }
 
-/// The counts of some of the threads.
+/// One set of counters, which some of the threads share.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) in_flight: AtomicU64,
@@ -31,7 +32,7 @@ pub(super) struct Counts {
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     sets: Box<[CachePadded<Counts>; SETS]>,
-    /// The mean duration of recent operations; 0 before the first.
+    /// The mean duration of recent operations; 0 before the first operation.
     pub(super) latency_micros: AtomicU64,
 }
 
@@ -47,7 +48,7 @@ impl Counters {
         self.sets.iter().map(|counts| begun(counts)).sum()
     }
 
-    /// Takes the counts since the last call.
+    /// Returns the counts since the last call and resets them. Also updates the mean latency.
     pub(super) fn sample(&self) -> Sample {
         let mut sample = Sample::default();
         for counts in self.sets.iter() {
@@ -58,6 +59,7 @@ impl Counters {
             sample.abandoned += counts.abandoned.swap(0, Relaxed);
             sample.micros += counts.micros.swap(0, Relaxed);
         }
+
         if let Some(mean) = sample.micros.checked_div(sample.completed()) {
             let before = match self.latency_micros.load(Relaxed) {
                 0 => mean,

@@ -1,11 +1,11 @@
-//! Derives a disk's state from the counts of each tick. Performs no I/O, and knows time only as a number of ticks.
+//! Derives a disk's state from the operation counts of each tick. It performs no I/O, and measures time only in ticks.
 //!
 //! | state | begins | ends |
 //! |---|---|---|
 //! | hung | an operation has stalled for [`HUNG_TICKS`], or [`BUSY_STALL_FACTOR`] times as long while busy | when it completes |
 //! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
-//! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
-//! | failing | a write of a segment fails, and so does the trial that follows it | likewise |
+//! | failing | segment writes fail in [`FAILING_TICKS`] ticks, even if others succeed | when a trial passes, after a back-off |
+//! | failing | a segment write fails, and the trial that follows it fails too | when a trial passes, after a back-off |
 //! | unstable | the disk has hung or failed repeatedly | after a probation; see [`CircuitBreaker`] |
 //! | busy | a disk that may seek has worked off a queue at a healthy hard drive's pace in [`BUSY_TICKS`] | with a tick in which it has not |
 //! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, after a while without writes, or when busy |
@@ -14,7 +14,8 @@ use super::{DiskFault, IoSource, SOURCES, TICK};
 use crate::breaker::{BreakerState, CircuitBreaker, Probe};
 use crate::io::Instant;
 
-/// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
+/// A disk is hung after this many ticks without progress. Including the probe interval and a ping, peers learn of a
+/// hang within 9 s.
 const HUNG_TICKS: u32 = 6;
 /// A stalled operation that this many probes have overtaken is stuck rather than queued.
 const OVERTAKING_PROBES: u64 = 3;
@@ -31,9 +32,11 @@ const SLOW_MEMORY_TICKS: u32 = 30;
 const BUSY_OPERATIONS: u64 = 20;
 /// Operations have waited in a queue if they take this long on average, microseconds. One seek takes a third of it.
 const QUEUED_MICROS: u64 = 40_000;
-/// A disk is busy after this many such ticks in a row. A single one also follows a stall.
+/// A disk is busy after working off a queue for this many ticks in a row. One tick is not enough, because such a tick
+/// also follows a stall.
 const BUSY_TICKS: u32 = 2;
-/// The disk still carries out abandoned reads, but nobody sees them end. So this many ticks in a row with such reads prove nothing.
+/// The disk still executes abandoned reads, but their completion is not observed. So a busy disk still counts as busy
+/// for up to this many consecutive ticks with abandoned reads.
 const UNSEEN_TICKS: u32 = 3;
 /// While a disk is busy, only one in this many ticks counts towards a stall. A sync is several transfers, each of which queues anew.
 const BUSY_STALL_FACTOR: u32 = 5;
@@ -46,7 +49,8 @@ pub(super) struct Sample {
     pub(super) failed: u64,
     /// The number of completed operations that were slow.
     pub(super) slow: u64,
-    /// Those that were cancelled after a long wait, as when another drive has answered first.
+    /// The number of operations that were cancelled after a long wait, for example because another drive answered
+    /// first.
     pub(super) abandoned: u64,
     /// The total duration of the completed operations, microseconds.
     pub(super) micros: u64,
@@ -66,7 +70,7 @@ pub(super) struct Verdict {
     pub(super) has_slow_writes: bool,
     /// Whether the disk's queue explains why its operations take long.
     pub(super) is_busy: bool,
-    /// Whether a trial is due. A later tick must be told its result.
+    /// Whether a trial is due. Its result must be passed to a later tick.
     pub(super) begins_trial: bool,
 }
 
@@ -97,7 +101,7 @@ pub(super) struct Detector {
     ticks_since_write: u32,
     errors: CircuitBreaker,
     hangs: CircuitBreaker,
-    /// Whether the trial under way is to confirm an error, rather than to end a fault.
+    /// Whether the trial in progress is meant to confirm an error, rather than to clear a fault.
     is_confirming: bool,
 }
 
@@ -108,6 +112,7 @@ impl Detector {
         let is_busy = self.is_busy(&samples);
         let counts_as_stall = !is_busy || self.busy_ticks.is_multiple_of(BUSY_STALL_FACTOR);
         self.update_histories(&samples, counts_as_stall);
+
         let is_hung = self.is_hung();
         if is_hung {
             self.hangs.record_failure(self.now);
@@ -117,6 +122,7 @@ impl Detector {
             self.hangs.end_probe(Probe::Passed, self.now);
             self.hangs.record_success();
         }
+
         if let Some(probe) = trial {
             self.end_trial(probe);
         }
@@ -134,6 +140,7 @@ impl Detector {
         } else {
             None
         };
+
         let writes = &samples[IoSource::Segments as usize];
         if is_busy {
             self.slow_write_ticks = 0;
@@ -147,8 +154,8 @@ impl Detector {
         }
     }
 
-    /// Returns whether a trial is due. One follows each error, because the errors of a drive that is rarely written to would
-    /// never add up to a fault.
+    /// Returns whether a trial is due. A trial follows each write error, because on a drive that is rarely written to,
+    /// errors alone would never add up to a fault.
     fn begin_trial(&mut self, writes: &Sample) -> bool {
         if self.is_confirming {
             return false;
@@ -165,12 +172,13 @@ impl Detector {
             }
             return;
         }
+
         self.errors.end_probe(probe, self.now);
         self.errors.record_success();
         self.sources[IoSource::Segments as usize].failed_ticks = 0;
     }
 
-    /// Returns the ticks for which the source that has stalled longest has made no progress.
+    /// Returns the length of the longest current stall of any source, in ticks.
     pub(super) fn stalled_ticks(&self) -> u32 {
         self.sources
             .iter()
@@ -184,10 +192,12 @@ impl Detector {
     }
 
     fn update_histories(&mut self, samples: &[Sample; SOURCES], counts_as_stall: bool) {
-        // The apply thread's writes only reach the page cache, and a frozen disk serves reads, so neither proves anything.
+        // Only synced writes show that the disk responds. The apply thread's writes reach only the page cache, and a
+        // frozen disk still serves reads.
         let synced = &samples[..IoSource::Metadata as usize];
         let is_silent = synced.iter().all(|sample| sample.completed() == 0);
         self.silent_ticks = if is_silent { self.silent_ticks + 1 } else { 0 };
+
         for (source, (history, sample)) in self.sources.iter_mut().zip(samples).enumerate() {
             if sample.in_flight > 0 && sample.completed() == 0 {
                 history.stalled_ticks += u32::from(counts_as_stall);
@@ -196,19 +206,20 @@ impl Detector {
                 history.stalled_ticks = 0;
                 history.overtaken = 0;
             }
+
             history.ticks_since_error = if sample.failed > 0 {
                 0
             } else {
                 history.ticks_since_error + 1
             };
-            // A success does not clear the errors of segments: some files may work while others
-            // fail.
+            // A success does not clear the errors of segment writes, because some files may work while others fail.
             let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
             if sample.failed > 0 {
                 history.has_worked = false;
             } else if sample.succeeded > 0 && !self.is_confirming {
                 history.has_worked = true;
             }
+
             let may_expire = history.has_worked || source != IoSource::Segments as usize;
             if has_recovered || (may_expire && history.ticks_since_error >= ERROR_MEMORY_TICKS) {
                 history.failed_ticks = 0;
@@ -231,6 +242,7 @@ impl Detector {
         let operations: u64 = shard_io.iter().map(|sample| sample.succeeded).sum();
         let micros: u64 = shard_io.iter().map(|sample| sample.micros).sum();
         let works_off_queue = operations >= BUSY_OPERATIONS && micros >= operations * QUEUED_MICROS;
+
         self.unseen_ticks = if works_off_queue {
             0
         } else {
@@ -239,6 +251,7 @@ impl Detector {
         let works_unseen = self.busy_ticks > 0
             && self.unseen_ticks <= UNSEEN_TICKS
             && samples[IoSource::Reads as usize].abandoned > 0;
+
         self.busy_ticks = if works_off_queue || works_unseen {
             self.busy_ticks + 1
         } else {
@@ -253,6 +266,7 @@ impl Detector {
         } else {
             self.ticks_since_write + 1
         };
+
         if writes.slow < writes.completed() || self.ticks_since_write >= SLOW_MEMORY_TICKS {
             self.slow_write_ticks = 0;
         } else if writes.completed() > 0 {

@@ -1,13 +1,12 @@
-//! The lifetime history of a drive: the counts of its faults, and whether it keeps corrupting
-//! shards.
+//! The lifetime fault counts of a drive, and the judgement of whether it keeps corrupting shards.
 //!
-//! One bad region can damage hundreds of shards, so a high count alone does not prove that a drive
-//! is faulty. A burst of corrupt shards triggers a scrub, which finds all that were damaged by
-//! then. Only a further burst shows that the drive goes on corrupting.
+//! One bad region can damage hundreds of shards, so a high count alone does not prove that a drive is faulty. A burst
+//! of corrupt shards triggers a scrub, which finds all shards that were damaged up to that time. Only a further burst
+//! shows that the drive continues to corrupt data.
 
 use crate::io::unix_ms;
 
-/// For this long after a clean scrub, an operator may take a corrupting drive back: one day, in milliseconds.
+/// For this long after a clean scrub, an operator may return a corrupting drive to service: one day, in milliseconds.
 const CLEAN_SCRUB_VALID_MS: u64 = 24 * 3600 * 1000;
 /// This many corrupt shards are a burst.
 const BURST_SHARDS: u64 = 10;
@@ -37,7 +36,8 @@ pub struct FaultCounts {
     /// Whether a burst was followed by a complete scrub, and no later scrub has found the drive clean.
     #[prost(bool, tag = "7")]
     had_burst: bool,
-    /// When a scrub of the corrupting drive ended without a finding, milliseconds since 1970; 0 if a corrupt shard was found since.
+    /// When a scrub of the corrupting drive last finished without finding damage, in milliseconds since 1970; 0 if a
+    /// corrupt shard has been found since.
     #[prost(uint64, tag = "8")]
     found_clean_ms: u64,
 }
@@ -84,6 +84,7 @@ impl FaultCounts {
             Integrity::Suspect => self.had_burst = true,
             Integrity::Sound | Integrity::Scarred => self.had_burst &= !is_clean,
         }
+
         self.recent_corrupt_shards = 0;
     }
 
@@ -93,7 +94,7 @@ impl FaultCounts {
         unix_ms().saturating_sub(self.found_clean_ms) < CLEAN_SCRUB_VALID_MS
     }
 
-    /// Gives a corrupting drive another chance. One more burst condemns it again.
+    /// Gives a corrupting drive another chance. One more burst marks it as corrupting again.
     pub fn pardon(&mut self) {
         self.recent_corrupt_shards = 0;
     }

@@ -1,8 +1,11 @@
-//! Detects a disk that hangs, fails, is slow or corrupts data, and its recovery.
+//! Detects when a disk hangs, fails, becomes slow or corrupts data, and when it recovers.
 //!
-//! Operations are reported with [`Disk::track`], and a periodic probe write checks an idle disk. Once a second the monitor
-//! gives the counts to the [`detector`]. A disk that completes writes, however long its queue, is busy and not hung. A probe can
-//! only prove a fault: a disk whose segments have failed must pass a *trial*, which is a real write in each of its stores.
+//! Operations are reported with [`Disk::track`], and a periodic *probe* write checks an idle disk. Once a second, the
+//! monitor passes the counts to the [`detector`]. A disk that still completes writes is busy and not hung, however long
+//! its queue is.
+//!
+//! A probe can prove a fault, but not a recovery. A disk whose segment writes have failed must pass a *trial*, which is
+//! a real write in each of its stores.
 
 mod counters;
 mod detector;
@@ -34,26 +37,27 @@ pub const PROBE_FILE: &str = "probe";
 /// The offset in [`PROBE_FILE`] of the probe count, which is followed by its complement.
 const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest wait for the next probe.
+/// How long [`Disk::confirm_working`] waits for the next probe.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
-/// It exceeds the delay after which the shards that were moved are deleted.
+/// How long a disk counts as being read in disk order after such a read. This exceeds the delay after which moved
+/// shards are deleted.
 const ORDERED_READ_MEMORY: Duration = Duration::from_secs(5);
 /// An operation that is cancelled after this long has been overtaken by a hedged read.
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
-/// Reads then prefer other drives for this long.
+/// After an operation is abandoned, reads prefer other drives for this long.
 const CONGESTION: Duration = Duration::from_millis(500);
 /// A probe is slow if it takes this long, unless the disk is busy.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
 /// A disk counts as slow after this many slow probes in a row, and recovers after as many fast
 /// probes.
 const SLOW_PROBES: u32 = 3;
-/// Reads of a marker with the wrong contents before the drive counts as missing.
+/// A drive counts as missing once this many reads of its marker have returned the wrong contents.
 const MARKER_READS: usize = 3;
 /// A stall of this many ticks is logged.
 const SLOW_TICKS: u32 = 3;
 /// An operation is slow if it takes this long.
 const SLOW_OPERATION: Duration = Duration::from_secs(1);
-/// Each tick with operations moves the mean latency by one part in this many.
+/// Each tick with operations contributes one part in this many to the mean latency.
 const LATENCY_SMOOTHING: u64 = 4;
 
 /// Why a disk accepts no writes. The numbers are sent to peers and must not change.
@@ -64,7 +68,8 @@ pub enum DiskFault {
     Hung = 1,
     /// Writes return errors, as on a read-only file system.
     Failing = 2,
-    /// The drive is absent, unmounted or not the one that belongs there. This lasts until the drive is opened again.
+    /// The drive is absent or unmounted, or another drive is at its path. This fault lasts until the drive is opened
+    /// again.
     Missing = 3,
 }
 
@@ -132,7 +137,7 @@ pub struct Device {
     pub file_system_id: u64,
     /// The device numbers of the whole disks that hold the file system.
     pub disks: Vec<u64>,
-    /// `Hdd` if one of them is a hard drive, and `Ssd` if all are SSDs.
+    /// `Hdd` if any of the disks is a hard drive, and `Ssd` if all are SSDs.
     pub class: Option<DriveClass>,
 }
 
@@ -155,12 +160,12 @@ pub(super) struct DiskHealth {
     /// See [`Verdict::is_busy`].
     is_busy: AtomicBool,
     is_unstable: AtomicBool,
-    /// Mirrors [`FaultCounts::integrity`], for the placement of each write.
+    /// Caches part of [`FaultCounts::integrity`], so that the placement of each write needs no lock.
     is_corrupting: AtomicBool,
     history: Mutex<FaultCounts>,
     trial: Mutex<Trial>,
     turns: Mutex<Turns>,
-    /// When moves have last read small shards in the order of the disk.
+    /// When a move last read small shards in disk order.
     ordered_read_at: Mutex<Option<Instant>>,
     device: OnceLock<Device>,
     /// Whether the monitor has been asked to stop.
@@ -169,7 +174,7 @@ pub(super) struct DiskHealth {
     is_probing: AtomicBool,
     /// Why the drive is missing.
     missing: OnceLock<String>,
-    /// Why the drive was not taken back when it was last found again.
+    /// Why the missing drive could not be reopened when it last reappeared.
     refusal: Mutex<Option<String>>,
     /// The file that identifies the drive, and its contents.
     marker: OnceLock<(PathBuf, Vec<u8>)>,
@@ -185,8 +190,8 @@ pub(super) struct DiskHealth {
 
 /// Returns the probe count in the contents of a [`PROBE_FILE`]; `None` if it has none or is corrupt.
 ///
-/// The data directory counts its probes, and the other drives repeat its last durable count. So a drive with a higher
-/// count shows that the data directory was replaced by an older copy.
+/// The data directory counts its probes, and the other drives record its last durable count. So if a drive has a higher
+/// count than the data directory, the data directory was replaced by an older copy.
 pub fn probe_count(file: &[u8]) -> Option<u64> {
     let (count, rest) = file.get(COUNT_OFFSET..)?.split_first_chunk()?;
     let count = u64::from_le_bytes(*count);
@@ -228,6 +233,7 @@ impl Drop for InFlight<'_> {
             self.counters.abandoned.fetch_add(1, Relaxed);
             self.congested_until.store((now() + CONGESTION).0, Relaxed);
         }
+
         self.counters.in_flight.fetch_sub(1, Relaxed);
     }
 }
@@ -280,7 +286,7 @@ impl Disk {
         *self.health.history.lock()
     }
 
-    /// Changes the drive's history, and logs any change of its integrity.
+    /// Changes the drive's fault counts, and logs any change of its integrity.
     pub fn update_history(&self, change: impl FnOnce(&mut FaultCounts)) {
         let mut history = self.health.history.lock();
         let before = history.integrity();
@@ -290,9 +296,11 @@ impl Disk {
             .is_corrupting
             .store(after == Integrity::Corrupting, Relaxed);
         drop(history);
+
         if after == before {
             return;
         }
+
         let path = self.path().display();
         match after {
             Integrity::Suspect => {
@@ -312,15 +320,16 @@ impl Disk {
         self.health.device.get()
     }
 
-    /// Whether the disk is known to need no seeks. The order and the pace of a hard drive are safe for any other, such as a virtual
-    /// disk.
+    /// Whether the disk is known to need no seeks. Any other disk, such as a virtual one, is treated as a hard drive,
+    /// because the I/O order and pace for a hard drive are safe on every disk.
     pub fn is_solid_state(&self) -> bool {
         let detected = self.device().and_then(|device| device.class);
         self.declared_class.load().or(detected) == Some(DriveClass::Ssd)
     }
 
-    /// Whether an operation was just abandoned after a long wait. It stays in the disk's queue while its client goes on, so the
-    /// queue would grow without limit if reads kept coming. That is no fault of the disk.
+    /// Whether an operation was just abandoned after a long wait. Such an operation stays in the disk's queue while its
+    /// client continues, so the queue would grow without limit if reads kept arriving. Congestion does not count as a
+    /// fault.
     pub(crate) fn is_congested(&self) -> bool {
         let until = self.health.congested_until.load(Relaxed);
         until != 0 && now() < Instant(until)
@@ -356,7 +365,8 @@ impl Disk {
         Some(probe)
     }
 
-    /// Records the duration of a probe. `streak` counts the probes in a row that contradict the earlier ones.
+    /// Records the duration of a probe. `streak` counts the consecutive probes that contradict the current verdict of
+    /// slow or not slow.
     fn note_probe(&self, duration: Duration, streak: &mut u32) {
         let was_slow = self.health.has_slow_probes.load(Relaxed);
         let is_slow = duration >= SLOW_PROBE && !self.health.is_busy.load(Relaxed);
@@ -364,6 +374,7 @@ impl Disk {
         if *streak < SLOW_PROBES {
             return;
         }
+
         *streak = 0;
         self.health.has_slow_probes.store(!was_slow, Relaxed);
         let path = self.path().display();
@@ -383,8 +394,8 @@ impl Disk {
         self.health.fault.load(Relaxed) == DiskFault::Hung as u8
     }
 
-    /// Takes the drive out of use until it is opened again, with a new instance. The drive's path
-    /// may no longer lead to the file system of its open files.
+    /// Takes the drive out of use until it is opened again with a new `Disk`. The drive's path may no longer lead to
+    /// the file system that holds its open files.
     pub fn set_missing(&self, cause: String) {
         let path = self.path().display();
         if self.health.missing.set(cause.clone()).is_ok() {
@@ -397,7 +408,7 @@ impl Disk {
         self.health.missing.get().map(String::as_str)
     }
 
-    /// Records why a missing drive that is mounted again cannot be taken back.
+    /// Records why a missing drive that is mounted again cannot be reopened.
     pub fn set_refusal(&self, cause: String) {
         *self.health.refusal.lock() = Some(cause);
     }
@@ -407,14 +418,15 @@ impl Disk {
         self.health.refusal.lock().clone()
     }
 
-    /// Makes the monitor check that the file with this name still has these contents, of at most a page.
+    /// Makes the monitor check that the file with this name still has these contents, which must fit in one page.
     pub fn expect_marker(&self, name: &str, contents: Vec<u8>) {
         self.health
             .marker
             .get_or_init(|| (self.path().join(name), contents));
     }
 
-    /// Makes the monitor check that these directories still exist. Writes to open files succeed even if they do not.
+    /// Makes the monitor check that these directories still exist. Writes would not reveal their deletion, because
+    /// writes to open files keep succeeding.
     pub fn expect_stores(&self, directories: Vec<PathBuf>) {
         self.health.stores.get_or_init(|| directories);
     }
@@ -451,6 +463,7 @@ impl Disk {
         let Some((path, expected)) = self.health.marker.get() else {
             return Ok(());
         };
+
         // A single bad read proves nothing.
         for _ in 0..MARKER_READS {
             let file = match File::open(path).await {
@@ -470,6 +483,7 @@ impl Disk {
                 return Ok(());
             }
         }
+
         self.set_missing(format!(
             "{} has changed, so the drive was swapped or overwritten",
             path.display()
@@ -488,6 +502,7 @@ impl Disk {
     ) -> io::Result<T> {
         let mut in_flight = self.begin(source);
         let result = operation.await;
+
         let Counts {
             succeeded, failed, ..
         } = in_flight.counters;
@@ -506,7 +521,8 @@ impl Disk {
         in_flight
     }
 
-    /// Waits, for at most a second, until a background read may begin. Keep the result until the read has ended.
+    /// Waits, for at most a second, until a background read may begin. Keep the returned guard until the read has
+    /// finished.
     pub(crate) async fn background_turn(&self) -> BackgroundRead<'_> {
         let deadline = now() + LONGEST_PAUSE;
         loop {
@@ -517,16 +533,17 @@ impl Disk {
             }
             sleep(pause).await;
         }
+
         self.health.turns.lock().begin_read(now());
         BackgroundRead(&self.health)
     }
 
-    /// Notes that moves are reading small shards in the order of the disk.
+    /// Records that moves are reading small shards in disk order.
     pub(crate) fn note_ordered_read(&self) {
         *self.health.ordered_read_at.lock() = Some(now());
     }
 
-    /// Whether they have done so in the last [`ORDERED_READ_MEMORY`].
+    /// Whether moves have read shards in disk order within the last [`ORDERED_READ_MEMORY`].
     pub(crate) fn is_read_in_order(&self) -> bool {
         let read_at = *self.health.ordered_read_at.lock();
         read_at.is_some_and(|at| at.elapsed() < ORDERED_READ_MEMORY)
@@ -552,7 +569,7 @@ impl Disk {
         spawn_urgent(self.clone().keep_measuring());
     }
 
-    /// Ends the monitor of a drive that is closed.
+    /// Stops the monitor of a drive that is closed.
     pub(crate) fn stop_monitor(&self) {
         self.health.is_stopped.store(true, Relaxed);
     }
@@ -582,7 +599,8 @@ impl Disk {
     async fn keep_measuring(self: Arc<Disk>) {
         let mut first_device = None;
         while self.is_in_use() {
-            // A copy of the drive has the same marker, while the open files still belong to the original.
+            // A copy of the drive has the same marker, while the open files still belong to the original. Only the
+            // device number reveals such a swap.
             if let Some(size) = self.measure_size().await
                 && *first_device.get_or_insert(size.device) != size.device
                 && self.health.marker.get().is_some()
@@ -603,17 +621,20 @@ impl Disk {
             let samples = self.health.sources.each_ref().map(Counters::sample);
             detector.is_solid_state = self.is_solid_state();
             let verdict = detector.tick(samples, self.take_trial_result());
+
             self.health.is_busy.store(verdict.is_busy, Relaxed);
             self.add_to_history(&samples, verdict);
             self.set_fault(verdict.fault);
             if verdict.begins_trial {
                 *self.health.trial.lock() = Trial::Due;
             }
+
             let path = self.path().display();
             let was_unstable = self.health.is_unstable.swap(verdict.is_unstable, Relaxed);
             if verdict.is_unstable && !was_unstable {
                 tracing::warn!(%path, "the disk keeps hanging or failing, so requests prefer other drives");
             }
+
             let had_slow_writes = self
                 .health
                 .has_slow_writes
@@ -622,19 +643,22 @@ impl Disk {
                 let seconds = SLOW_OPERATION.as_secs();
                 tracing::warn!(%path, "the disk is slow: each write takes {seconds} s or more");
             }
+
             if detector.stalled_ticks() == SLOW_TICKS && !verdict.is_busy {
                 tracing::warn!(%path, "the disk is slow: an operation has waited for {SLOW_TICKS} s");
             }
         }
     }
 
-    /// Adds a tick to the drive's history. Call it before the fault is updated.
+    /// Adds the samples of a tick to the drive's fault counts. Call it before the fault is updated, so that it can
+    /// detect the start of a hang.
     fn add_to_history(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
         let segments = samples[IoSource::Segments as usize];
         let raft_log = samples[IoSource::RaftLog as usize];
         let reads = samples[IoSource::Reads as usize];
         let background = samples[IoSource::Background as usize];
         let begins_to_hang = verdict.fault == Some(DiskFault::Hung) && !self.is_hung();
+
         self.update_history(|history| {
             history.read_errors += reads.failed + background.failed;
             history.write_errors += segments.failed + raft_log.failed;
@@ -689,15 +713,18 @@ impl Disk {
         if self.missing_cause().is_some() {
             return Ok(());
         }
+
         let file = match open_file.take() {
             Some(file) => file,
             None => self.open_probe_file(path).await?,
         };
+
         // Only the data directory advances the count; see `probe_count`.
         let is_system = std::ptr::eq(self, system);
         let count = system.health.probe_count.load(Relaxed) + u64::from(is_system);
         file.write_at(probe_page(count), 0).await?;
         file.sync_data().await?;
+
         self.set_probe_count(count);
         *open_file = Some(file);
         Ok(())
@@ -707,15 +734,18 @@ impl Disk {
         let path = self.path().join(PROBE_FILE);
         let mut open_file = None;
         let mut was_failing = false;
+
         let mut streak = 0;
         loop {
             sleep(PROBE_INTERVAL).await;
             if !self.is_in_use() {
                 break;
             }
+
             let began = now();
             let write = self.write_probe(&path, &mut open_file, &system);
             let result = self.track(IoSource::Probe, write).await;
+
             if !was_failing && let Err(error) = &result {
                 tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
             }
@@ -725,6 +755,7 @@ impl Disk {
             }
             self.note_probe(began.elapsed(), &mut streak);
         }
+
         drop(open_file);
         self.health.is_probing.store(false, Relaxed);
     }

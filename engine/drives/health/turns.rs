@@ -1,7 +1,8 @@
 //! Shares a drive's time between background reads and clients. Performs no I/O; the time is an argument.
 //!
-//! Background reads go on for a *turn*. If the drive has served anyone else meanwhile, no more of them begin until it has been free
-//! of them for as long as the turn took. So they get half of a contested drive's time, however many cores and nodes send them.
+//! Background reads run for one *turn*. If the drive has also served other operations during the turn, new background
+//! reads pause for as long as the turn took. So they get half of a contended drive's time, however many cores and nodes
+//! send them.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::io::Instant;
 
 /// A turn ends when background reads have occupied the drive for this long. A hard drive then spends most of a turn on transfers.
 const TURN: Duration = Duration::from_millis(50);
-/// The longest pause, so that a read that has stalled does not stop the others for as long again.
+/// The limit on a pause. Without it, a read that has stalled would hold up the other background reads for the same time
+/// again.
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -32,10 +34,13 @@ impl Turns {
         self.in_flight += 1;
     }
 
-    /// `other_operations` returns a count that changes while the drive serves others.
+    /// Records the end of a background read. `other_operations` returns a count that changes whenever the drive serves
+    /// other operations.
     pub(super) fn end_read(&mut self, now: Instant, other_operations: impl FnOnce() -> u64) {
         self.in_flight -= 1;
-        // The part of a pause in which earlier reads were still in flight has not been left to others.
+
+        // If this read overlapped a pause, other operations did not have the drive to themselves, so extend the pause
+        // by the overlap.
         let overlap = self.start.min(now) - self.counted_until;
         self.start = (self.start + overlap).min(now + LONGEST_PAUSE);
         self.busy += now - self.counted_until;
@@ -43,6 +48,9 @@ impl Turns {
         if self.busy < TURN {
             return;
         }
+
+        // The turn is over. Pause only if the drive has served other operations, and deduct the time for which no
+        // background read was in flight.
         let busy = std::mem::take(&mut self.busy);
         let idle = (now - self.start).saturating_sub(busy);
         self.start = self.start.max(now);
