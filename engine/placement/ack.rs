@@ -35,12 +35,13 @@ pub const fn write_quorum(profile: Profile) -> usize {
     profile.k as usize + if profile.m == 0 { 0 } else { 1 }
 }
 
-/// Whether the shards that are not `missing` (bit i is shard i) survive the loss of any one node. True if all `drives` are
-/// on one node, where that is not promised.
+/// Whether a blob survives the loss of any one node without the shards in `missing` (bit i is shard i). Returns true if
+/// all `drives` are on one node, because a single node makes no such promise.
 pub fn survives_node_loss(profile: Profile, drives: &[DriveId], missing: u64) -> bool {
     if drives.iter().all(|drive| drive.node() == drives[0].node()) {
         return true;
     }
+
     drives.iter().all(|lost| {
         let survivors = drives
             .iter()
@@ -56,6 +57,7 @@ pub fn survives_node_loss(profile: Profile, drives: &[DriveId], missing: u64) ->
 /// If there is not one state per shard.
 pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     assert_eq!(shards.len(), profile.shards(), "one state per shard");
+
     let failed = shards
         .iter()
         .filter(|state| **state == ShardState::Failed)
@@ -67,6 +69,7 @@ pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     if shards.contains(&ShardState::Pending) {
         return Decision::Wait;
     }
+
     let mut missing = 0;
     for (shard, state) in shards.iter().enumerate() {
         if *state == ShardState::Failed {

@@ -27,7 +27,7 @@ pub(super) fn drive(node: u16, number: u16, zone: &str) -> LayoutDrive {
     }
 }
 
-/// Equal drives in one zone: `counts` has their number for each node.
+/// Equal drives in one zone. `counts` gives the number of drives for each node.
 pub(super) fn nodes(counts: &[u16]) -> Vec<LayoutDrive> {
     let of_node =
         |(node, count): (u16, &u16)| (0..*count).map(move |number| drive(node, number, "a"));
@@ -139,6 +139,7 @@ pub(super) fn layouts_of(
     let nodes = prop::collection::vec((0..12u8, 0..4u8, role(12), drives), 1..=nodes);
     let labels = (1..=4u8, any::<bool>(), are_nested);
     let settings = (prop::option::of(profiles()), any::<bool>(), any::<bool>());
+
     (nodes, labels, settings).prop_map(
         |(nodes, (zones, shares_hosts, is_nested), (pinned, optimizes, uses_classes))| {
             let mut all = Vec::new();
@@ -165,6 +166,7 @@ pub(super) fn layouts_of(
                     });
                 }
             }
+
             let policy = Policy {
                 pinned,
                 uses_classes,
@@ -197,6 +199,7 @@ pub(super) fn topologies() -> impl Strategy<Value = Topology> {
         prop_oneof![8 => Just(Condition::Up), 1 => others],
         prop::bool::weighted(0.05),
     );
+
     (layouts(), prop::collection::vec(state, 36)).prop_map(|(layout, states)| {
         let states = || layout.drives().iter().zip(&states);
         let unverified = states()
@@ -212,11 +215,11 @@ pub(super) fn topologies() -> impl Strategy<Value = Topology> {
     })
 }
 
-/// The random choices that make a group for any layout.
+/// The random choices from which a group can be built for any layout.
 #[derive(Clone, Debug)]
 pub(super) struct GroupSeed {
     partition: u16,
-    /// `None` for the layout's.
+    /// `None` stands for the layout's profile.
     profile: Option<Profile>,
     is_small: bool,
     is_provisional: bool,
@@ -254,6 +257,7 @@ impl GroupSeed {
         } else {
             profile
         };
+
         let mut free: Vec<DriveId> = layout.drives().iter().map(|drive| drive.id).collect();
         let mut drives = DriveIds::new();
         let mut damaged = 0;
@@ -265,6 +269,7 @@ impl GroupSeed {
                 _ => free.swap_remove(pick.index(free.len())),
             });
         }
+
         let GroupSeed {
             partition,
             is_small,

@@ -22,7 +22,7 @@ pub struct Group {
     /// Whether the blobs were written while drives were down, with a profile other than the
     /// cluster's at that time.
     pub is_provisional: bool,
-    /// Whether the blobs belong on the other class of drives than their size implies.
+    /// Whether the blobs belong on the opposite class of drives from the one that their size implies.
     pub has_other_class: bool,
     /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
     pub damaged: u64,
@@ -61,7 +61,7 @@ impl SubAssign for BlobCount {
 }
 
 impl Group {
-    /// The lowest group of a partition, as a bound of ranges. No blob is in it.
+    /// Returns the lowest possible group of a partition, for use as a range bound. It contains no blobs.
     pub fn first_of(partition: Partition) -> Group {
         Group {
             partition,
@@ -87,12 +87,14 @@ impl Group {
             .map(|(_, drive)| *drive)
     }
 
-    /// The intact shards on `available` drives, minus k. The blobs can be read if it is not negative.
+    /// Returns the number of intact shards on `available` drives, minus k. The blobs are readable if the result is not
+    /// negative.
     pub fn margin(&self, available: impl Fn(DriveId) -> bool) -> i32 {
         self.intact().filter(|drive| available(*drive)).count() as i32 - i32::from(self.profile.k)
     }
 
-    /// The profile that the group's blobs have if large blobs have `profile`.
+    /// Returns the variant of `profile` that applies to this group: whole copies if its blobs are small, otherwise
+    /// `profile` itself.
     pub fn variant_of(&self, profile: Profile) -> Profile {
         if self.is_small {
             profile.for_small()
@@ -116,7 +118,7 @@ impl Group {
         count.bytes.div_ceil(self.profile.k.max(1).into())
     }
 
-    /// Appends the group's stored form. No group's form is a prefix of another's.
+    /// Appends the group's stored encoding. No group's encoding is a prefix of another group's.
     ///
     /// | bytes | field (big-endian) |
     /// |---|---|
@@ -136,6 +138,7 @@ impl Group {
         if self.has_other_class {
             flags |= OTHER_CLASS;
         }
+
         out.extend_from_slice(&self.partition.to_be_bytes());
         out.extend_from_slice(&[self.profile.k, self.profile.m, flags]);
         out.extend_from_slice(&self.damaged.to_be_bytes()[8 - self.drives.len().div_ceil(8)..]);
@@ -153,6 +156,7 @@ impl Group {
         if partition >= PARTITIONS || !profile.is_valid() || unknown_flags != 0 {
             return None;
         }
+
         let (damaged, rest) = rest.split_at_checked(profile.shards().div_ceil(8))?;
         let (drives, rest) = rest.split_at_checked(4 * profile.shards())?;
         let group = Group {

@@ -29,8 +29,8 @@ pub const PARTITIONS: u16 = 4096;
 /// One of the [`PARTITIONS`].
 pub type Partition = u16;
 
-/// Names a drive: the number of its node in the low 16 bits, and its number on that node in the high 16 bits. Drive 0 is
-/// the node's data directory. Numbers are never reused.
+/// Identifies a drive. The low 16 bits are the number of its node, and the high 16 bits are its number on that node.
+/// Drive 0 is the node's data directory. Numbers are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DriveId(pub u32);
 
@@ -117,7 +117,7 @@ pub fn is_raft_core_reserved(cores: usize) -> bool {
     cores >= CORES_TO_RESERVE_ONE
 }
 
-/// Deals out numbered items to the cores in turn, and returns the core of one.
+/// Returns the core that owns a numbered item. Items are assigned to the cores round-robin.
 pub(crate) fn owning_core(item: usize, cores: usize) -> usize {
     if is_raft_core_reserved(cores) {
         1 + item % (cores - 1)
@@ -170,7 +170,7 @@ impl Profile {
         self.k > 0 && self.k as u32 + self.m as u32 <= u64::BITS
     }
 
-    /// The profile of a small blob: whole copies, one more than the number of shards that the profile can lose.
+    /// The profile of a small blob. It stores m+1 whole copies, and so tolerates the loss of as many shards as `self`.
     pub const fn for_small(self) -> Profile {
         Profile { k: 1, m: self.m }
     }

@@ -1,5 +1,5 @@
 //! Orders the drives for each partition by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
-//! Schindelhauer and Schomaker 2005). Pure.
+//! Schindelhauer and Schomaker 2005). Does no I/O.
 //!
 //! Each drive has a pseudo-random distance from the partition, and a drive of twice the weight is nearest twice as often. So a
 //! new drive takes its share from all others, and nothing else changes. Only integer arithmetic and the basic operations of IEEE
@@ -19,13 +19,13 @@ use crate::ids::mix64;
 
 /// The highest probability with which a unit is among the nearest. Certainty would need an infinite weight.
 const PROBABILITY_MAX: f64 = 255.0 / 256.0;
-/// The number of halvings with which an equation is solved.
+/// The number of bisection steps used to solve an equation.
 const BISECTIONS: u32 = 48;
 
 /// The positions of the drives, nearest first.
 type Order = Box<[u16]>;
 
-/// A drive, as the order sees it.
+/// The properties of a drive that determine its rank.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RankedDrive {
     pub(super) id: DriveId,
@@ -35,7 +35,7 @@ pub(super) struct RankedDrive {
     pub(super) is_preferred: bool,
 }
 
-/// The order of the drives for each partition, computed at its first use.
+/// The order of the drives for each partition, computed on first use.
 #[derive(Clone, Debug)]
 pub(super) struct Orders {
     drives: Vec<RankedDrive>,
@@ -61,6 +61,7 @@ impl Orders {
                     position,
                 ));
             }
+
             // By distance divided by weight. The sort is stable, so equal drives stay ordered by id.
             order.sort_by(|(a_distance, a_weight, _), (b_distance, b_weight, _)| {
                 (a_distance * b_weight).cmp(&(b_distance * a_weight))
@@ -71,7 +72,7 @@ impl Orders {
     }
 }
 
-/// A drive that gets shards, as the correction of the weights sees it.
+/// A drive that gets shards, as input to [`correct_weights`].
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
     /// The position of the drive in the layout.
@@ -84,8 +85,8 @@ pub(super) struct Candidate {
     pub(super) group: u16,
 }
 
-/// Returns the position and the corrected weight of each candidate, for blobs of this many shards, of which at most
-/// `group_limit` share a group.
+/// Returns the position and the corrected weight of each candidate. Each blob has `shards` shards, of which at most
+/// `group_limit` may be in the same group.
 pub(super) fn correct_weights(
     candidates: &[Candidate],
     shards: usize,
@@ -97,7 +98,8 @@ pub(super) fn correct_weights(
         let units = groups.entry(candidate.group).or_default();
         *units.entry(candidate.unit).or_default() += candidate.weight as f64;
     }
-    // The most shards that a group can take, and how many it gets with the weights scaled.
+
+    // `capacity` is the most shards that a group can take, and `share` is how many it gets when the weights are scaled.
     let capacity = |units: &BTreeMap<u16, f64>| units.len().min(group_limit) as f64;
     let share = |units: &BTreeMap<u16, f64>, scale: f64| {
         capacity(units).min(scale * units.values().sum::<f64>())
@@ -105,6 +107,7 @@ pub(super) fn correct_weights(
     let share_scale = solve(shards as f64, |scale| {
         groups.values().map(|units| share(units, scale)).sum()
     });
+
     // If every group is used to its limit, or there is only one, a unit competes only within its group.
     let is_independent =
         groups.len() == 1 || groups.values().map(capacity).sum::<f64>() <= shards as f64;
@@ -128,6 +131,7 @@ pub(super) fn correct_weights(
         });
         scales.insert(*group, scale);
     }
+
     let mut weights = Vec::with_capacity(candidates.len());
     for candidate in candidates {
         let unit_weight = groups[&candidate.group][&candidate.unit];
@@ -151,6 +155,7 @@ fn expected_shards<'a>(
     if !is_limited {
         return probabilities.sum();
     }
+
     // The probabilities that exactly 0, 1, ... units are among the nearest.
     let mut exactly = vec![0.0; limit];
     exactly[0] = 1.0;
@@ -161,6 +166,7 @@ fn expected_shards<'a>(
         }
         exactly[0] *= 1.0 - probability;
     }
+
     let shortfall: f64 = exactly
         .iter()
         .enumerate()
@@ -169,13 +175,14 @@ fn expected_shards<'a>(
     limit as f64 - shortfall
 }
 
-/// Returns the scale of the weights at which an increasing function reaches `target`; a scale that saturates every weight if it
-/// never does.
+/// Returns the scale of the weights at which an increasing `function` reaches `target`. If the function never does,
+/// returns a scale that saturates every weight.
 fn solve(target: f64, function: impl Fn(f64) -> f64) -> f64 {
     let mut high = 64.0;
     while high > f64::MIN_POSITIVE && function(high / 16.0) >= target {
         high /= 16.0;
     }
+
     let mut low = 0.0;
     for _ in 0..BISECTIONS {
         let middle = (low + high) / 2.0;
@@ -200,7 +207,8 @@ fn distance(partition: Partition, drive: DriveId) -> u64 {
 /// `fraction` must not be zero.
 fn minus_log2(fraction: u64) -> u64 {
     let whole = fraction.leading_zeros();
-    // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
+    // The mantissa is in [1, 2), with 63 fractional bits. Squaring it doubles its logarithm, and the next bit of the
+    // logarithm is 1 if the square reaches 2.
     let mut mantissa = fraction << whole;
     let mut logarithm = 0;
     for _ in 0..FRACTION_BITS {
@@ -209,6 +217,7 @@ fn minus_log2(fraction: u64) -> u64 {
         mantissa = (square >> (63 + carry)) as u64;
         logarithm = (logarithm << 1) | u64::from(carry);
     }
+
     (u64::from(whole + 1) << FRACTION_BITS) - logarithm
 }
 

@@ -1,17 +1,21 @@
-//! Spreads the shards of a blob over failure domains, so that it tolerates as many failures as the drives allow. Pure.
+//! Spreads the shards of a blob over failure domains, so that the blob tolerates as many failures as the drives allow.
+//! Does no I/O.
 //!
-//! Zones come first, then hosts, nodes and file systems. A level on which no failure can be tolerated is ignored, so it costs
-//! neither the tolerance of a narrower level nor the balance of the drives.
+//! The *levels* of failure domains are, in order of priority: zones, hosts, nodes and file systems. A level on which no
+//! failure can be tolerated is ignored, so that it harms neither the tolerance of a narrower level nor the balance of
+//! the drives.
 //!
-//! Each level has a *threshold*: the number of shards that one of its domains holds before it is
-//! crowded. With a threshold of θ and e shards beyond it, any t domains hold at most tθ + e shards,
-//! and for some θ that bound is exact. `best_thresholds` tries the possible thresholds, once for
-//! all partitions. For given thresholds, taking the least crowded drive shard by shard minimises
-//! the excess, because the domains nest; and any other placement reaches that minimum by moves of
-//! single shards, each of which lowers it.
+//! Each level has a *threshold*: the number of shards that one of its domains holds before it is *crowded*. With a
+//! threshold of θ and an *excess* of e shards beyond it, any t domains hold at most tθ + e shards, and for some θ that
+//! bound is exact. `best_thresholds` tries the possible thresholds, once for all partitions.
 //!
-//! The result is optimal for up to four parity shards, unless a host has nodes in several zones. Otherwise a narrower level may
-//! tolerate less than it could. What a stored blob tolerates is always computed from its drives ([`super::redundancy`]).
+//! For given thresholds, choosing the least crowded drive for each shard in turn minimises the excess, because the
+//! domains nest. Any other placement can reach that minimum by moving single shards, and each such move lowers the
+//! excess.
+//!
+//! The result is optimal for up to four parity shards, unless a host has nodes in several zones. In the other cases, a
+//! narrower level may tolerate fewer failures than it could. The tolerance of a stored blob is always computed from its
+//! actual drives ([`super::redundancy`]).
 
 use smallvec::SmallVec;
 
@@ -40,14 +44,15 @@ pub(super) type Tolerated = [u8; LEVELS];
 /// Positions of drives in a layout.
 pub(super) type Positions = SmallVec<usize, 8>;
 
-/// What a further shard on a drive costs. Less is better.
+/// The cost of placing one more shard on a drive. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crowding {
     /// The shard would exceed the [`Limit`].
     exceeds_limit: bool,
     /// For each level, whether the shard would exceed the threshold.
     is_crowded: [bool; LEVELS],
-    /// For each level, by how many shards. This evens out an excess that cannot be avoided.
+    /// For each level, the number of shards beyond the threshold. Comparing this evens out an excess that cannot be
+    /// avoided.
     excess: [u8; LEVELS],
 }
 
@@ -76,6 +81,7 @@ impl Spread<'_> {
                 *count += u8::from(self.domains[*other][level] == self.domains[position][level]);
             }
         }
+
         let excess: [u8; LEVELS] = std::array::from_fn(|level| {
             self.thresholds[level].map_or(0, |threshold| {
                 (sharing[level] + 1).saturating_sub(threshold)
@@ -88,7 +94,8 @@ impl Spread<'_> {
         }
     }
 
-    /// Returns the first of the `candidates` that is least crowded, given the positions of the `others`.
+    /// Returns the least crowded of the `candidates`, given the positions of the `others`. Ties go to the earlier
+    /// candidate.
     pub(super) fn best(
         &self,
         candidates: impl Iterator<Item = usize>,
@@ -109,7 +116,7 @@ impl Spread<'_> {
         best.map(|(_, position)| position)
     }
 
-    /// Chooses `count` of the `candidates`, preferring earlier ones; fewer if they do not fit.
+    /// Chooses `count` of the `candidates`, preferring earlier ones. Returns fewer if that many do not fit.
     pub(super) fn choose(
         &self,
         candidates: impl Iterator<Item = usize> + Clone,
@@ -125,8 +132,8 @@ impl Spread<'_> {
         chosen
     }
 
-    /// Moves single shards for as long as that makes them less crowded. After [`Spread::choose`], that is possible only if the
-    /// domains do not nest.
+    /// Moves single shards for as long as that reduces their crowding. After [`Spread::choose`], an improvement is
+    /// possible only if the domains do not nest.
     pub(super) fn improve(
         &self,
         candidates: impl Iterator<Item = usize> + Clone,
@@ -146,11 +153,13 @@ impl Spread<'_> {
         }
     }
 
-    /// Returns how many domains of a level may certainly fail if a blob is placed on the `usable` drives by this rule.
+    /// Returns how many domain failures on a level a blob is guaranteed to tolerate if this rule places it on the
+    /// `usable` drives.
     fn guaranteed(&self, usable: &[usize], profile: Profile, level: usize) -> u8 {
         let Some(threshold) = self.thresholds[level] else {
             return 0;
         };
+
         let chosen = self.choose(usable.iter().copied(), profile.shards());
         let excess = (0..chosen.len())
             .filter(|&shard| self.crowding(chosen[shard], &chosen[..shard]).is_crowded[level])
@@ -164,12 +173,14 @@ impl Spread<'_> {
         if level == LEVELS {
             return ([0; LEVELS], self.thresholds);
         }
+
         let mut options = Vec::new();
         for threshold in (1..=profile.m).rev() {
             let mut option = self;
             option.thresholds[level] = Some(threshold);
             options.push((option.guaranteed(usable, profile, level), option));
         }
+
         let max_tolerated = options
             .iter()
             .map(|(tolerated, _)| *tolerated)
@@ -178,15 +189,18 @@ impl Spread<'_> {
         if max_tolerated == 0 {
             return self.search(usable, profile, level + 1);
         }
+
         options.retain(|(tolerated, _)| *tolerated == max_tolerated);
         if max_tolerated == 1 {
             // The highest threshold allows every placement that tolerates one failure.
             options.truncate(1);
         }
+
         let results = options
             .into_iter()
             .map(|(_, option)| option.search(usable, profile, level + 1));
-        // Of equal results this takes the last, whose thresholds are the highest and leave the most to the weights.
+        // Among equal results, choose the one with the highest thresholds, which leaves the most freedom to the
+        // weights.
         let (mut tolerated, thresholds) = results
             .rev()
             .max_by_key(|(tolerated, _)| *tolerated)
@@ -196,13 +210,14 @@ impl Spread<'_> {
     }
 }
 
-/// Returns how many domains of each level may fail, whichever they are, if the shards are in these `domains` and `margin` of them
-/// may be lost.
+/// Returns how many domains of each level may fail in the worst case, if the shards are in these `domains` and `margin`
+/// shards may be lost.
 pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
     std::array::from_fn(|level| {
         let mut level_domains: SmallVec<u16, 8> =
             domains.iter().map(|domains| domains[level]).collect();
         level_domains.sort_unstable();
+
         // The worst failures hit the domains with the most shards.
         let mut sizes: SmallVec<usize, 8> =
             level_domains.chunk_by(u16::eq).map(<[u16]>::len).collect();
@@ -213,8 +228,8 @@ pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
     })
 }
 
-/// Returns the most failures that a blob on the `usable` drives can tolerate, wider levels first, and the thresholds that reach
-/// them.
+/// Returns the most failures that a blob on the `usable` drives can tolerate, giving priority to wider levels, and the
+/// thresholds that achieve this.
 pub(super) fn best_thresholds(
     domains: &[Domains],
     limit: Limit,

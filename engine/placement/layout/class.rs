@@ -1,8 +1,8 @@
 //! Drive classes: SSDs and hard drives in one cluster. Does no I/O.
 //!
-//! A class only changes the order in which drives are considered: its own drives come first. Shards are spread over all
-//! drives by the same rule as without classes. So a shard goes to the other class if that lets the blob tolerate more
-//! failures, or if its own class is full or down.
+//! A blob's class only changes the order in which drives are considered: the drives of that class come first. Shards
+//! are still spread over all drives by the same rule as without classes. So a shard goes to the other class if that
+//! lets the blob tolerate more failures, or if the drives of its own class are full or down.
 
 use std::fmt;
 
@@ -25,7 +25,7 @@ impl DriveClass {
     /// Both classes, in order.
     pub const ALL: [DriveClass; 2] = [DriveClass::Ssd, DriveClass::Hdd];
 
-    /// The class of blobs for which nobody has chosen one.
+    /// The class of a blob for which no class was chosen.
     pub const fn default_for(is_small: bool) -> DriveClass {
         if is_small {
             DriveClass::Ssd
@@ -34,7 +34,7 @@ impl DriveClass {
         }
     }
 
-    /// The class that this one is not.
+    /// Returns the opposite class.
     pub const fn other(self) -> DriveClass {
         match self {
             DriveClass::Ssd => DriveClass::Hdd,
@@ -64,18 +64,18 @@ impl LayoutDrive {
     }
 }
 
-/// A layout as the blobs of one class see it.
+/// The layout that places the blobs of one class.
 #[derive(Clone, Debug)]
 pub(super) struct ClassView {
     /// The same drives, with those of the class first.
     layout: Layout,
-    /// Whether the class alone can hold large blobs. If it cannot, they ignore classes: its few drives would otherwise get a
-    /// shard of every blob.
+    /// Whether the drives of the class alone can hold large blobs. If they cannot, large blobs ignore classes, because
+    /// the few drives of the class would otherwise get a shard of every blob.
     holds_large_blobs: bool,
 }
 
 impl Layout {
-    /// Whether the drives that stay include both an SSD and a hard drive.
+    /// Whether the drives that are not draining include both an SSD and a hard drive.
     pub fn has_both_classes(&self) -> bool {
         DriveClass::ALL.into_iter().all(|class| {
             let mut staying = self.drives.iter().filter(|drive| is_staying(drive));
@@ -101,11 +101,12 @@ impl Layout {
         self.for_class(group.class(), group.is_small)
     }
 
-    /// The layout that places the small or the large blobs of a class: this one, unless [`Layout::uses_classes`].
+    /// The layout that places the small or the large blobs of a class. This is `self` unless [`Layout::uses_classes`].
     pub fn for_class(&self, class: DriveClass, is_small: bool) -> &Layout {
         let Some(views) = self.class_views.get_or_init(|| self.new_class_views()) else {
             return self;
         };
+
         let view = &views[class as usize];
         if is_small || view.holds_large_blobs {
             &view.layout
@@ -114,7 +115,8 @@ impl Layout {
         }
     }
 
-    /// The profile of the large blobs of a class; `None` if classes are not used, or this one alone cannot hold them.
+    /// The profile of the large blobs of a class; `None` if classes are not used, or if the class alone cannot hold
+    /// large blobs.
     pub fn class_profile(&self, class: DriveClass) -> Option<Profile> {
         let layout = self.for_class(class, false);
         layout.preferred_class.map(|_| layout.profile)
@@ -139,7 +141,7 @@ impl Layout {
             .is_none_or(|class| self.drives[position].effective_class() == class)
     }
 
-    /// Counts those of the `drives` that are in the layout, but not of the preferred class.
+    /// Counts the `drives` that are in the layout, but not of the preferred class.
     pub fn count_outside_class(&self, drives: &[DriveId]) -> usize {
         let positions = drives.iter().filter_map(|id| self.position(*id));
         positions
@@ -147,8 +149,8 @@ impl Layout {
             .count()
     }
 
-    /// Returns how many shards of a profile fault tolerance puts outside the preferred class, even while all drives that stay
-    /// work and have room.
+    /// Returns how many shards of a profile must be outside the preferred class for the sake of fault tolerance, even
+    /// if all drives that are not draining work and have room.
     pub fn min_outside_class(&self, profile: Profile) -> usize {
         if self.preferred_class.is_none() {
             return 0;
@@ -157,6 +159,7 @@ impl Layout {
         *cache.entry(profile).or_insert_with(|| {
             let stays = |position: usize| is_staying(&self.drives[position]);
             let (_, thresholds) = self.search(profile, stays);
+
             let mut candidates: Vec<usize> =
                 (0..self.drives.len()).filter(|at| stays(*at)).collect();
             candidates.sort_by_key(|position| !self.is_preferred(*position));
@@ -179,6 +182,7 @@ impl Layout {
         };
         let mut layout = Layout::new(self.drives.clone(), policy);
         layout.preferred_class = Some(class);
+
         let profile = layout.widest_profile_within_class();
         layout.profile = profile.unwrap_or(self.profile);
         ClassView {
@@ -187,8 +191,8 @@ impl Layout {
         }
     }
 
-    /// Returns the profile with the parity of the cluster's and the most data shards, of those that fit on the preferred
-    /// class and tolerate every failure that the cluster's does.
+    /// Returns the profile with the most data shards that has the same parity as the cluster's profile, fits on the
+    /// preferred class, and tolerates every failure that the cluster's profile tolerates.
     fn widest_profile_within_class(&self) -> Option<Profile> {
         let needed = self.best_tolerance(self.profile);
         let mut narrowed = (1..=self.profile.k)

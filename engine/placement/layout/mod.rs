@@ -27,22 +27,22 @@ use super::{DriveId, DriveIds, Partition, Profile};
 
 /// The number of sets of usable drives whose thresholds are remembered.
 const MAX_CACHED_SETS: usize = 16;
-/// A placement that meets more unwritable drives than this asks about all drives instead.
+/// A placement that finds more unwritable drives than this falls back to checking all drives.
 const REFUSALS_MAX: usize = 16;
 
 /// The profile and the drives of a new blob; `None` if it cannot be placed.
 pub type Placed = Option<(Profile, DriveIds)>;
 
-/// The committed state of a drive, which includes that of its node.
+/// The committed state of a drive, which takes the state of its node into account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// The drive holds shards and gets new ones.
     #[default]
     Active,
-    /// The drive has been down for so long that its shards are rebuilt elsewhere. It still counts
-    /// for the profile.
+    /// The drive has been down for so long that its shards are rebuilt elsewhere. It still counts when the profile is
+    /// chosen.
     Out,
-    /// The drive's shards are moving elsewhere. The drive does not count for the profile.
+    /// The drive's shards are moving elsewhere. The drive does not count when the profile is chosen.
     Draining,
 }
 
@@ -73,11 +73,11 @@ pub struct Policy {
     /// An earlier profile that replaces the default, because the default tolerates fewer failures;
     /// see [`Layout::must_keep`].
     pub kept: Option<Profile>,
-    /// The profile that `hamster optimize` asked for. While it is the cluster's profile, blobs are
-    /// re-encoded even if that only saves space or adds optional parity.
+    /// The profile that `hamster optimize` asked for. As long as this is the cluster's profile, blobs are re-encoded
+    /// even if that only saves space or adds optional parity.
     pub optimize_to: Option<Profile>,
-    /// Whether to choose the profile as generations before 8 did. The profile decides which rows
-    /// apply writes, so a replay of their log entries needs it.
+    /// Whether to choose the profile by the rule of generations before 8. The profile determines which rows apply
+    /// writes, so replaying the log entries of those generations needs the old rule.
     pub is_legacy: bool,
     /// Whether blobs prefer the drives of their class; see [`Layout::for_class`].
     pub uses_classes: bool,
@@ -110,7 +110,7 @@ pub struct Layout {
     required_parity: u8,
     /// The class whose drives are considered first.
     preferred_class: Option<DriveClass>,
-    /// The following are computed at their first use.
+    /// This field and the following ones are computed on first use.
     class_views: OnceCell<Option<Box<[ClassView; 2]>>>,
     min_outside_class: RefCell<BTreeMap<Profile, usize>>,
     rules: RefCell<BTreeMap<Profile, Rule>>,
@@ -137,6 +137,7 @@ fn number_domains(drives: &[LayoutDrive]) -> Vec<Domains> {
     let mut nodes = BTreeMap::new();
     let mut file_systems = BTreeMap::new();
     let mut domains = Vec::with_capacity(drives.len());
+
     for (position, drive) in (0..).zip(drives) {
         let zone = *zones.entry(&drive.zone).or_insert(position);
         let host = *hosts.entry(&drive.host).or_insert(position);
@@ -173,12 +174,14 @@ impl Layout {
             tolerances: RefCell::default(),
             other_thresholds: RefCell::default(),
         };
+
         layout.nodes = layout.count_domains(NODE);
         if layout.has_several_nodes() {
             layout.required_level = Some(NODE);
         } else if !policy.is_legacy && layout.count_domains(FILE_SYSTEM) > 1 {
             layout.required_level = Some(FILE_SYSTEM);
         }
+
         layout.choose_profile();
         layout
     }
@@ -190,6 +193,7 @@ impl Layout {
             None => self.drives.iter().filter(|drive| is_staying(drive)).count(),
         };
         let basic = Profile::for_nodes(domains);
+
         let Policy { pinned, kept, .. } = self.policy;
         if self.policy.is_legacy {
             self.profile = pinned
@@ -218,6 +222,7 @@ impl Layout {
             k: 2 * basic.k,
             m: 2,
         };
+
         if basic.m != 1 || !self.has_several_nodes() || !self.fits(wide, is_staying) {
             return basic;
         }
@@ -228,9 +233,11 @@ impl Layout {
         }
     }
 
-    /// Returns `wanted`, or the profile closest to it that the `usable` drives can hold. The
-    /// closest profile has fewer data shards, and less parity only if even one data shard does not
-    /// fit. `None` if it would lose all parity, or has none despite several nodes.
+    /// Returns `wanted`, or the closest profile that the `usable` drives can hold. The closest profile has fewer data
+    /// shards, and has less parity only if not even one data shard fits.
+    ///
+    /// Returns `None` if the profile would lose all its parity, or if it has no parity although the cluster has several
+    /// nodes.
     pub fn narrow(
         &self,
         wanted: Profile,
@@ -249,12 +256,13 @@ impl Layout {
     /// Whether new blobs must keep the profile `earlier` of the layout `before`, because this
     /// layout's default would tolerate fewer failures.
     ///
-    /// A level with only two zones or hosts is ignored: one of them holds the Raft quorum, so the
-    /// cluster cannot tolerate its loss anyway.
+    /// A level with only two zones or hosts is ignored. One of the two holds the Raft quorum, so the cluster cannot
+    /// tolerate its loss anyway.
     pub fn must_keep(&self, earlier: Profile, before: &Layout) -> bool {
         let Some(kept) = self.narrow(earlier, is_staying) else {
             return false;
         };
+
         let tolerated_before = before.best_tolerance(before.profile);
         let tolerated_if_kept = self.best_tolerance(kept);
         let tolerated_by_default = self.best_tolerance(self.profile);
@@ -263,6 +271,7 @@ impl Layout {
                 && tolerated_by_default[level]
                     < tolerated_before[level].min(tolerated_if_kept[level])
         };
+
         // Parity among directories of one file system never protected against the loss of a disk.
         let loses_parity =
             before.required_level.is_some() && self.profile.m < before.profile.m.min(kept.m);
@@ -317,8 +326,8 @@ impl Layout {
         self.profile
     }
 
-    /// The parity below which a blob is re-encoded without being asked. The parity that the default gains from further drives of
-    /// the same nodes is optional.
+    /// A blob with less parity than this is re-encoded automatically. Any parity that the default profile gains from
+    /// additional drives on the same nodes is optional.
     pub fn required_parity(&self) -> u8 {
         self.required_parity
     }
@@ -333,7 +342,8 @@ impl Layout {
         self.nodes > 1
     }
 
-    /// Whether an operator may pin this profile: the drives that stay can hold it, and with several nodes it has parity.
+    /// Whether an operator may pin this profile. The drives that are not draining must be able to hold it, and it must
+    /// have parity if there are several nodes.
     pub fn allows(&self, profile: Profile) -> bool {
         profile.is_supported()
             && (profile.m > 0 || !self.has_several_nodes())
@@ -345,7 +355,7 @@ impl Layout {
         self.room(profile.m, usable) >= profile.shards()
     }
 
-    /// Returns how many shards the `usable` drives can hold of a blob with this much parity.
+    /// Returns how many shards of a blob with this much parity the `usable` drives can hold.
     fn room(&self, parity: u8, usable: impl Fn(&LayoutDrive) -> bool) -> usize {
         let Limit { level, shards } = self.limit(parity);
         let mut counts: SmallVec<u16, 64> = std::iter::repeat_n(0, self.drives.len()).collect();
@@ -354,6 +364,7 @@ impl Layout {
                 counts[usize::from(domains[level])] += 1;
             }
         }
+
         counts
             .iter()
             .map(|count| usize::from(*count).min(shards))
@@ -372,8 +383,8 @@ impl Layout {
         (0..LEVELS).all(|level| tolerated[level] >= other_tolerated[level])
     }
 
-    /// Whether a blob that has only the shards on `durable` survives every single failure of a zone, a host, a node or a file
-    /// system that it would survive with the shards on `all` its drives.
+    /// Whether the shards on `durable` alone survive every single failure of a zone, a host, a node or a file system
+    /// that the shards on `all` would survive.
     pub fn survives_single_failures(
         &self,
         profile: Profile,
@@ -406,6 +417,7 @@ impl Layout {
         if new_profile.m != profile.m {
             return true;
         }
+
         let by_level = self.compare(new_profile, profile);
         by_level.contains(&Ordering::Less) || !by_level.contains(&Ordering::Greater)
     }
@@ -424,7 +436,7 @@ impl Layout {
         [ZONE, HOST, NODE].map(|level| tolerated[level].cmp(&other_tolerated[level]))
     }
 
-    /// Returns the failures that a profile tolerates on the drives that stay.
+    /// Returns the failures that a profile tolerates on the drives that are not draining.
     fn best_tolerance(&self, profile: Profile) -> Tolerated {
         let mut cache = self.tolerances.borrow_mut();
         *cache.entry(profile).or_insert_with(|| {
@@ -459,10 +471,11 @@ impl Layout {
         self.drives[position].role == Role::Active
     }
 
-    /// Chooses the profile and the drives of a new blob among the `writable` drives. The profile is `wanted`, narrowed if too few
-    /// are left. Drives that are draining or out are used only if the write would fail otherwise.
+    /// Chooses the profile and the drives of a new blob among the `writable` drives. The profile is `wanted`, narrowed
+    /// if too few drives are writable. Drives that are draining or out are used only if the write would fail otherwise.
     ///
-    /// Returns `None` if the blob would lose all parity, or would lie on one node of several.
+    /// Returns `None` if the blob would lose all parity, or would be stored on a single node although there are
+    /// several.
     pub fn place(
         &self,
         partition: Partition,
@@ -475,8 +488,9 @@ impl Layout {
         self.place_among_all(partition, wanted, writable)
     }
 
-    /// Like [`Layout::place`], but asks only about the drives that it would choose. It begins with the partition's usual
-    /// drives, and replaces those that are not writable. Returns `None` if that costs fault tolerance, or takes too long.
+    /// Like [`Layout::place`], but calls `writable` only for the drives that it would choose. It starts from the
+    /// partition's usual drives, and replaces those that are not writable. Returns `None` if that reduces fault
+    /// tolerance, or if too many drives are not writable.
     fn place_nearby(
         &self,
         partition: Partition,
@@ -488,6 +502,8 @@ impl Layout {
         if refused.is_empty() {
             return Some((profile, usual));
         }
+
+        // Choose again without the unwritable drives, until all chosen drives are writable.
         let rule = self.rule(profile);
         let mut previous = usual.clone();
         while refused.len() <= REFUSALS_MAX {
@@ -501,6 +517,7 @@ impl Layout {
                     .copied()
                     .filter(|id| !previous.contains(id) && !writable(*id)),
             );
+
             if refused.len() == refusals {
                 let is_as_good = chosen.len() == usual.len()
                     && self.is_as_safe((profile, &chosen), (profile, &usual));
@@ -521,7 +538,7 @@ impl Layout {
             .clone()
     }
 
-    /// Like [`Layout::place`], but asks about every drive.
+    /// Like [`Layout::place`], but calls `writable` for every drive.
     fn place_among_all(
         &self,
         partition: Partition,
@@ -542,7 +559,7 @@ impl Layout {
         wanted: Profile,
         usable: impl Fn(usize) -> bool + Copy,
     ) -> Placed {
-        // The first case saves the look-up of each position while all drives are usable.
+        // The first case avoids a lookup of each position while all drives are usable.
         let profile = if (0..self.drives.len()).all(usable) {
             self.narrow(wanted, |_| true)?
         } else {
@@ -551,7 +568,8 @@ impl Layout {
         Some((profile, self.choose(partition, profile, usable)))
     }
 
-    /// Chooses drives for the shards of a profile, in shard order, among the `usable` positions; fewer if they do not fit.
+    /// Chooses drives for the shards of a profile among the `usable` positions, in shard order. Returns fewer drives if
+    /// not all shards fit.
     pub fn choose(
         &self,
         partition: Partition,
@@ -567,6 +585,7 @@ impl Layout {
         } else {
             self.thresholds_among(profile, &usable)
         };
+
         self.choose_by(partition, profile, thresholds, |position| usable[position])
     }
 
@@ -586,10 +605,12 @@ impl Layout {
             .iter()
             .map(|position| usize::from(*position))
             .filter(|position| usable(*position));
+
         let mut chosen = spread.choose(candidates.clone(), profile.shards());
         if !self.is_nested {
             spread.improve(candidates, &mut chosen);
         }
+
         chosen
             .iter()
             .map(|position| self.drives[*position].id)
@@ -651,6 +672,7 @@ impl Layout {
         }) {
             return *thresholds;
         }
+
         let (_, thresholds) = self.search(profile, |position| usable[position]);
         cache.truncate(MAX_CACHED_SETS - 1);
         cache.push_front((profile, usable.clone(), thresholds));
@@ -661,6 +683,7 @@ impl Layout {
         if let Ok(rule) = Ref::filter_map(self.rules.borrow(), |rules| rules.get(&profile)) {
             return rule;
         }
+
         let (_, thresholds) = self.search(profile, |position| self.is_active(position));
         let weights = self.weights(profile, thresholds);
         let drives = weights
@@ -672,6 +695,7 @@ impl Layout {
                 is_preferred: self.is_preferred(position),
             });
         let orders = Orders::new(drives.collect());
+
         self.rules
             .borrow_mut()
             .insert(profile, Rule { thresholds, orders });
@@ -692,9 +716,11 @@ impl Layout {
                 group: group_level.map_or(0, |level| self.domains[position][level]),
             })
             .collect();
+
         let group_limit = group_level
             .and_then(|level| thresholds[level])
             .map_or(usize::MAX, usize::from);
+
         let mut weights = vec![1; self.drives.len()];
         // A drive competes only with the drives of its own class.
         let (preferred, others): (Vec<Candidate>, Vec<Candidate>) = active

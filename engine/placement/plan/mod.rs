@@ -1,11 +1,17 @@
 //! The planner: decides the next step for the blobs of a placement group. Does no I/O.
 //!
-//! Repair, drain, replacement, rebalancing and `optimize` differ only in the layout that they give
-//! the planner. A step moves one shard or re-encodes the blob, which puts the blob into another
-//! group; the planner is then asked again. While the topology stays the same, the number of steps
-//! is finite, because each step makes progress: it restores a missing shard, moves a shard off a
-//! draining drive, spreads the shards better over the failure domains, or keeps their spread and
-//! moves a shard to the blob's class of drives, or to a drive that ranks higher for the partition.
+//! Repair, drain, replacement, rebalancing and `optimize` differ only in the layout that they give the planner. A step
+//! moves one shard or re-encodes the blob. That puts the blob into another group, for which the planner is called
+//! again.
+//!
+//! While the topology stays the same, the number of steps is finite, because each step makes progress in one of these
+//! ways:
+//!
+//! - It restores a missing shard.
+//! - It moves a shard off a draining drive.
+//! - It spreads the shards better over the failure domains.
+//! - It keeps the spread, and moves a shard to the blob's class of drives, or to a drive that ranks higher for the
+//!   partition.
 
 use std::rc::Rc;
 
@@ -55,9 +61,10 @@ impl Condition {
 #[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Topology {
     pub layout: Rc<Layout>,
-    /// The condition of each drive of the layout, in its order.
+    /// The condition of each drive, in the order of the layout's drives.
     pub conditions: Vec<Condition>,
-    /// The available drives that have not yet compared their contents with the placement index, or keep corrupting them.
+    /// The available drives that have not yet compared their contents with the placement index, or that keep corrupting
+    /// shards.
     pub unverified: Vec<DriveId>,
 }
 
@@ -72,9 +79,10 @@ impl PartialEq for Topology {
 /// Why a group has work. The most urgent reason comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// A shard is missing, the blob was written while drives were down, or it lacks the required parity.
+    /// A shard is missing, the blob was written while drives were down, or the blob has less than the required parity.
     Repair,
-    /// A shard is on a draining or corrupting drive, or the remaining drives cannot hold the profile as safely as the cluster's.
+    /// A shard is on a draining or corrupting drive, or the remaining drives cannot hold the blob's profile as safely
+    /// as the cluster's profile.
     Drain,
     /// The shards share more failure domains than necessary.
     Spread,
@@ -97,7 +105,8 @@ impl Reason {
         Reason::Rebalance,
     ];
 
-    /// Whether the step restores redundancy or empties a drive. Only such steps may use the room that clients must leave.
+    /// Whether the step restores redundancy or empties a drive. Only such steps may use the repair headroom that
+    /// clients must leave free.
     pub fn is_urgent(self) -> bool {
         matches!(self, Reason::Repair | Reason::Drain)
     }
@@ -118,7 +127,8 @@ impl Reason {
 /// What to do with each blob of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Put a shard on a drive: a copy as far as the old shard is readable, otherwise rebuilt from the others.
+    /// Put a shard on a drive. The old shard is copied as far as it is readable, and the rest is rebuilt from the other
+    /// shards.
     Move {
         /// The shard's index.
         shard: usize,
@@ -154,7 +164,7 @@ impl Action {
 pub struct Step {
     /// Why the step is needed.
     pub reason: Reason,
-    /// The group's available shards minus k.
+    /// The number of the group's available shards, minus k.
     pub margin: i32,
     pub action: Action,
 }
@@ -221,6 +231,7 @@ impl Topology {
         let others: Positions = available
             .filter_map(|drive| self.layout.position(*drive))
             .collect();
+
         let has_shard_down = group.drives.iter().enumerate().any(|(shard, drive)| {
             let is_down = !self.is_available(*drive) && !self.is_opening(*drive);
             planner.role(shard) == Some(Role::Active) && is_down
@@ -228,6 +239,7 @@ impl Topology {
         if !has_shard_down {
             return false;
         }
+
         let target = planner
             .layout
             .best(group.partition, group.profile, &others, |position| {
@@ -236,12 +248,13 @@ impl Topology {
         target.is_some()
     }
 
-    /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
+    /// Returns the next step for a group; `None` if the group needs no work, or if nothing can be done now.
     pub fn plan(&self, group: &Group) -> Option<Step> {
         let planner = Planner::new(self, group);
         let margin = group.margin(|drive| self.is_available(drive));
         let (reason, action) = planner.next()?;
-        // A draining drive that is down has left its blobs degraded.
+
+        // A draining drive that is down leaves its blobs degraded, so moving their shards counts as repair.
         let is_degraded = margin < group.profile.m.into();
         let reason = if reason == Reason::Drain && is_degraded {
             Reason::Repair
@@ -272,7 +285,8 @@ pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
     }
 }
 
-/// Whether a group's blobs fit on their class of drives only with the class's profile, which is no less safe.
+/// Whether a group's blobs must be re-encoded with their class's profile to fit on that class of drives, and that
+/// profile is at least as safe.
 fn is_too_wide_for_class(class_layout: &Layout, group: &Group) -> bool {
     !group.is_small
         && class_layout.min_outside_class(group.profile) > 0
@@ -300,11 +314,14 @@ impl<'a> Planner<'a> {
         let is_lost = |shard: &usize| {
             self.group.is_damaged(*shard) || self.role(*shard).is_none_or(|role| role == Role::Out)
         };
-        // Any step would have to rebuild what it can copy in a few minutes. Only a loss cannot wait.
+
+        // While a drive is opening, a step would have to rebuild a shard that it could simply copy a few minutes later.
+        // So wait, unless a shard is lost.
         let is_opening = |shard| self.topology.is_opening(self.group.drives[shard]);
         if shards().any(is_opening) && !shards().any(|shard| is_lost(&shard)) {
             return None;
         }
+
         let reencode = reencode_reason(&self.topology.layout, self.group)
             .and_then(|reason| Some((reason, self.reencode(reason)?)));
         if reencode
@@ -313,12 +330,14 @@ impl<'a> Planner<'a> {
         {
             return reencode;
         }
+
         if let Some(action) = shards()
             .filter(is_lost)
             .find_map(|shard| self.relocate(shard))
         {
             return Some((Reason::Repair, action));
         }
+
         let mut draining = shards().filter(|shard| {
             self.role(*shard) == Some(Role::Draining) || self.is_on_corrupting_drive(*shard)
         });
@@ -326,10 +345,11 @@ impl<'a> Planner<'a> {
             draining
                 .find_map(|shard| self.relocate(shard))
                 .map(|relocation| match &reencode {
-                    // The shard would otherwise go to the other class, only to leave it again.
+                    // Re-encode now. Otherwise the shard would move to the other class, only to leave it again.
                     Some((Reason::Transition, action)) => (Reason::Drain, action.clone()),
                     _ => (Reason::Drain, relocation),
                 });
+
         // The optional steps wait until the group is whole, so that they never compete with its repair.
         if drain.is_some() || !self.is_whole() {
             return drain;
@@ -372,7 +392,7 @@ impl<'a> Planner<'a> {
             && self.layout.drives()[position].role == Role::Active
     }
 
-    /// Whether a drive takes the shards of repairs and drains, which may use the room that clients leave.
+    /// Whether a drive accepts the shards of repairs and drains, which may use the repair headroom.
     fn accepts_repairs(&self, position: usize) -> bool {
         matches!(
             self.topology.conditions[position],
@@ -393,9 +413,10 @@ impl<'a> Planner<'a> {
         let sources = (0..self.group.drives.len())
             .filter(|shard| self.is_source(*shard))
             .count();
-        // A damaged shard helps only where the others have good blocks, so it needs at least one spare.
+        // A damaged shard can only contribute its good blocks, so relying on one requires at least one extra source.
         let intact_margin = self.group.margin(|drive| self.is_readable(drive));
         let needed_sources = usize::from(self.group.profile.k) + usize::from(intact_margin < 0);
+
         let profile = self.topology.layout.wanted_profile(self.group);
         // A provisional blob may have been written to avoid a full drive, so it must not use that
         // drive's repair headroom.
@@ -415,6 +436,7 @@ impl<'a> Planner<'a> {
         if reason == Reason::Transition && !self.completes_transition(profile, &to) {
             return None;
         }
+
         let action = Action::Reencode { profile, to };
         if self.can_wait(reason)
             && !self.are_all_drives_usable()
@@ -427,15 +449,15 @@ impl<'a> Planner<'a> {
         Some(action)
     }
 
-    /// Whether a blob with this profile on these drives lies wholly on its class, and is as safe as the group.
+    /// Whether a blob with this profile on these drives is entirely on its class, and is as safe as the group is now.
     fn completes_transition(&self, profile: Profile, drives: &[DriveId]) -> bool {
         let before = (self.group.profile, &self.group.drives[..]);
         self.layout.count_outside_class(drives) == 0
             && self.layout.is_as_safe((profile, drives), before)
     }
 
-    /// Whether the group is safe enough to put off its re-encoding. A drain also waits for a node that holds one of the
-    /// shards and is restarting, until that node is marked out.
+    /// Whether the group is safe enough to postpone its re-encoding. A drain also waits for a restarting node that
+    /// holds one of the shards, until that node is marked out.
     fn can_wait(&self, reason: Reason) -> bool {
         let mut shards = 0..self.group.drives.len();
         let margin = self.group.margin(|drive| self.topology.is_available(drive));
@@ -466,6 +488,7 @@ impl<'a> Planner<'a> {
         if must_reencode && let Some(action) = self.ideal_reencoding() {
             return Some(action);
         }
+
         let others = self.others(shard);
         let position = self.layout.best(
             self.group.partition,
@@ -479,9 +502,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether `action` should wait until drives that are full or down allow the `ideal` one. It
-    /// should if it would leave the group less safe than it is now, and also less safe than `ideal`
-    /// would.
+    /// Whether `action` should wait until the drives that are full or down make the `ideal` action possible. That is
+    /// the case if `action` would leave the group less safe than it is now, and also less safe than `ideal` would.
     fn should_wait_for(&self, ideal: &Action, action: &Action) -> bool {
         let (profile, drives) = action.outcome(self.group);
         let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
@@ -522,11 +544,13 @@ impl<'a> Planner<'a> {
             drives,
             ..
         } = self.group;
+
         let can_copy = self.is_source(shard) && !self.group.is_damaged(shard);
         let sources = (0..drives.len()).filter(|other| *other != shard && self.is_source(*other));
         if !can_copy && sources.count() < profile.k.into() {
             return None;
         }
+
         let best = self
             .layout
             .best(*partition, *profile, &self.others(shard), |position| {
@@ -549,6 +573,7 @@ impl<'a> Planner<'a> {
             }
             return Some(action);
         }
+
         // Rebuilding a shard on its corrupting drive is better than leaving it damaged.
         let is_last_resort = self.group.is_damaged(shard)
             && self.is_on_corrupting_drive(shard)
@@ -559,7 +584,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether a whole group tolerates fewer failures, wider domains first, if a shard moves between two positions.
+    /// Whether moving a shard between two positions makes a whole group tolerate fewer failures. Wider domains are
+    /// compared first.
     fn move_lowers_tolerance(&self, others: &[usize], from: usize, to: usize) -> bool {
         self.tolerated_with(others, to) < self.tolerated_with(others, from)
     }
@@ -574,7 +600,8 @@ impl<'a> Planner<'a> {
         tolerated(&domains, self.group.profile.m.into())
     }
 
-    /// Whether spreading is certain to end at the best placement, so that a step may give up a tolerance for a wider one.
+    /// Whether spreading is certain to end at the best placement. If so, a step may trade tolerance on one level for
+    /// tolerance on a wider level.
     fn can_reach_best(&self) -> bool {
         self.layout.is_nested() && self.are_all_drives_usable()
     }
@@ -595,6 +622,7 @@ impl<'a> Planner<'a> {
                 .best(*partition, *profile, &others, |position| {
                     self.accepts_shards(position)
                 })?;
+
             let is_better = self.layout.crowding(*profile, to, &others)
                 < self.layout.crowding(*profile, from, &others);
             let should_move = is_better
@@ -606,13 +634,15 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Moves a shard from the other class of drives to the group's own, if possible to a drive on which it can stay.
+    /// Moves a shard from the other class of drives to the group's own class, preferably to a drive on which it can
+    /// stay.
     fn transition(&self) -> Option<Action> {
         let outside = self.layout.count_outside_class(&self.group.drives);
-        // Re-encoding will move all shards at once, when the class has room.
+        // If the profile is too wide, re-encoding will move all shards together once the class has room.
         if outside == 0 || is_too_wide_for_class(self.layout, self.group) {
             return None;
         }
+
         let ideal_drives = self.ideal_drives();
         let enters_class =
             |from, to| !self.layout.is_preferred(from) && self.layout.is_preferred(to);
@@ -628,6 +658,7 @@ impl<'a> Planner<'a> {
         if self.group.drives.iter().all(|id| ideal_drives.contains(id)) {
             return None;
         }
+
         let is_ideal = |position: usize| ideal_drives.contains(&self.layout.drives()[position].id);
         self.optional_move(|from, to| {
             !is_ideal(from)
@@ -643,7 +674,8 @@ impl<'a> Planner<'a> {
             .choose(self.group.partition, self.group.profile, is_active)
     }
 
-    /// Finds a move between two positions that `is_wanted`, and spreads the shards no worse.
+    /// Finds a move between two positions that satisfies `is_wanted`, and that does not worsen the spread of the
+    /// shards.
     fn optional_move(&self, is_wanted: impl Fn(usize, usize) -> bool) -> Option<Action> {
         let Group {
             partition,
@@ -656,6 +688,7 @@ impl<'a> Planner<'a> {
             let others = self.others(shard);
             let is_target = |to: usize| self.accepts_shards(to) && is_wanted(from, to);
             let to = self.layout.best(*partition, *profile, &others, is_target)?;
+
             let is_no_worse = self.layout.crowding(*profile, to, &others)
                 <= self.layout.crowding(*profile, from, &others);
             (is_no_worse && !self.move_lowers_tolerance(&others, from, to)).then(|| Action::Move {

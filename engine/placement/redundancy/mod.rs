@@ -18,9 +18,9 @@ pub enum State {
     Healthy,
     /// All shards are available, but share more failure domains than necessary, or are on a draining drive.
     Misplaced,
-    /// A shard is not available, or the profile is smaller than the cluster's. Another shard can be lost.
+    /// A shard is not available, or the profile is smaller than the cluster's. The blobs can still lose another shard.
     Degraded,
-    /// Degraded, and no further shard can be lost.
+    /// Degraded, and the blobs cannot lose another shard.
     Critical,
     /// Fewer than k shards are available until drives return.
     Unavailable,
@@ -52,7 +52,7 @@ impl State {
     }
 }
 
-/// How many further failures of each kind leave every blob readable, whichever they hit.
+/// How many further failures of each kind leave every blob readable, in the worst case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Tolerance {
@@ -64,7 +64,7 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    /// The failures that both tolerate.
+    /// Returns the failures that both `self` and `other` tolerate.
     fn min(self, other: Tolerance) -> Tolerance {
         Tolerance {
             drives: self.drives.min(other.drives),
@@ -74,7 +74,7 @@ impl Tolerance {
         }
     }
 
-    /// Lowers `lowest`, which is `None` before the first group, to this tolerance.
+    /// Lowers `lowest` to at most this tolerance. `lowest` is `None` before the first group.
     fn limit(self, lowest: &mut Option<Tolerance>) {
         *lowest = Some(lowest.map_or(self, |lowest| lowest.min(self)));
     }
@@ -94,7 +94,7 @@ pub struct Assessment {
     pub awaits_out_delay: bool,
     /// Whether the group's profile differs from the cluster's.
     pub has_other_profile: bool,
-    /// Whether that profile is too narrow, so that repair re-encodes the group.
+    /// Whether the group's profile is too narrow, so that repair re-encodes the group.
     pub is_too_narrow: bool,
     /// Whether more shards are on the other class of drives than fault tolerance requires.
     pub is_outside_class: bool,
@@ -105,7 +105,7 @@ pub struct Assessment {
 pub struct ClassRedundancy {
     /// All blobs of these groups.
     pub blobs: BlobCount,
-    /// Those with shards on the other class that cannot move now, because their own class is full or down.
+    /// The blobs that have shards on the other class and cannot move them now, because their own class is full or down.
     pub spilled: BlobCount,
     /// The failures that all these blobs tolerate; `None` without blobs.
     pub tolerance: Option<Tolerance>,
@@ -124,13 +124,13 @@ pub struct Redundancy {
     pub awaiting_out_delay: BlobCount,
     /// The blobs whose profile differs from the cluster's.
     pub other_profile: BlobCount,
-    /// Those of them that repair re-encodes.
+    /// The blobs in `other_profile` that repair re-encodes.
     pub too_narrow: BlobCount,
     /// The failures that all blobs tolerate; `None` without blobs.
     pub tolerance: Option<Tolerance>,
     /// The blobs of each [`DriveClass`].
     pub classes: [ClassRedundancy; DriveClass::ALL.len()],
-    /// For each drive that records name: the number of its shards, and their size in bytes.
+    /// For each drive that records refer to: the number of its shards, and their size in bytes.
     pub drives: BTreeMap<DriveId, BlobCount>,
 }
 
@@ -146,6 +146,7 @@ impl Redundancy {
                 self.awaiting_out_delay += count;
             }
         }
+
         if assessment.has_other_profile {
             self.other_profile += count;
         }
@@ -153,12 +154,14 @@ impl Redundancy {
             self.too_narrow += count;
         }
         assessment.tolerance.limit(&mut self.tolerance);
+
         let class = &mut self.classes[group.class() as usize];
         class.blobs += count;
         if assessment.is_outside_class && assessment.work.is_none() {
             class.spilled += count;
         }
         assessment.tolerance.limit(&mut class.tolerance);
+
         for drive in group.drives.iter().filter(|drive| **drive != DriveId::NONE) {
             *self.drives.entry(*drive).or_default() += BlobCount {
                 bytes: group.shard_bytes(count),
@@ -181,6 +184,7 @@ impl Topology {
             None if healthy.is_misplaced(group) => State::Misplaced,
             None => State::Healthy,
         };
+
         let work = self.plan(group).map(|step| step.reason);
         Assessment {
             state,
@@ -211,8 +215,9 @@ impl Topology {
                 .is_some_and(|step| step.reason <= Reason::Spread)
     }
 
-    /// Returns the state of a group if it is degraded or worse. A shard on a drive that is opening cannot be read, but does not make
-    /// the group degraded: like one on an unverified drive, it only adds nothing to the tolerance.
+    /// Returns the state of a group if it is degraded or worse. A shard on an opening drive cannot be read, but does
+    /// not make the group degraded. Like a shard on an unverified drive, it merely does not count towards the
+    /// tolerance.
     pub fn availability(&self, group: &Group) -> Option<State> {
         let margin = group.margin(|drive| self.is_available(drive) || self.is_opening(drive));
         if group.margin(|drive| self.layout.position(drive).is_some()) < 0 {
@@ -238,6 +243,7 @@ impl Topology {
             .filter_map(|drive| self.layout.position(drive))
             .map(|position| self.layout.domains(position))
             .collect();
+
         let margin = domains.len().saturating_sub(group.profile.k.into());
         let [zones, hosts, nodes, drives] = tolerated(&domains, margin).map(u32::from);
         Tolerance {
