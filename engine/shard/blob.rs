@@ -38,8 +38,8 @@ impl BlobRef {
         }
     }
 
-    /// Returns the shard stored by the drive at `index` in the blob's drive list: always 0 for the copies of a small
-    /// blob.
+    /// Returns the number of the shard that is stored on the drive at `index` in the blob's drive list. The copies of a
+    /// small blob are all shard 0.
     pub fn shard_at(&self, index: u8) -> u8 {
         if self.size <= SMALL_BLOB_BYTES as u64 {
             0
@@ -89,7 +89,7 @@ pub struct ShardAddress {
     pub is_damaged: bool,
 }
 
-/// Names a shard on a drive.
+/// Identifies a shard on a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ShardName {
     pub(super) drive: DriveId,
@@ -107,7 +107,7 @@ pub(super) struct StoredShard {
     pub(super) is_damaged: bool,
 }
 
-/// A small blob that is framed but not yet stored: it travels with the command that commits it.
+/// A small blob that is framed but not yet stored. It travels with the command that commits it.
 #[derive(Debug)]
 pub struct SmallBlob {
     /// The header of the blob's record.
@@ -154,6 +154,7 @@ impl SmallShard {
         };
         let payload_bytes = layout.shard_payload(shard);
         debug_assert_eq!(framed_len(payload_bytes), framed.len() as u64);
+
         let header = BlobHeader {
             shard,
             last: true,
@@ -169,7 +170,7 @@ impl SmallShard {
 }
 
 impl From<SmallBlob> for SmallShard {
-    /// Returns a copy of the blob.
+    /// Returns the shard that is a whole copy of the blob.
     fn from(blob: SmallBlob) -> SmallShard {
         SmallShard {
             header: blob.header,

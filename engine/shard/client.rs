@@ -1,8 +1,8 @@
 //! Client side of the shard protocol: writes, reads, pins and deletes shards on another node over a link (a multiplexed
 //! connection). It is the remote counterpart of [`super::writer`] and [`super::reader`].
 //!
-//! Every wait for the peer ends after [`PEER_TIMEOUT`]; a write ends as soon as the peer reports a disk fault, or is
-//! skipped because of its links.
+//! Every wait for the peer times out after [`PEER_TIMEOUT`]. A write is also aborted as soon as the peer reports a disk
+//! fault, or is skipped because its links keep failing.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -35,7 +35,7 @@ use crate::transport::link_pool::Links;
 pub struct RemoteDrive {
     pub id: DriveId,
     links: Links,
-    /// The node was skipped already when this client was created, so the caller has no better choice.
+    /// Whether the node was already skipped when this client was created. If so, the caller has no better choice.
     is_last_resort: bool,
 }
 
@@ -69,6 +69,7 @@ async fn send(channel: &mut Channel, message: Message) -> Result<()> {
     let Err(end) = channel.send(message).await else {
         return Ok(());
     };
+
     let response = channel.receive().await.map_err(link_error)?;
     expect(response, ShardOp::Done)?;
     Err(link_error(end))
@@ -178,7 +179,8 @@ impl RemoteDrive {
     /// Pins each named shard that the node has, until the returned channel is dropped.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it has none; [`Error::Busy`] if no stream is free; [`Error::Unreachable`].
+    /// Returns [`Error::NotFound`] if the node has none of the shards, [`Error::Busy`] if no stream is free, and
+    /// [`Error::Unreachable`] if the node cannot be reached.
     pub(super) async fn pin(&self, names: &[ShardName]) -> Result<Channel> {
         let channel = self.try_pin(names).await?;
         channel.ok_or_else(|| link_error(End::Busy))
@@ -211,6 +213,7 @@ impl RemoteDrive {
             };
             let request = message(ShardOp::Locate, &shards, Buf::empty());
             let response = wait_for_read(pin!(self.call(request, ShardOp::Locate))).await?;
+
             let Places { places } =
                 Places::decode(&response.body[..]).map_err(|_| Corrupt::Body)?;
             if places.len() != batch.len() * Place::BYTES {
@@ -229,6 +232,7 @@ impl RemoteDrive {
         };
         let request = message(ShardOp::ReadAll, &request, Buf::empty());
         let blocks = wait_for_read(pin!(self.call(request, ShardOp::Blocks))).await?;
+
         let total_bytes: usize = shards.iter().map(|(_, len)| len).sum();
         if blocks.bulk.len() != total_bytes {
             return Err(Corrupt::Short.into());
@@ -301,6 +305,7 @@ impl RemoteWriter {
     ) -> Result<()> {
         bulk.set_len(len);
         let blocks = message(ShardOp::Blocks, &(), bulk);
+
         // After an error the stream is dropped, so that the peer releases the shard's space.
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
@@ -309,6 +314,7 @@ impl RemoteWriter {
         self.drive
             .wait_for_write(pin!(send(&mut channel, blocks)))
             .await?;
+
         self.channel = Some(channel);
         self.sending = held;
         Ok(())
@@ -328,6 +334,7 @@ impl RemoteWriter {
         let Some(mut channel) = self.channel else {
             return self.drive.link().map(drop);
         };
+
         let finish = pin!(async {
             let header = blob_message(self.drive.id, &blob);
             let request = message(ShardOp::Finish, &header, Buf::empty());
@@ -335,12 +342,13 @@ impl RemoteWriter {
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done).map(drop)
         });
         self.drive.wait_for_write(finish).await?;
+
         self.drive.links.record_success(self.drive.id.node());
         Ok(())
     }
 }
 
-/// Maximum number of retries of a read of a small blob, whose record may just have moved.
+/// Maximum number of retries when reading a small blob, whose record may just have moved.
 const MAX_RETRIES: u8 = 2;
 
 /// Reads one shard from another node.
@@ -371,7 +379,8 @@ impl RemoteReader {
     /// Pins the shard until this reader is dropped.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if the shard is already deleted; [`Error::Unreachable`].
+    /// Returns [`Error::NotFound`] if the shard is already deleted, and [`Error::Unreachable`] if its node cannot be
+    /// reached.
     pub(super) async fn hold(&self) -> Result<()> {
         if self.try_hold().await? {
             Ok(())
@@ -388,6 +397,7 @@ impl RemoteReader {
         if self.hold.borrow().is_some() {
             return Ok(true);
         }
+
         let Some(channel) = self.drive.try_pin(&[self.shard.name]).await? else {
             return Ok(false);
         };
@@ -401,6 +411,7 @@ impl RemoteReader {
         if !self.pins.get() {
             return self.read_unpinned(stripes).await;
         }
+
         // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
         let (_is_pinned, blocks) = try_zip(self.try_hold(), self.read_unpinned(stripes)).await?;
         Ok(blocks)
@@ -414,11 +425,14 @@ impl RemoteReader {
             bytes: len as u64,
             is_background: self.is_background.get(),
         };
-        // A background read may wait for its turn, which says nothing about when to hedge a client's read.
+
+        // Do not time a background read. It may wait for its turn, so its latency says nothing about when to hedge a
+        // client's read.
         let _timed =
             (!read.is_background).then(|| self.drive.links.time_read(self.drive.id.node()));
         let read = message(ShardOp::Read, &read, Buf::empty());
         let blocks = wait_for_read(pin!(self.drive.call(read, ShardOp::Blocks))).await?;
+
         if blocks.bulk.len() == len {
             Ok(blocks.bulk)
         } else {

@@ -23,7 +23,7 @@ pub(super) struct ClusterViewInner {
     pub(super) links: Links,
     pub(super) layout: RefCell<Rc<Layout>>,
     stragglers: StragglerBudget,
-    /// When the limping drives were last counted, and whether they were few.
+    /// When the limping (slow or unstable) drives were last counted, and whether there were only a few.
     pub(super) few_limping: Cell<Option<(Instant, bool)>>,
 }
 
@@ -52,6 +52,7 @@ impl ClusterView {
             .local
             .node_drives()
             .set_keeps_headroom(layout.drives().len() > 1);
+
         let mut current = self.0.layout.borrow_mut();
         // Keep the current layout if nothing has changed, because it caches computed placements.
         if current.drives() != layout.drives() || current.policy() != layout.policy() {
@@ -64,7 +65,7 @@ impl ClusterView {
         self.0.layout.borrow().clone()
     }
 
-    /// This core's allowance of early commits.
+    /// This core's budget for commits that do not wait for a straggler.
     pub(super) fn stragglers(&self) -> &StragglerBudget {
         &self.0.stragglers
     }
@@ -110,9 +111,11 @@ impl ClusterView {
         }
     }
 
-    /// Finds out whether the metadata is full, and records that for all cores. It is full once a voter lacks space for it,
-    /// unless the reachable `voters` that have space are a majority. More metadata would then cost the cluster its quorum. The
-    /// same holds for all nodes together, because a node that cannot store the metadata cannot serve.
+    /// Decides whether the metadata is full, and records the result for all cores.
+    ///
+    /// The metadata is full once a voter is out of space for it, unless the reachable `voters` that have space are a
+    /// majority. Without such a majority, more metadata would cost the cluster its quorum. The same rule also applies
+    /// to the set of all nodes, because a node that cannot store the metadata cannot serve requests.
     pub fn check_metadata_space(&self, voters: &[u64]) {
         let drives = self.0.local.node_drives();
 
@@ -200,7 +203,7 @@ impl ClusterView {
     /// Returns the subset of `blobs`, all created by node `number`, that a command of that node may still commit.
     ///
     /// # Errors
-    /// [`crate::Error::Unreachable`] if the node does not respond.
+    /// Returns [`crate::Error::Unreachable`] if the node does not respond.
     pub async fn filter_in_flight(&self, number: u16, blobs: &[DataId]) -> Result<Vec<DataId>> {
         if number == self.number() {
             return self.0.local.filter_in_flight(blobs.to_vec()).await;

@@ -1,5 +1,5 @@
-//! Reports the missing and corrupt shards that reads find: to the shard's node, which verifies it and records the damage
-//! in the metadata, and to the metrics and the log.
+//! Reports the missing and corrupt shards that reads find. They are logged, counted in the metrics, and reported to the
+//! shard's node, which verifies the shard and records the damage in the metadata.
 
 use super::{Drive, ShardReader, ShardStore};
 use crate::drives::UnconfirmedShard;
@@ -27,7 +27,7 @@ impl ShardStore {
             Error::Io { .. } => {
                 tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard")
             }
-            // A drive that opens, and a peer that goes down, are logged once.
+            // An opening drive and a peer that goes down are logged once elsewhere, rather than for every read.
             Error::Busy(busy::DRIVE_OPENING) => return,
             Error::Unreachable | Error::Closed => return,
             _ => {
@@ -35,6 +35,7 @@ impl ShardStore {
                 return;
             }
         }
+
         let suspect = UnconfirmedShard {
             drive: drive.id(),
             partition: shard.blob().partition,
@@ -43,6 +44,7 @@ impl ShardStore {
         if shard.is_known_damaged() || !self.0.reported.borrow_mut().admit(suspect) {
             return;
         }
+
         match drive {
             Drive::Local(_) => self.add_suspect(suspect),
             Drive::Remote(drive) => {

@@ -13,8 +13,8 @@ use crate::limits::DISK_TIMEOUT;
 /// How often a wait checks whether to abort.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits for `operation`. Returns `None` after `limit`, or soon after `should_abort` becomes true. A pause of this
-/// process counts as one interval.
+/// Waits for `operation`. Returns `None` after `limit`, or soon after `should_abort` becomes true. If this process is
+/// paused, the whole pause counts as only one [`CHECK_INTERVAL`].
 pub(super) async fn wait<F: Future>(
     mut operation: Pin<&mut F>,
     mut limit: Duration,
@@ -25,11 +25,13 @@ pub(super) async fn wait<F: Future>(
         if let Poll::Ready(output) = operation.as_mut().poll(cx) {
             return Poll::Ready(Some(output));
         }
+
         loop {
-            // The timer is created only if the operation does not complete at once.
+            // The timer is created only if the operation does not complete immediately.
             let interval = timer.get_or_insert_with(|| sleep(CHECK_INTERVAL));
             ready!(Pin::new(interval).poll(cx));
             timer = None;
+
             limit = limit.saturating_sub(CHECK_INTERVAL);
             if limit.is_zero() || should_abort() {
                 return Poll::Ready(None);

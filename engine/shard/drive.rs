@@ -67,8 +67,8 @@ impl Holder {
         }
     }
 
-    /// Returns a sort key for reads, lowest first: this node, peers by latency, then shards that are damaged or whose
-    /// drives are faulty, slow or down.
+    /// Returns a sort key for reads. Shards on this node come first, then shards on peers by latency, and finally
+    /// shards that are damaged or whose drives are faulty, slow or down.
     pub(crate) fn read_rank(&self) -> ReadRank {
         let latency = match &self.drive {
             Drive::Local(drive) if drive.disk().is_congested() => HEDGE_DELAY_MAX,
@@ -216,7 +216,7 @@ impl ShardWriter {
     }
 }
 
-/// Reads one shard from a drive. A clone shares the located shard.
+/// Reads one shard from a drive. Clones share the shard's location and pins.
 #[derive(Clone)]
 pub(crate) enum ShardReader {
     Local(LocalReader),
@@ -311,7 +311,7 @@ impl ShardReader {
     /// Locates the shard, and pins its extents until this reader is dropped.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if none of it is stored.
+    /// Returns [`Error::NotFound`] if no part of the shard is stored.
     pub(crate) async fn locate(&self) -> Result<()> {
         match self {
             ShardReader::Local(reader) => reader.locate().await.map(drop),
@@ -323,7 +323,7 @@ impl ShardReader {
     /// Pins the shard, including a small blob's record, so that it can be read later.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if the shard is already deleted.
+    /// Returns [`Error::NotFound`] if the shard is already deleted.
     pub(crate) async fn hold(&self) -> Result<()> {
         match self {
             ShardReader::Local(reader) => reader.hold().await,
@@ -339,10 +339,11 @@ impl ShardReader {
         }
     }
 
-    /// Reads blocks that lie in one extent. Returns them and the offset of the first block.
+    /// Reads blocks that lie in one extent. Returns a buffer and the offset of the first block in that buffer.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::Corrupt`] if the shard is shorter, [`Error::Io`], [`Error::Unreachable`].
+    /// Returns [`Error::Corrupt`] if the shard is shorter than expected. Other errors are [`Error::NotFound`],
+    /// [`Error::Io`] and [`Error::Unreachable`].
     pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         match self {
             ShardReader::Local(reader) => reader.read(stripes).await,

@@ -1,5 +1,5 @@
-//! Waits until enough shards of a blob are durable, and returns a [`Durable`]: the guard that a commit requires, and
-//! that deletes the blob if it is never committed.
+//! Waits until enough shards of a blob are durable, and returns a [`Durable`]. A commit requires this guard, which
+//! deletes the blob if it is never committed.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use crate::io::{self, Instant, Permit, oneshot};
 use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss, write_quorum};
 use crate::placement::{DriveId, DriveIds, Profile};
 
-/// The number of other drives that are tried for a copy of a small blob.
+/// The number of other drives that are tried when a copy of a small blob cannot be written.
 const SUBSTITUTES_MAX: usize = 2;
 
 /// A blob that is durable on its drives but not yet referenced by a metadata record. Dropping this deletes the blob,
@@ -29,8 +29,8 @@ pub struct Durable {
     in_flight: Option<InFlightGuard>,
 }
 
-/// Keeps a blob in flight beyond one attempt to commit it, so that its writer can take it back if the command was not executed.
-/// Dropping a claim deletes nothing.
+/// Keeps a blob in flight beyond one attempt to commit it, so that its writer can take the blob back if the command was
+/// not executed. Dropping a claim deletes nothing.
 pub struct Claim {
     placement: Placement,
     blob: BlobRef,
@@ -47,7 +47,8 @@ impl Claim {
         }
     }
 
-    /// Takes back a stored blob that no command has referenced or released. Only that command knows which shards are missing.
+    /// Takes back a stored blob that no command has referenced or released. The result does not record which shards are
+    /// missing; only the command has that information.
     pub fn take_back(self) -> Durable {
         Durable::new(self.placement, self.blob, self.in_flight)
     }
@@ -79,7 +80,8 @@ impl Durable {
         &self.drives
     }
 
-    /// Whether the blob counts as in flight only until this is dropped, so that its commit must be awaited to the end.
+    /// Whether the blob is in flight only while this guard exists. If so, the caller must wait for the outcome of its
+    /// commit.
     pub fn is_tracked(&self) -> bool {
         self.in_flight.is_some()
     }
@@ -111,7 +113,8 @@ impl Durable {
         }
     }
 
-    /// Keeps the blob, and has the drives of this node look for orphans: a record may or may not refer to it.
+    /// Keeps the blob, and makes the drives of this node look for orphans, because a record may or may not refer to the
+    /// blob.
     pub fn note_possible_orphans(mut self) {
         self.is_kept = true;
         for drive in self.placement.used_drives(self.blob.profile) {
@@ -163,11 +166,12 @@ async fn delete_from(drive: &Drive, blob: BlobRef) {
 }
 
 impl Placement {
-    /// Stores the copies of a small blob concurrently, on as many drives as its profile requires. A copy whose drive fails
-    /// goes to another drive. If this fails or the caller stops waiting, the blob is deleted again.
+    /// Stores the copies of a small blob concurrently, on as many drives as its profile requires. A copy whose drive
+    /// fails is written to another drive. If the write as a whole fails, or the caller stops waiting, the blob is
+    /// deleted again.
     ///
     /// # Errors
-    /// The errors of [`super::LocalDrive::store`]; [`Error::Busy`] if too few copies became durable.
+    /// Returns the errors of [`super::LocalDrive::store`], or [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
         let (sender, stored) = oneshot();
         io::spawn(async move {
@@ -189,6 +193,7 @@ impl Durable {
             let copy = copy.clone();
             async move { drive.store(copy).await }
         }));
+
         let mut results = match join_shards(&self.placement, self.blob, writes).await {
             Joined::All(results) => results,
             Joined::Early { missing } => {
@@ -196,22 +201,25 @@ impl Durable {
                 return Ok(());
             }
         };
+
         if results.iter().any(Result::is_err) {
             for _ in 0..SUBSTITUTES_MAX {
                 // Boxed, so that the state of this rare path does not enlarge every write.
                 Box::pin(self.store_elsewhere(&copy, &mut results)).await;
             }
         }
+
         self.set_missing(acknowledge(profile, &self.drives, results)?);
         Ok(())
     }
 
-    /// Stores each copy that has failed on another drive, if there is one.
+    /// Writes each failed copy to another drive, if one is available.
     async fn store_elsewhere(&mut self, blob: &SmallShard, results: &mut ShardResults) {
         for copy in 0..results.len() {
             if results[copy].is_ok() {
                 continue;
             }
+
             let stored = self
                 .drives
                 .iter()
@@ -224,6 +232,7 @@ impl Durable {
             else {
                 return;
             };
+
             crate::reach!("copy-written-to-another-drive");
             self.drives[copy] = drive.id();
             results[copy] = drive.store(blob.clone()).await;
@@ -245,7 +254,8 @@ pub(crate) fn failure_of_shard(error: Error, shards: usize) -> Error {
     }
 }
 
-/// Logs why a shard was not written: the write may succeed without it. A peer that goes down is logged once, elsewhere.
+/// Logs why a shard was not written, because the write may succeed without it and hide the error. A peer that goes down
+/// is logged once elsewhere.
 pub(crate) fn log_failed_shard(error: &Error) {
     if !matches!(error, Error::Unreachable | Error::Closed) {
         tracing::warn!(%error, "cannot write a shard");
@@ -256,7 +266,7 @@ pub(crate) fn log_failed_shard(error: &Error) {
 /// shards: bit i is shard i.
 ///
 /// # Errors
-/// The error of the first shard that failed; [`Error::Busy`] if too few are durable.
+/// If too few shards are durable, returns the error of the first shard that failed, or else [`Error::Busy`].
 pub(crate) async fn enough_durable(
     placement: &Placement,
     blob: BlobRef,
@@ -300,11 +310,11 @@ fn can_do_without(
             .survives_single_failures(profile, &stored, drives)
 }
 
-/// How far the upload of a large blob has come.
+/// The progress of the upload of a large blob.
 #[derive(Clone, Copy)]
 pub(crate) struct UploadProgress {
     pub(crate) began: Instant,
-    /// The blob's size; the bytes received so far, if that is not known.
+    /// The blob's size if it is known, otherwise the number of bytes received so far.
     pub(crate) size: u64,
     /// Bit i is shard i.
     pub(crate) failed_shards: u64,
@@ -314,7 +324,7 @@ impl Placement {
     /// Waits for one step of a shard of an upload, unless that shard turns out to be a [straggler](super::stragglers).
     ///
     /// # Errors
-    /// The error of `step`; [`Error::Busy`] if the upload should go on without the shard.
+    /// Returns the error of `step`, or [`Error::Busy`] if the upload should continue without the shard.
     pub(crate) async fn wait_for_shard(
         &self,
         upload: UploadProgress,
@@ -329,6 +339,7 @@ impl Placement {
             if let Ok(result) = io::timeout(grace, step.as_mut()).await {
                 return result;
             }
+
             let missing = upload.failed_shards | (1 << shard);
             if can_do_without(cluster, profile, &self.drive_ids(profile), missing)
                 && cluster.stragglers().try_spend(1, upload.size).is_some()
@@ -338,6 +349,7 @@ impl Placement {
                 return Err(Error::Busy("a drive is too slow"));
             }
         }
+
         step.await
     }
 }
@@ -346,7 +358,8 @@ fn log_straggler(drive: DriveId) {
     tracing::warn!(%drive, "a write did not wait for a slow drive or its node; repair adds the missing shard");
 }
 
-/// The writes of a blob's shards, in order. They make progress in the task that waits for them, which must not be cancelled.
+/// The writes of a blob's shards, in order. They are polled by the task that waits for them, so that task must not be
+/// cancelled.
 pub(crate) struct ShardWrites(SmallVec<ShardWrite, 4>);
 
 enum ShardWrite {
@@ -414,8 +427,8 @@ impl ShardWrites {
         missing
     }
 
-    /// Whether the blob may be committed with the shards that are durable now. After a failure it may not, because the
-    /// caller has to handle that.
+    /// Whether the blob may be committed with the shards that are durable now. Returns false if a write has failed,
+    /// because the caller must handle the failure first.
     fn suffice(&self, cluster: &ClusterView, profile: Profile, drives: &[DriveId]) -> bool {
         let has_failure = self
             .0
@@ -429,6 +442,7 @@ impl ShardWrites {
         let cluster = placement.cluster()?;
         cluster.stragglers().count_write();
         let drives = placement.drive_ids(blob.profile);
+
         let began = io::now();
         while self.is_pending() && !self.suffice(cluster, blob.profile, &drives) {
             self.wait_for_next().await;
@@ -436,21 +450,24 @@ impl ShardWrites {
         if !self.is_pending() {
             return None;
         }
+
         let grace = grace_period(began.elapsed(), blob.size);
         let have_all_ended = io::timeout(grace, self.wait_for_all()).await.is_ok();
         if have_all_ended || !self.suffice(cluster, blob.profile, &drives) {
             return None;
         }
+
         let stragglers = self.missing().count_ones() as usize;
         cluster.stragglers().try_spend(stragglers, blob.size)
     }
 
-    /// Deletes the shards that were left behind, once their writes have ended. No record will name them, because repair stores
-    /// its shards under new ids.
+    /// Deletes the shards that were left behind, once their writes have finished. No record will ever refer to them,
+    /// because repair stores its shards under new ids.
     async fn discard_stragglers(mut self, placement: Placement, blob: BlobRef, _permit: Permit) {
         let stragglers = self.missing();
         self.wait_for_all().await;
         note_failures(&placement, &self.into_results());
+
         for (shard, drive) in placement.drives().iter().enumerate() {
             if stragglers & (1 << shard) != 0 {
                 log_straggler(drive.id());
@@ -477,6 +494,7 @@ async fn join_shards(placement: &Placement, blob: BlobRef, mut writes: ShardWrit
         io::spawn(writes.discard_stragglers(placement.clone(), blob, permit));
         return Joined::Early { missing };
     }
+
     writes.wait_for_all().await;
     let results = writes.into_results();
     note_failures(placement, &results);
@@ -497,6 +515,7 @@ fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> R
         });
         first_error = first_error.or(error);
     }
+
     match decide(profile, &states) {
         Decision::Acknowledge { missing }
             if missing == 0 || survives_node_loss(profile, drives, missing) =>

@@ -16,7 +16,7 @@ use crate::io;
 use crate::segment::{Class, Config, Location, PublishItem, Store};
 use crate::transport::mesh::Replier;
 
-/// How often dropped leases are released on an idle core.
+/// How often an idle core releases the leases that were dropped.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer may not overwrite a shard.
@@ -76,7 +76,7 @@ impl Home {
     /// Opens a store.
     ///
     /// # Errors
-    /// The errors of [`Store::open`].
+    /// Returns the errors of [`Store::open`].
     pub async fn open(config: Config) -> Result<Home> {
         Ok(Home::new(config.core, Store::open(config).await?))
     }
@@ -86,7 +86,7 @@ impl Home {
         self.0.store.close().await;
     }
 
-    /// Closes the segments, waits for the requests that have begun, and frees the files and the index.
+    /// Closes the segments, waits for the requests in progress, and frees the files and the index.
     pub(super) async fn release(&self) {
         self.0.is_released.set(true);
         while self.0.executing.get() > 0 {
@@ -111,11 +111,12 @@ impl Home {
         self.0.release_leases();
     }
 
-    /// Executes a request. The reply is sent at once, or from a task if it takes time.
+    /// Executes a request. The reply is sent immediately, or from a spawned task if the request takes time.
     pub(super) fn serve(&self, request: StoreRequest, replier: Replier<MeshResponse>) {
         if self.0.is_released.get() {
             return replier.send(MeshResponse::Store(Err(DRIVE_MISSING)));
         }
+
         self.release_leases();
         if let StoreRequest::Locate {
             data_id,
@@ -126,15 +127,18 @@ impl Home {
             let reply = self.locate(data_id, shard, hold).map(StoreReply::Located);
             return replier.send(MeshResponse::Store(reply));
         }
+
         let home = self.clone();
         let disk = self.0.store.disk().clone();
         if disk.is_hung() {
             return replier.send(MeshResponse::Store(Err(Error::DiskStalled)));
         }
+
         self.0.executing.update(|count| count + 1);
         io::spawn(async move {
             let mut operation = pin!(home.execute(request));
-            // The reply frees one of the caller's permits, which requests for other drives need too.
+            // Reply as soon as the wait times out, because the reply frees one of the caller's permits, which its
+            // requests for other drives need too.
             match deadline::wait_for_write(&disk, operation.as_mut()).await {
                 Ok(reply) => replier.send(MeshResponse::Store(reply)),
                 Err(error) => {
@@ -245,6 +249,7 @@ impl Home {
         {
             return Err(Error::Invalid("cannot publish an extent of another store"));
         }
+
         let _writer = self.writer();
         let items: Vec<PublishItem> = extents
             .iter()
@@ -254,6 +259,7 @@ impl Home {
                 length: extent.length,
             })
             .collect();
+
         let published = self.0.store.publish(&items).await;
         if published.is_ok() {
             for extent in extents {
@@ -266,9 +272,10 @@ impl Home {
     /// Locates a shard. The parts selected by `hold` stay pinned until the result is dropped.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if none of it is stored.
+    /// Returns [`Error::NotFound`] if no part of the shard is stored.
     pub fn locate(&self, data_id: DataId, shard: u8, hold: Hold) -> Result<LocatedShard> {
         let locations = self.0.store.locate(data_id, shard)?;
+
         let should_pin = hold == Hold::All
             || locations
                 .iter()
@@ -276,6 +283,7 @@ impl Home {
         if should_pin && !self.0.store.pin(&locations) {
             return Err(Error::NotFound);
         }
+
         Ok(LocatedShard::new(
             self.0.number,
             locations,

@@ -1,5 +1,6 @@
-//! Tracks the blobs that are being written on this core. Their shards may be stored already, and a command may still
-//! commit them, so orphan garbage collection must not delete them although no record references them.
+//! Tracks the blobs that are being written on this core, which are said to be *in flight*. Their shards may be stored
+//! already, and a command may still commit them. So orphan garbage collection must not delete them, although no record
+//! references them.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -32,8 +33,8 @@ impl InFlightWrites {
         }
     }
 
-    /// Marks a blob, and all blobs that this core created before it, as permanently in flight.
-    /// Cheaper than tracking each.
+    /// Marks a blob, and all blobs that this core created before it, as permanently in flight. This is cheaper than
+    /// tracking each blob.
     pub(crate) fn raise_watermark(&self, blob: DataId) {
         // Blobs may be stored in a different order than they were created.
         let watermark = &self.0.watermark;
@@ -62,7 +63,7 @@ pub struct InFlightGuard {
 }
 
 impl InFlightGuard {
-    /// Never releases the blob, because this incarnation will not learn the outcome of its commit.
+    /// Leaves the blob in flight permanently, because this incarnation will not learn the outcome of its commit.
     pub fn keep(mut self) {
         self.writes = None;
     }

@@ -1,9 +1,9 @@
 //! Leases: guards for space reserved for writing and for extents pinned for reading. They are issued by the home core,
 //! the core that owns the segments of a partition.
 //!
-//! A lease may be dropped on any core, for example when a client disconnects or a message is lost. Dropping it pushes
-//! it onto its home core's return queue, which that core drains before its next operation and once a second. So nothing
-//! leaks, and a release costs neither a message nor a wait.
+//! A lease may be dropped on any core, for example when a client disconnects or a message is lost. A dropped lease is
+//! pushed onto its home core's return queue. The home core drains that queue before its next operation, and once a
+//! second. So nothing leaks, and a release needs neither a message nor a wait.
 
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ impl Drop for ReservedSpace {
 pub enum Hold {
     /// Extents only. A small blob's record may move; its reader then sees a checksum mismatch and locates it again.
     Extents,
-    /// Extents and the record of a small shard, even if the blob is deleted: for readers that read later.
+    /// Extents and the record of a small shard, even if the blob is deleted. This is for readers that read later.
     All,
 }
 

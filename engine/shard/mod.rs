@@ -5,8 +5,8 @@
 //! store, and [`LocalDrive`] routes them to it. Higher layers send their own requests between cores the same way
 //! ([`ShardStore::request`]).
 //!
-//! Guarantees: an operation is executed even if its caller stops waiting, and any lease in its result is then released.
-//! Not handled here: the contents of blocks ([`crate::frame`]), and which blobs are still referenced.
+//! An operation is executed even if its caller stops waiting, and any lease in its result is then released. This module
+//! does not deal with the contents of blocks ([`crate::frame`]), nor with which blobs are still referenced.
 
 mod blob;
 mod client;
@@ -163,9 +163,9 @@ struct ShardStoreInner {
     in_flight: InFlightWrites,
     /// The shards pinned through this core.
     pins: PinTable,
-    /// This node's incarnation (the number of its current start), once it is known.
+    /// This node's incarnation (a count of its startups), once it is known.
     incarnation: Cell<Option<u32>>,
-    /// Whether all nodes accept the shards of erasure-coded blobs as records.
+    /// Whether all nodes accept the small shards of erasure-coded blobs as log records.
     allows_small_shards: Cell<bool>,
     copies: Semaphore,
     small_copies: Semaphore,
@@ -185,7 +185,7 @@ impl ShardStore {
     /// Like [`ShardStore::open_within`], but waits until all drives are open.
     ///
     /// # Errors
-    /// The errors of [`ShardStore::open_within`].
+    /// Returns the errors of [`ShardStore::open_within`].
     pub async fn open(
         init: ShardStoreInit,
         drives: Arc<NodeDrives>,
@@ -194,11 +194,11 @@ impl ShardStore {
         ShardStore::open_within(Duration::MAX, init, drives, configure).await
     }
 
-    /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults. The drives
-    /// that all cores have not opened within `limit` go on opening in the background.
+    /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults.
+    /// A drive that is not open on all cores within `limit` continues to open in the background.
     ///
     /// # Errors
-    /// The errors of [`NodeDrives::wait_until_open`].
+    /// Returns the errors of [`NodeDrives::wait_until_open`].
     pub async fn open_within(
         limit: Duration,
         init: ShardStoreInit,
@@ -207,11 +207,13 @@ impl ShardStore {
     ) -> Result<ShardStore> {
         let ShardStoreInit { mesh: init, memory } = init;
         crate::buf::limit_pool(memory.buffer_pool);
+
         let slots = Rc::new(slots::Slots::new(drives.clone(), init.core()));
         for slot in 0..drives.initial_slot_count() {
             slots.open(slot, &configure);
         }
         drives.wait_until_open(limit).await?;
+
         let handler = Rc::<OnceCell<RequestHandler>>::default();
         let in_flight = InFlightWrites::default();
         let server = MeshServer {
@@ -220,6 +222,7 @@ impl ShardStore {
             handler: handler.clone(),
         };
         let mesh = init.start(move |request, replier| server.serve(request, replier));
+
         Ok(ShardStore(Rc::new(ShardStoreInner {
             cache: drives.block_cache(memory.block_cache),
             cache_hits: Cell::new(0),
@@ -250,8 +253,8 @@ impl ShardStore {
         self.0.mesh.cores()
     }
 
-    /// Registers the handler for requests of type `Q` from other cores. Earlier requests get no response. The handler
-    /// must not own this store, which would form a reference cycle.
+    /// Registers the handler for requests of type `Q` from other cores. Requests that arrive before this call get no
+    /// response. The handler must not own this store, because that would form a reference cycle.
     pub fn set_handler<Q: Any>(&self, handle: impl Fn(Q, Responder) + 'static) {
         let handler: RequestHandler = Box::new(move |request, responder| {
             if let Ok(request) = request.downcast() {
@@ -265,8 +268,8 @@ impl ShardStore {
     /// Sends a higher layer's request to another core. Requests wait only behind others in the same `lane`.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the request was not sent; [`Error::Closed`] if that core has stopped or not started, or its
-    /// response is not an `A`.
+    /// Returns [`Error::Busy`] if the request was not sent. Returns [`Error::Closed`] if the other core has stopped or
+    /// has not started, or if its response is not an `A`.
     pub async fn request<A: Any>(
         &self,
         core: usize,
@@ -288,13 +291,14 @@ impl ShardStore {
         &self.0.hashes
     }
 
-    /// Returns the bytes of consecutive ranges of blobs, if the node's cache has all of them.
+    /// Returns the concatenated bytes of these ranges of blobs, if all of them are in the node's cache.
     pub fn cached(
         &self,
         ranges: impl Iterator<Item = (DataId, Range<u64>)>,
     ) -> Option<SmallVec<CachedBytes, 1>> {
         let blocks = ranges.flat_map(|(blob, range)| self.0.cache.read(blob, range));
         let blocks = blocks.collect::<Option<_>>()?;
+
         crate::reach!("hot-blob-served");
         self.0.cache_hits.update(|hits| hits + 1);
         Some(blocks)
@@ -346,8 +350,8 @@ impl ShardStore {
         self.0.allows_small_shards.set(true);
     }
 
-    /// Whether a blob is erasure-coded, and its new shards may be stored as [`SmallShard`]s. Readers do not need to know: they pin
-    /// a shard, and read it wherever its drive's index says it is.
+    /// Whether a blob is erasure-coded, and its new shards may be stored as [`SmallShard`]s. Readers do not need to
+    /// know this: they pin a shard, and read it from the location in its drive's index.
     pub(crate) fn has_small_shards(&self, blob: &BlobRef) -> bool {
         let longest_bytes = framed_len(blob.layout().shard_payload(0));
         self.0.allows_small_shards.get()
@@ -358,8 +362,8 @@ impl ShardStore {
     /// Returns the subset of `blobs` that is in flight on any core, and that a command may therefore still commit.
     ///
     /// # Errors
-    /// [`Error::Busy`] if another incarnation of this node created any of them. Its last commands may still be
-    /// committed until the Raft group learns of its successor.
+    /// Returns [`Error::Busy`] if another incarnation of this node created any of the blobs. The last commands of that
+    /// incarnation may still be committed until the Raft group learns of its successor.
     pub(crate) async fn filter_in_flight(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
         let mut in_flight = Vec::new();
         let mut by_core = vec![Vec::new(); self.cores()];
@@ -373,6 +377,7 @@ impl ShardStore {
                 _ => return Err(Error::Busy("another incarnation created the blob")),
             }
         }
+
         for (core, blobs) in by_core.into_iter().enumerate() {
             if blobs.is_empty() {
                 continue;

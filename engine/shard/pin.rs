@@ -1,7 +1,7 @@
 //! Pins shards so that they stay readable after their blob is deleted. A download can then outlive its object.
 //!
 //! A pin is recorded on the core that reads the shard: this core, or the peer's core at the other end of the link.
-//! Reads look it up by [`ShardName`].
+//! Reads look up the pin by [`ShardName`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::io::{now, spawn, timeout};
 use crate::placement::DriveId;
 use crate::transport::link::Channel;
 
-/// How long a download waits for the pins of a slow node. They take effect when they arrive.
+/// How long a download waits for the pins of a slow node. Pins that arrive later still take effect.
 const PIN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Pins the shards of some blobs at their nodes until it is dropped.
@@ -30,7 +30,7 @@ enum DrivePins {
     Remote { _channel: Channel },
 }
 
-/// Pins shards on one drive, and adds the pins to `download_pins` if the download still runs.
+/// Pins shards on one drive, and adds the pins to `download_pins` if the download is still running.
 async fn pin_on_drive(
     drive: Drive,
     names: Vec<ShardName>,
@@ -47,6 +47,7 @@ async fn pin_on_drive(
             .await
             .map(|channel| DrivePins::Remote { _channel: channel }),
     };
+
     match pinned {
         Ok(pinned) => {
             if let Some(download_pins) = download_pins.upgrade() {
@@ -60,8 +61,8 @@ async fn pin_on_drive(
 }
 
 impl Pins {
-    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with its holders. It takes one stream
-    /// per drive. A shard that cannot be pinned can still be read until it is moved or its blob is deleted.
+    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with its holders. This uses one
+    /// stream per drive. A shard that cannot be pinned can still be read until it is moved or its blob is deleted.
     pub async fn new(blobs: &[(BlobRef, SmallVec<Holder, 1>)]) -> Pins {
         let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ShardName>)> = BTreeMap::new();
         for (blob, holders) in blobs {
@@ -72,11 +73,13 @@ impl Pins {
                 names.push(holder.shard_name(blob, index));
             }
         }
+
         let pins = Pins::default();
         let tasks: Vec<_> = by_drive
             .into_values()
             .map(|(drive, names)| spawn(pin_on_drive(drive, names, Rc::downgrade(&pins.0))))
             .collect();
+
         let deadline = now() + PIN_TIMEOUT;
         for task in tasks {
             if timeout(deadline - now(), task).await.is_err() {

@@ -1,18 +1,18 @@
-//! The order in which the shards of a drive lie on it.
+//! A sort key that orders shards by their position on a drive.
 
 use super::LocatedShard;
 use crate::format::UNIT_BYTES;
 use crate::ids::DataId;
 
-/// Where a shard begins. Shards that the drive lacks come first.
+/// The position at which a shard begins on its drive. Shards that the drive does not have sort first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Segments are numbered as they are created, which is the best guess at their order on the drive.
+    /// Segments are numbered in order of creation, which is the best guess at their order on the drive.
     segment: u32,
     store: u16,
     /// In units of [`UNIT_BYTES`].
     offset: u32,
-    /// Tells apart the shards that the drive lacks.
+    /// Distinguishes the shards that the drive does not have.
     data_id: DataId,
 }
 
@@ -38,7 +38,7 @@ impl Place {
         Place { data_id, ..self }
     }
 
-    /// Returns a place that names no blob yet.
+    /// Returns the place of a located shard. Its data id is not filled in yet.
     pub(super) fn of(located: Option<&LocatedShard>) -> Place {
         let start = located.and_then(|located| Some((located.store, located.locations.first()?)));
         match start {

@@ -1,7 +1,8 @@
 //! Chooses the drives that get the shards of a new blob.
 //!
-//! Writes skip a drive that is unreachable, full or faulty. If too few remain, the blob is written with fewer data shards.
-//! If only one node or one drive of several remains, writes are refused: losing it would destroy acknowledged data.
+//! Writes skip a drive that is unreachable, full or faulty. If too few drives remain, the blob is written with fewer
+//! data shards. If only one of several nodes or drives remains, writes are rejected, because losing it would destroy
+//! acknowledged data.
 //!
 //! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive
 //! that keeps corrupting shards, unless they cannot succeed without it. They avoid a drive that is
@@ -42,19 +43,19 @@ pub struct Placement {
     in_flight: InFlightWrites,
     /// Whether the drive is the only one of the cluster.
     is_alone: bool,
-    /// `None` if the caller has chosen the drives, so that no others may be used.
+    /// `None` if the caller chose the drives, in which case no other drives may be used.
     alternatives: Option<Rc<Alternatives>>,
 }
 
-/// Lets a small blob go to other drives than were first chosen. All clones of a placement share it, so that any of them can delete
-/// the blob.
+/// Lets a small blob go to drives other than those first chosen. All clones of a placement share this state, so that
+/// any clone can delete the blob from all its drives.
 struct Alternatives {
     cluster: ClusterView,
     /// The class of drives that was chosen for the blob; `None` if its size decides.
     class: Option<DriveClass>,
-    /// Whether the drives were chosen in the knowledge of the blob's size.
+    /// Whether the blob's size was known when the drives were chosen.
     was_size_known: bool,
-    /// The drives that got a copy in place of one that failed.
+    /// The drives that received a copy in place of a drive that failed.
     substitutes: RefCell<Vec<Drive>>,
 }
 
@@ -80,7 +81,7 @@ impl Placement {
     /// Places one shard on each of these drives. The write is tracked on the core of `local`.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the profile needs a different number of drives.
+    /// Returns [`Error::Invalid`] if the profile needs a different number of drives.
     pub fn over(
         local: &ShardStore,
         profile: Profile,
@@ -92,6 +93,7 @@ impl Placement {
                 "the profile does not match the number of drives",
             ));
         }
+
         Ok(Placement {
             profile,
             drives,
@@ -115,11 +117,11 @@ impl Placement {
         }
     }
 
-    /// Returns the placement of a blob that has turned out to be small. The first drives of a wider placement may be spread badly,
-    /// or be of the class for large blobs.
+    /// Returns the placement of a blob that has turned out to be small. The blob may have to be placed anew, because
+    /// the first drives of a wider placement may be spread badly, or be of the class for large blobs.
     ///
     /// # Errors
-    /// The errors of [`ClusterView::place`].
+    /// Returns the errors of [`ClusterView::place`].
     pub(crate) fn for_small(self, partition: Partition, size: u64) -> Result<Placement> {
         match &self.alternatives {
             Some(alternatives) if self.profile.k > 1 || alternatives.needs_size() => alternatives
@@ -129,7 +131,7 @@ impl Placement {
         }
     }
 
-    /// Makes the next writes avoid a drive if its shard has failed with an error of the disk.
+    /// Makes the next writes avoid a drive whose shard has failed with an I/O error.
     pub(crate) fn note_failure(&self, drive: DriveId, error: &Error) {
         if let (Some(alternatives), Error::Io { .. }) = (&self.alternatives, error) {
             alternatives
@@ -141,7 +143,8 @@ impl Placement {
         }
     }
 
-    /// The cluster that has chosen the drives; `None` if the caller has, and so needs a shard on each of them.
+    /// The cluster view that chose the drives. `None` if the caller chose them, in which case every drive must get its
+    /// shard.
     pub(super) fn cluster(&self) -> Option<&ClusterView> {
         Some(&self.alternatives.as_ref()?.cluster)
     }
@@ -175,8 +178,8 @@ impl Placement {
         drives
     }
 
-    /// Marks the blob as in flight until the guard is dropped. The only drive of a cluster just raises a watermark, which
-    /// is cheaper.
+    /// Marks the blob as in flight until the guard is dropped. A cluster with a single drive raises a watermark
+    /// instead, which is cheaper, and needs no guard.
     pub(crate) fn track_in_flight(&self, blob: DataId) -> Option<InFlightGuard> {
         if self.is_alone {
             self.in_flight.raise_watermark(blob);
@@ -218,8 +221,8 @@ impl ClusterView {
     /// of drives on which it belongs; `None` if its size decides.
     ///
     /// # Errors
-    /// [`Error::Busy`] if too few drives work; [`Error::DiskStalled`] if the disk with this node's
-    /// metadata is hung; [`Error::Full`] if the others have no room.
+    /// Returns [`Error::Busy`] if too few drives work, and [`Error::DiskStalled`] if the disk with this node's metadata
+    /// is hung. Returns [`Error::Full`] if the working drives or the metadata have no room.
     pub fn place(
         &self,
         partition: Partition,
@@ -243,7 +246,7 @@ impl ClusterView {
         // There is no other drive to choose, so let the write itself find out whether this one has room.
         if let Some(only_drive) = only_drive {
             only_drive.check_disk()?;
-            // The write would not notice that the metadata has no room. An empty object needs some too.
+            // The write would not notice if there were no room for metadata. Even an empty object needs some room.
             let room = only_drive
                 .node_drives()
                 .room_beside_metadata(only_drive.shared());
@@ -252,6 +255,7 @@ impl ClusterView {
             }
             return Ok(Placement::local(&only_drive));
         }
+
         let layout = layout.for_blob(class, size);
         let target_profile = layout.profile().for_size(size.unwrap_or(u64::MAX));
         let new_blob = NewBlob {
@@ -262,6 +266,7 @@ impl ClusterView {
             size,
             class,
         };
+
         let placed = new_blob
             .place_on_healthy_drives()
             .or_else(|| new_blob.place_as_last_resort());
@@ -277,6 +282,7 @@ impl ClusterView {
                 Error::Busy("too few drives work, or too few nodes can be reached")
             });
         };
+
         crate::reach!(
             "written-round-a-full-node",
             layout.drives().iter().any(|drive| matches!(
@@ -303,6 +309,7 @@ impl ClusterView {
             self.drive_status(drive)
                 .is_some_and(|status| !status.is_limping())
         };
+
         let layout = self.layout();
         let layout = layout.for_blob(class, Some(0));
         let id = layout
@@ -316,7 +323,7 @@ impl ClusterView {
     /// Places the shards of a new blob on these drives.
     ///
     /// # Errors
-    /// The errors of [`Placement::over`].
+    /// Returns the errors of [`Placement::over`].
     pub fn place_on(&self, profile: Profile, drives: &[DriveId]) -> Result<Placement> {
         Placement::over(
             &self.0.local,
@@ -351,6 +358,7 @@ impl NewBlob<'_> {
                     works && status.fits(shard_bytes) && allowed(drive, status)
                 })
             };
+
             let (profile, drives) =
                 self.layout
                     .place(self.partition, self.target_profile, is_writable)?;
@@ -369,19 +377,24 @@ impl NewBlob<'_> {
         let is_up = |drive: DriveId, status: DriveStatus| {
             !status.is_corrupting && !links.is_skipped(drive.node())
         };
-        // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
+
+        // Probation matters only for streamed blobs. A small blob is written in one message, so a flapping link hardly
+        // ever breaks during its write.
         let is_streamed = self.size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
         let recently_failed = self.cluster.0.local.node_drives().recent_errors.drives();
         let is_doubtful =
             |drive, status: DriveStatus| status.is_limping() || recently_failed.contains(&drive);
+
         let saw_doubtful = Cell::new(false);
         let is_preferred = |drive: DriveId, status: DriveStatus| {
             saw_doubtful.set(saw_doubtful.get() || is_doubtful(drive, status));
             is_up(drive, status) && !(is_streamed && links.is_on_probation(drive.node()))
         };
+
         let Some(placed) = self.place(is_preferred) else {
             return self.place(is_up);
         };
+
         if saw_doubtful.get() && self.are_few_drives_limping() {
             let alternative = self
                 .place(|drive, status| is_preferred(drive, status) && !is_doubtful(drive, status));
@@ -396,7 +409,8 @@ impl NewBlob<'_> {
         Some(placed)
     }
 
-    /// Whether a placement uses only active drives, and tolerates all failures that another one does.
+    /// Whether the first placement uses only active drives, and tolerates all failures that the second placement
+    /// tolerates.
     fn is_as_safe(
         &self,
         (profile, drives): &(Profile, DriveIds),
@@ -413,7 +427,8 @@ impl NewBlob<'_> {
                 .is_as_safe((*profile, drives), (*other_profile, other_drives))
     }
 
-    /// Counts at most once per ping, which is as often as peers report their drives.
+    /// Whether few enough drives are limping for writes to avoid them. The drives are counted at most once per ping
+    /// interval, which is as often as peers report their drives.
     fn are_few_drives_limping(&self) -> bool {
         let last_count = &self.cluster.0.few_limping;
         if let Some((counted_at, are_few)) = last_count.get()
@@ -421,6 +436,7 @@ impl NewBlob<'_> {
         {
             return are_few;
         }
+
         let drives = self.layout.drives();
         let statuses = drives
             .iter()
@@ -445,8 +461,8 @@ impl NewBlob<'_> {
 
 /// Calls `place` with fewer and fewer nodes to avoid, until it succeeds or none is left.
 ///
-/// The node that failed longest ago is readmitted first, because it may only be waiting for its probe. Nodes that failed together
-/// are readmitted together, because to prefer one of them would only cost redundancy.
+/// The node that failed longest ago is readmitted first, because it may only be waiting for its probe. Nodes that
+/// failed together are readmitted together, because preferring one of them would only reduce redundancy.
 fn readmit_until_placed<T>(
     mut avoided: Vec<SkippedPeer>,
     place: impl Fn(&[SkippedPeer]) -> Option<T>,

@@ -55,7 +55,7 @@ pub(super) enum ShardOp {
     Verify = 139,
     /// [`Shards`] in the request, [`Places`] in the response. Only for a drive that reports that it seeks.
     Locate = 140,
-    /// [`WholeShards`]. Likewise.
+    /// [`WholeShards`]. Only for a drive that reports that it seeks.
     ReadAll = 141,
 }
 
@@ -158,12 +158,13 @@ pub(super) struct Places {
     pub(super) places: Vec<u8>,
 }
 
-/// A request to read at most [`crate::limits::LOCATED_PARTS`] shards of one drive, of [`crate::limits::SWEEP_READ_BYTES`] in all.
+/// A request to read at most [`crate::limits::LOCATED_PARTS`] shards of one drive, with at most
+/// [`crate::limits::SWEEP_READ_BYTES`] in total.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct WholeShards {
     #[prost(message, repeated, tag = "1")]
     pub(super) shards: Vec<BlobIds>,
-    /// The framed length of each.
+    /// The framed length of each shard.
     #[prost(uint32, repeated, tag = "2")]
     pub(super) lengths: Vec<u32>,
 }
@@ -180,7 +181,8 @@ pub(super) struct ReadBlocks {
     #[prost(uint64, tag = "3")]
     pub(super) bytes: u64,
     // Tag 4 is reserved: it held the number of a pin.
-    /// Whether the read should yield to clients. It is only a hint, which version 0.3 ignores, so it needs no generation.
+    /// Whether the read should yield to client reads. This is only a hint, which version 0.3 ignores, so it did not
+    /// need a new generation.
     #[prost(bool, tag = "5")]
     pub(super) is_background: bool,
 }
@@ -311,6 +313,7 @@ impl Blob {
                 "the shard header has a size above the limit",
             ));
         }
+
         Ok(BlobHeader {
             data_id: data_id_of(&self.data_id)?,
             shard: shard_of(self.shard)?,

@@ -20,7 +20,8 @@ use crate::io::{align_down, align_up};
 use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
 use crate::segment::Location;
 
-/// Reads `len` framed bytes of a shard at `offset`, all in one extent. Returns a buffer and their offset in it.
+/// Reads `len` framed bytes of a shard at `offset`, all in one extent. Returns a buffer and the offset of the bytes in
+/// that buffer.
 pub(super) async fn read_located(
     drive: &LocalDrive,
     located: &LocatedShard,
@@ -31,6 +32,7 @@ pub(super) async fn read_located(
     if located.slot.is_some_and(|slot| slot != drive.slot) {
         return Err(DRIVE_MISSING);
     }
+
     let len = len as u64;
     let (location, offset) = located
         .at(offset)
@@ -38,6 +40,7 @@ pub(super) async fn read_located(
         .ok_or(Corrupt::Field("length of an extent"))?;
     let start = location.offset + offset;
     let aligned_start = align_down(start);
+
     let _turn = if source == IoSource::Background {
         Some(Box::pin(drive.disk().background_turn()).await)
     } else {
@@ -56,13 +59,14 @@ pub(super) async fn read_located(
         read.map_err(|error| Error::io("read a blob", &error))
     });
     let buf = drive.wait_for_read(read).await.flatten()?;
+
     if (buf.len() as u64) < start + len - aligned_start {
         return Err(Corrupt::Short.into());
     }
     Ok((buf, (start - aligned_start) as usize))
 }
 
-/// Reads one shard from this node. A clone shares the located shard.
+/// Reads one shard from this node. Clones share the shard's location and pins.
 #[derive(Clone)]
 pub(crate) struct LocalReader {
     pub(super) drive: LocalDrive,
@@ -70,7 +74,8 @@ pub(crate) struct LocalReader {
     pub(super) source: IoSource,
     hold: Hold,
     located: RefCell<Option<Rc<LocatedShard>>>,
-    /// The indexed location at which the last read failed: the record has moved since, or is corrupt.
+    /// The location, as given by the index, at which the last read failed. The record has either moved since or is
+    /// corrupt.
     not_found_at: Cell<Option<Location>>,
 }
 
@@ -96,7 +101,7 @@ impl LocalReader {
     /// Locates the shard, and pins its extents until this reader is dropped.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if none of it is stored.
+    /// Returns [`Error::NotFound`] if no part of the shard is stored.
     pub(crate) async fn locate(&self) -> Result<Rc<LocatedShard>> {
         let cached = self.located.borrow().clone();
         match cached {
@@ -124,7 +129,7 @@ impl LocalReader {
     /// Pins the shard, including a small blob's record, so that it can be read later.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if the shard is already deleted.
+    /// Returns [`Error::NotFound`] if the shard is already deleted.
     pub(crate) async fn hold(&self) -> Result<()> {
         let may_move = self
             .located
@@ -137,10 +142,11 @@ impl LocalReader {
         Ok(())
     }
 
-    /// Reads blocks that lie in one extent. Returns them and the offset of the first block.
+    /// Reads blocks that lie in one extent. Returns a buffer and the offset of the first block in that buffer.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::Corrupt`] if the shard is shorter, [`Error::Io`].
+    /// Returns [`Error::Corrupt`] if the shard is shorter than expected. Other errors are [`Error::NotFound`] and
+    /// [`Error::Io`].
     pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         let located = self.locate().await?;
         let offset = stripes.start * BLOCK_BYTES as u64;
@@ -159,6 +165,8 @@ impl LocalReader {
         if !may_have_moved || self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
             return false;
         }
+
+        // If a read has already failed at the same location, the record has not moved, and a retry would not help.
         let Some(stale) = self.located.take() else {
             return false;
         };
@@ -167,8 +175,10 @@ impl LocalReader {
             self.located.replace(Some(stale));
             return false;
         }
+
         crate::reach!("record-located-again");
-        // The file may be a different one by now, or removed and kept alive by the handle.
+        // Forget the open file. By now the segment may have a different file, or its file may have been removed and be
+        // kept alive only by the handle.
         let files = self.drive.files();
         for stale_location in &stale.locations {
             files.forget(stale.store, stale_location.class, stale_location.segment);

@@ -24,7 +24,7 @@ pub struct WrittenExtent {
     pub length: u32,
 }
 
-/// Which space must stay withheld, because damage may hide a shard in it that is still needed.
+/// The kinds of space that must not be reused yet, because damage may hide a shard in them that is still needed.
 #[derive(Clone, Copy, Debug)]
 pub struct Withheld {
     /// The free space of extent segments.
@@ -64,13 +64,13 @@ pub enum StoreRequest {
     DeleteOrphans(Vec<DataId>),
     /// Removes all marks.
     Unmark,
-    /// Marks shards as referenced, and finds the shards that the store lacks.
+    /// Marks shards as referenced, and returns the shards that the store does not have.
     Mark(Vec<DataId>),
-    /// Like `Mark`, but finds the shards of which the store holds any part.
+    /// Like `Mark`, but returns the shards of which the store holds any part.
     MarkStrays(Vec<DataId>),
-    /// Finds those of these shards that are marked.
+    /// Returns the marked shards among these.
     Marked(Vec<DataId>),
-    /// Finds the shards that are not marked.
+    /// Returns the shards that are not marked.
     Unmarked,
     /// Counts the shards that are not marked.
     CountUnmarked,
@@ -82,7 +82,7 @@ pub enum StoreRequest {
     CheckFiles,
 }
 
-/// Names a store of this node.
+/// Identifies a store of this node.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreId {
     /// The drive's slot in [`crate::drives::NodeDrives`].
@@ -111,7 +111,7 @@ pub enum StoreReply {
     Done,
 }
 
-/// A request that each core gets about the drive in one slot. The response is a yes or no.
+/// A request about the drive in one slot, which is sent to each core. The response is a boolean.
 #[derive(Clone, Copy, Debug)]
 pub enum SlotRequest {
     /// Begins to open the drive's stores.
@@ -138,7 +138,7 @@ pub enum MeshRequest {
 pub enum MeshResponse {
     /// The result of the operation.
     Store(Result<StoreReply>),
-    /// The yes or no that answers a [`SlotRequest`].
+    /// The answer to a [`SlotRequest`].
     Slot(bool),
     /// The blobs that are in flight.
     InFlight(Vec<DataId>),

@@ -17,7 +17,7 @@ use crate::transport::mesh::Replier;
 
 /// One core's state of one drive.
 pub(super) struct DriveResources {
-    /// By store. It stays empty for the stores of other cores, and for those that cannot be opened.
+    /// Indexed by store. A cell stays empty if another core owns the store, or if the store cannot be opened.
     homes: Vec<OnceCell<Home>>,
     pub(super) files: Rc<Files>,
     /// Whether a read has timed out.
@@ -25,7 +25,7 @@ pub(super) struct DriveResources {
     pub(super) last_page: Cell<Option<super::sweep::LastPage>>,
     /// Bounds the writes of extents in flight.
     pub(super) write_slots: Semaphore,
-    /// The tasks that open the stores. Until they end, they may change the drive's directories.
+    /// The tasks that open the stores. Until they finish, they may change the drive's directories.
     openings: RefCell<Vec<JoinHandle<()>>>,
     stage: Cell<Stage>,
 }
@@ -109,6 +109,7 @@ impl Slots {
                 disk.set_missing(format!("cannot open its segments: {error}"));
             }
         };
+
         let store = config.core;
         let mut opening = pin!(Home::open(config));
         let is_hung = || !is_system && disk.fault() == Some(DiskFault::Hung);
@@ -120,6 +121,7 @@ impl Slots {
                 opening.await
             }
         };
+
         match opened {
             Ok(home) => {
                 self.state(slot).homes[store].get_or_init(|| home);
@@ -161,13 +163,16 @@ impl Slots {
         state.files.close();
         // Wait for the writes in flight. A writer that gets a slot later finds the drive gone.
         drop(state.write_slots.acquire(WRITES_PER_DRIVE).await);
+
         for task in state.openings.take() {
             task.await;
         }
         for home in state.homes() {
             home.release().await;
         }
-        // A store that was still opening, and then failed, has left its files in the table.
+
+        // Close the files again, because a store that was still opening and then failed has left its files in the
+        // table.
         state.files.close();
         state.stage.set(Stage::Closed);
     }

@@ -1,8 +1,9 @@
 //! Limits how often a write is committed without waiting for its slowest shards, the *stragglers*.
 //!
-//! A write that has its quorum gives the other shards a grace period, and then leaves them to repair (Pan et al., "Facebook's
-//! Tectonic Filesystem", FAST '21). That hides a node that stutters. It must not turn a node that is always slow, or an
-//! overload, into endless repair, so each early commit spends credit that only other writes earn.
+//! A write that has its quorum gives the other shards a grace period, and then leaves them to repair (Pan et al.,
+//! "Facebook's Tectonic Filesystem", FAST '21). This hides the latency of a node that stalls briefly. But a node that
+//! is always slow, or an overload, must not cause endless repair. So each early commit spends credit, which only other
+//! writes earn.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,7 +17,7 @@ const WRITES_PER_EARLY_COMMIT: u32 = 10;
 const BURST: u32 = 512;
 /// The grace period grows by the time in which repair would read the blob at this rate, bytes per microsecond.
 const REPAIR_BYTES_PER_US: u64 = 100;
-/// The least memory that a straggler is charged, bytes.
+/// The minimum amount of memory that is charged for a straggler, bytes.
 const LEAST_BYTES: u64 = 8 << 10;
 
 /// Returns how long to wait for the stragglers of a blob of `size` bytes, whose quorum took `quorum_time`.
@@ -24,9 +25,9 @@ pub(super) fn grace_period(quorum_time: Duration, size: u64) -> Duration {
     STRAGGLER_GRACE + 2 * quorum_time + Duration::from_micros(size / REPAIR_BYTES_PER_US)
 }
 
-/// One core's allowance of early commits.
+/// One core's budget of early commits.
 pub(super) struct StragglerBudget {
-    /// Counted in writes.
+    /// The remaining credit, in writes.
     credit: Cell<u32>,
     memory: Semaphore,
     /// The number of shards that were left behind.
@@ -57,6 +58,7 @@ impl StragglerBudget {
         // The blocks of a large blob stay charged to the budget for bodies.
         let bytes = size.clamp(LEAST_BYTES, SMALL_BLOB_BYTES as u64) as usize;
         let permit = self.memory.try_acquire(count * bytes)?;
+
         self.credit.set(remaining);
         self.left_behind.update(|shards| shards + count as u64);
         Some(permit)

@@ -1,7 +1,7 @@
-//! Finds where many shards of one drive lie, and reads or verifies neighbouring shards with shared reads.
+//! Locates many shards of one drive, and reads or verifies adjacent shards with shared reads.
 //!
-//! Guarantee: only pages that hold a block of one of the shards are read, so a bad sector in free space stays untouched.
-//! Not handled here: the choice and the order of the shards, and the confirmation of damage ([`crate::blob::verify_shard`]).
+//! Only pages that hold a block of one of the shards are read, so a bad sector in free space is never touched. This
+//! module does not choose or order the shards, and does not confirm damage ([`crate::blob::verify_shard`]).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -60,7 +60,7 @@ impl ExpectedShard {
 
 /// Consecutive pages of one segment, and the parts of shards in them.
 struct Span<'a, T> {
-    /// Pins the first part. Any shard of a store would serve to name the store.
+    /// The shard of the first part. It pins that part, and identifies the store.
     located: &'a LocatedShard,
     range: Location,
     parts: Vec<T>,
@@ -76,7 +76,8 @@ struct Block {
 }
 
 impl<T> Span<'_, T> {
-    /// Extends the span to the end of `next`, if that skips no page and keeps it short enough. Returns the offset of `next` in it.
+    /// Extends the span to the end of `next`, if that skips no page and keeps the span short enough. Returns the offset
+    /// of `next` in the span.
     fn extend(&mut self, store: usize, next: Location) -> Option<usize> {
         let range = &mut self.range;
         let end = range.offset + u64::from(range.length);
@@ -84,18 +85,20 @@ impl<T> Span<'_, T> {
             == (self.located.store, range.class, range.segment)
             && next.offset >= end
             && align_down(next.offset) <= align_up(end);
+
         let offset = next.offset.checked_sub(range.offset)?;
         let length = offset + u64::from(next.length);
         if !is_adjacent || length > SWEEP_READ_BYTES as u64 {
             return None;
         }
+
         range.length = length as u32;
         Some(offset as usize)
     }
 }
 
-/// The rest of the page in which a core's last span on a drive has ended. The next record of a log usually begins there, and to
-/// read that page again would cost a hard drive a rotation.
+/// The rest of the page in which a core's last span on a drive ended. The next record of a log usually begins there,
+/// and reading that page again would cost a hard drive a rotation.
 pub(super) struct LastPage {
     store: usize,
     segment: u32,
@@ -105,11 +108,11 @@ pub(super) struct LastPage {
 }
 
 impl LastPage {
-    /// After this long, the bytes no longer say what the drive holds.
+    /// After this long, the cached bytes are no longer trusted to match the drive.
     const LIFETIME: Duration = Duration::from_secs(2);
 
-    /// Returns the bytes from the start of `range` to the end of the page; none if it begins elsewhere. Only a log qualifies,
-    /// because its pages never change.
+    /// Returns the bytes from the start of `range` to the end of the page, or no bytes if `range` begins elsewhere.
+    /// Only the pages of a log are used, because they never change.
     fn bytes_from(&self, store: usize, range: Location) -> &[u8] {
         let is_usable = (store, range.class, range.segment)
             == (self.store, segment::Class::Log, self.segment)
@@ -117,6 +120,7 @@ impl LastPage {
         if !is_usable {
             return &[];
         }
+
         let skipped = range.offset.checked_sub(self.offset);
         skipped
             .and_then(|skipped| self.bytes.get(skipped as usize..))
@@ -132,7 +136,7 @@ impl Drive {
     /// Returns the place of each of these shards.
     ///
     /// # Errors
-    /// The drive is missing, hung or unreachable, or its node is overloaded or of version 0.3.
+    /// Fails if the drive is missing, hung or unreachable, or if its node is overloaded or runs version 0.3.
     pub async fn places(&self, shards: &[ExpectedShard]) -> Result<Vec<Place>> {
         let names = names_of(shards, self.id());
         let places = match self {
@@ -143,11 +147,12 @@ impl Drive {
         Ok(places.into_iter().zip(shards).map(of_blob).collect())
     }
 
-    /// Reads whole shards of [`SWEEP_READ_BYTES`] in all, with shared reads for neighbours. Returns their framed blocks, one shard
-    /// after the other, without verifying them. A shard that the drive lacks comes as zeros, which fail the verification.
+    /// Reads whole shards, at most [`SWEEP_READ_BYTES`] in total, with shared reads for adjacent shards. Returns their
+    /// framed blocks, one shard after the other, without verifying them. A shard that the drive does not have is
+    /// returned as zeros, which fail verification.
     ///
     /// # Errors
-    /// As [`Drive::places`], and the errors of a read.
+    /// Returns the errors of [`Drive::places`], and those of a read.
     pub(crate) async fn read_all(&self, shards: &[ExpectedShard]) -> Result<Buf> {
         let with_length = |shard: &ExpectedShard| (shard.name(self.id()), shard.bytes() as usize);
         let shards: Vec<_> = shards.iter().map(with_length).collect();
@@ -159,7 +164,7 @@ impl Drive {
 }
 
 impl LocalDrive {
-    /// See [`Drive::places`]. The places name no blob.
+    /// See [`Drive::places`]. The data ids of the places are not filled in.
     pub(super) async fn places(&self, shards: &[ShardName]) -> Result<Vec<Place>> {
         let all_located = self.locate_all(shards, Hold::Extents).await?;
         let place_of = |located: &Result<LocatedShard>| Place::of(located.as_ref().ok());
@@ -171,6 +176,7 @@ impl LocalDrive {
         let names: Vec<_> = shards.iter().map(|(name, _)| *name).collect();
         let all_located = self.locate_all(&names, Hold::All).await?;
         self.disk().note_ordered_read();
+
         let mut total_bytes = 0;
         let mut found = Vec::new();
         for ((_, len), located) in shards.iter().zip(&all_located) {
@@ -183,7 +189,9 @@ impl LocalDrive {
             total_bytes += len;
         }
         found.sort_by_key(|(located, ..)| Place::of(Some(located)));
-        // Each part of a span is an offset in it, and the range of the result that is copied from there.
+
+        // Merge adjacent shards into spans. Each part is an offset in the span, and the range of the result to which
+        // the bytes at that offset are copied.
         let mut spans: Vec<Span<'_, (usize, Range<usize>)>> = Vec::new();
         for (located, range, target) in found {
             if let Some(span) = spans.last_mut()
@@ -199,6 +207,7 @@ impl LocalDrive {
                 });
             }
         }
+
         let mut out = Buf::with_capacity(total_bytes);
         out.set_len(total_bytes);
         out.fill(0);
@@ -212,10 +221,12 @@ impl LocalDrive {
         Ok(out)
     }
 
-    /// Returns a buffer, and the offset of the span in it.
+    /// Reads a span. Returns a buffer, and the offset of the span in that buffer.
     async fn read_span<T>(&self, span: &Span<'_, T>) -> Result<(Buf, usize)> {
         let store = span.located.store;
         let len = span.range.length as usize;
+
+        // The start of the span may be in the page that the previous read ended in. Read only the rest from the disk.
         let last_page = self.state().last_page.take();
         let known = last_page
             .as_ref()
@@ -223,6 +234,7 @@ impl LocalDrive {
         let mut unknown = span.range;
         unknown.offset += known.len() as u64;
         unknown.length = len.saturating_sub(known.len()) as u32;
+
         let mut buf = Buf::empty();
         let mut start = 0;
         if unknown.length > 0 {
@@ -232,12 +244,14 @@ impl LocalDrive {
             (buf, start) =
                 read_located(self, &located, 0, unknown_bytes, IoSource::Background).await?;
         }
+
         if !known.is_empty() {
             let mut joined = Buf::with_capacity(known.len() + buf.len());
             joined.extend_from_slice(known);
             joined.extend_from_slice(&buf[start..]);
             (buf, start) = (joined, 0);
         }
+
         let is_log = span.range.class == segment::Class::Log;
         self.state().last_page.set(is_log.then(|| LastPage {
             store,
@@ -252,7 +266,7 @@ impl LocalDrive {
     /// Locates shards, with one request to each store. Returns a result for each, in order; see [`LocalDrive::locate`].
     ///
     /// # Errors
-    /// The drive is missing or hung, or a core is overloaded or stopping.
+    /// Fails if the drive is missing or hung, or if a core is overloaded or stopping.
     pub(super) async fn locate_all(
         &self,
         shards: &[ShardName],
@@ -263,6 +277,7 @@ impl LocalDrive {
             let store = self.shared().store_of(shard.partition);
             by_store.entry(store).or_default().push(position);
         }
+
         let mut results = Vec::with_capacity(shards.len());
         for positions in by_store.into_values() {
             let names = positions
@@ -277,6 +292,7 @@ impl LocalDrive {
                 other => return super::local::unexpected(&other),
             }
         }
+
         results.sort_unstable_by_key(|(position, _)| *position);
         let in_this_slot = |mut located: LocatedShard| {
             located.slot = Some(self.slot);
@@ -288,11 +304,12 @@ impl LocalDrive {
         Ok(results.collect())
     }
 
-    /// Reads shards in the given order, one read at a time, and verifies their checksums. Returns a result for each, in order.
-    /// An error proves no damage: the shard may have been deleted, or may have shared a failed read.
+    /// Reads shards in the given order, one read at a time, and verifies their checksums. Returns a result for each
+    /// shard, in order. An error does not prove damage: the shard may have been deleted, or may have shared a failed
+    /// read with another shard.
     ///
     /// # Errors
-    /// The drive is missing or hung, or a core is overloaded or stopping.
+    /// Fails if the drive is missing or hung, or if a core is overloaded or stopping.
     pub async fn sweep(
         &self,
         shards: &[ExpectedShard],
@@ -301,6 +318,7 @@ impl LocalDrive {
         let all_located = self
             .locate_all(&names_of(shards, self.id()), Hold::All)
             .await?;
+
         let mut results = vec![Ok(()); shards.len()];
         let mut pending: Option<Span<'_, Block>> = None;
         for (position, (expected, located)) in shards.iter().zip(&all_located).enumerate() {
@@ -314,6 +332,8 @@ impl LocalDrive {
                         break;
                     }
                 };
+
+                // Add the block to the pending span. If it does not fit, verify that span first, and begin a new one.
                 let offset = pending
                     .as_mut()
                     .and_then(|span| span.extend(located.store, range));
@@ -325,6 +345,7 @@ impl LocalDrive {
                         break;
                     }
                 }
+
                 let span = pending.get_or_insert_with(|| Span {
                     located,
                     range,
@@ -342,13 +363,14 @@ impl LocalDrive {
                 });
             }
         }
+
         if let Some(span) = pending {
             self.verify_span(span, limiter, &mut results).await;
         }
         Ok(results)
     }
 
-    /// Reads a span, and sets the result of each shard that has a block in it that is not intact.
+    /// Reads a span, and records an error for each shard that has a damaged or unreadable block in it.
     async fn verify_span(
         &self,
         span: Span<'_, Block>,
@@ -357,6 +379,7 @@ impl LocalDrive {
     ) {
         let len = span.range.length as usize;
         limiter.acquire(len.max(ALIGNMENT)).await;
+
         let memory = self.shards.budget().background_holder();
         let read = async {
             let held = memory.acquire(Class::Large, 2 * (len + ALIGNMENT)).await?;
@@ -364,6 +387,7 @@ impl LocalDrive {
             Result::Ok((buf, start, held))
         };
         let read = read.await;
+
         for block in span.parts {
             let verified = read
                 .as_ref()
@@ -383,7 +407,7 @@ impl LocalDrive {
     }
 }
 
-/// Returns a shard that was located, and where its block of a stripe lies.
+/// Returns the located shard, and the location of its block in `stripe`.
 fn find_block(
     located: &Result<LocatedShard>,
     stripe: u64,
@@ -395,6 +419,7 @@ fn find_block(
         .at(framed_offset(stripe))
         .filter(|(extent, offset)| offset + u64::from(length) <= extent.length.into())
         .ok_or(Corrupt::Field("length of an extent"))?;
+
     let range = Location {
         offset: extent.offset + offset,
         length,

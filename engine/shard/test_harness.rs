@@ -68,6 +68,7 @@ pub(crate) fn drives_in(
             stores,
         }
     };
+
     NodeDrives::new(
         1,
         cores,
@@ -175,6 +176,7 @@ pub(crate) async fn write(
         plan,
     )
     .expect("writer");
+
     fill(&mut writer, payload, 50_000).await.expect("written");
     writer.finish().await.expect("finished")
 }
@@ -198,6 +200,7 @@ pub(crate) async fn flip(drive: &LocalDrive, store: usize, at: &Location, offset
         .read_at(io::align_down(position), io::ALIGNMENT)
         .await
         .expect("read");
+
     let mut changed = Buf::with_capacity(io::ALIGNMENT);
     changed.extend_from_slice(&page);
     changed[(position - io::align_down(position)) as usize] ^= 1;

@@ -4,8 +4,8 @@
 //! durable and publishes it in the index. It is stored in extents (contiguous ranges of a segment file), which the home
 //! core of its partition reserves and publishes.
 //!
-//! Guarantees: a dropped writer leaves nothing behind, and its space is released only after its writes in flight have
-//! completed. Not handled here: the contents of blocks, and how many shards must be durable
+//! A dropped writer leaves nothing behind, and its space is released only after its writes in flight have completed.
+//! This module does not deal with the contents of blocks, nor with how many shards must be durable
 //! ([`crate::placement::ack`]).
 
 use std::collections::VecDeque;
@@ -50,7 +50,7 @@ pub(crate) struct LocalWriter {
 pub(crate) struct Blocks {
     /// The blocks, with room up to the next page.
     pub(crate) buf: Buf,
-    /// The buffer's memory; `None` if it is not part of the budget.
+    /// The budget permit for the buffer's memory; `None` if the buffer is not charged to the budget.
     pub(crate) held: Option<BudgetPermit>,
     /// The payload ranges that are not yet hashed. If there are any, flushing returns the blocks of the last write.
     pub(crate) unhashed: Ranges,
@@ -59,7 +59,7 @@ pub(crate) struct Blocks {
 struct Extent {
     /// The reserved space that is not yet written; empty once the extent is full.
     space: BudgetPermit,
-    /// Shared with the writes in flight: the space is released when the last of them has ended.
+    /// Shared with the writes in flight, so that the space is released only when the last of them has finished.
     lease: Rc<ReservedSpace>,
     file: Arc<File>,
     framed: u64,
@@ -135,14 +135,16 @@ impl LocalWriter {
         if self.extents.len() == MAX_EXTENTS {
             return Err(Error::Invalid("the shard has too many extents"));
         }
+
         let bytes_left = match self.total {
             Some(total) if total <= self.framed => return Err(EXCEEDS_DECLARED),
             Some(total) => total - self.framed,
-            // The length is a guess, which must not exceed the room of a small drive.
+            // The length is unknown, so guess one that does not exceed the room on a small drive.
             None => self.drive.disk().max_growth_bytes(),
         };
         let length = bytes_left.min(extent_bytes);
         let space = holder.reserve_space(length as usize, self.drive.disk_share())?;
+
         let open = async {
             let reserved_space = self.drive.reserve(self.partition, length).await?;
             let file = self
@@ -157,6 +159,7 @@ impl LocalWriter {
             Ok::<_, Error>((reserved_space, file))
         };
         let (reserved_space, file) = self.drive.wait_for_write(pin!(open)).await.flatten()?;
+
         self.extents.push(Extent {
             space,
             lease: Rc::new(reserved_space),
@@ -166,13 +169,14 @@ impl LocalWriter {
         Ok(())
     }
 
-    /// Waits until the drive may take another write of this core.
+    /// Waits until this core may start another write on the drive.
     async fn write_slot(&self) -> Result<Permit> {
         self.drive.check_disk()?;
         let slot = self
             .drive
             .wait_for_write(pin!(self.drive.state().write_slots.acquire(1)))
             .await?;
+
         // The drive may have been closed meanwhile.
         self.drive.check_present()?;
         Ok(slot)
@@ -188,6 +192,7 @@ impl LocalWriter {
     ) -> Result<()> {
         self.open_extent(holder, extent_bytes).await?;
         let slot = self.write_slot().await?;
+
         let extent = self
             .extents
             .last()
@@ -196,6 +201,7 @@ impl LocalWriter {
         let reserved_space = extent.lease.clone();
         let position = reserved_space.at.offset + extent.framed + from as u64;
         let disk = self.drive.disk().clone();
+
         let write = io::spawn(async move {
             let result = disk
                 .track(IoSource::Segments, file.write_at(pages, position))
@@ -203,6 +209,7 @@ impl LocalWriter {
             drop((reserved_space, slot));
             result
         });
+
         let written = self.drive.wait_for_task(write).await?;
         written.map_err(|error| Error::io("write an extent", &error))?;
         Ok(())
@@ -231,7 +238,7 @@ impl LocalWriter {
         blocks.buf.set_len(len);
         let room = self.room() * BLOCK_BYTES;
         if len > room {
-            // A remote sender does not know this node's extent boundaries.
+            // Split the blocks, because a remote sender does not know this node's extent boundaries.
             crate::reach!("piece-crosses-extents");
             let rest = blocks.buf.split_off(room);
             let first = Blocks {
@@ -241,6 +248,7 @@ impl LocalWriter {
             };
             self.write(holder, extent_bytes, first).await?;
         }
+
         self.write(holder, extent_bytes, blocks).await
     }
 
@@ -257,6 +265,7 @@ impl LocalWriter {
             unhashed,
         } = blocks;
         let len = buf.len();
+
         self.make_room().await?;
         self.open_extent(holder, extent_bytes).await?;
         let slot = self.write_slot().await?;
@@ -264,10 +273,12 @@ impl LocalWriter {
             .extents
             .last_mut()
             .unwrap_or_else(|| unreachable!("opened above"));
+
         buf.pad_to(ALIGNMENT);
         if extent.framed + buf.len() as u64 > extent.lease.at.length {
             return Err(EXCEEDS_DECLARED);
         }
+
         let file = extent.file.clone();
         let reserved_space = extent.lease.clone();
         let position = reserved_space.at.offset + extent.framed;
@@ -276,6 +287,7 @@ impl LocalWriter {
             .space
             .shrink(extent.space.bytes().saturating_sub(len));
         self.framed += len as u64;
+
         let disk = self.drive.disk().clone();
         self.writes.push_back(io::spawn(async move {
             let mut write = pin!(disk.track(IoSource::Segments, file.write_at(buf, position)));
@@ -283,16 +295,19 @@ impl LocalWriter {
                 match deadline::wait(write.as_mut(), Duration::MAX, || disk.is_hung()).await {
                     Some(result) => result,
                     None => {
-                        // The slots bound this memory from now on. Several hung drives would otherwise use up the budget.
+                        // The drive is hung, so release the budget permit. Several hung drives would otherwise use up
+                        // the budget. From now on, the write slots bound this memory.
                         held = None;
                         write.await
                     }
                 };
+
             crate::reach!(
                 "abandoned-extent-written",
                 Rc::strong_count(&reserved_space) == 1
             );
             drop((reserved_space, slot));
+
             let buf = result?;
             Ok((!unhashed.is_empty()).then_some(Blocks {
                 buf,
@@ -320,6 +335,7 @@ impl LocalWriter {
                 "the length of the shard does not match its header",
             ));
         }
+
         let mut written = Vec::with_capacity(count);
         for (index, extent) in self.extents.into_iter().enumerate() {
             let blocks = extent.framed.div_ceil(BLOCK_BYTES as u64);
@@ -334,6 +350,7 @@ impl LocalWriter {
                 payload_bytes: payload,
                 ..blob
             };
+
             let reserved_space = Rc::try_unwrap(extent.lease)
                 .map_err(|_| Error::Busy("cannot finish a shard while a write is in flight"))?;
             written.push(WrittenExtent {
@@ -342,6 +359,7 @@ impl LocalWriter {
                 length: extent.framed as u32,
             });
         }
+
         // A blob of a few blocks leaves some shards empty.
         if written.is_empty() {
             Ok(())

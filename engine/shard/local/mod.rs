@@ -47,7 +47,8 @@ pub struct LocalDrive {
 pub struct Marked {
     /// The shards that are missing from the stores of their partitions, wholly or in part.
     pub missing: Vec<DataId>,
-    /// The number of *strays* among them: shards that lie in another store, where reads and deletes do not find them.
+    /// The number of *strays* among the missing shards. A stray is in the wrong store, where reads and deletes do not
+    /// find it.
     pub strays: u64,
 }
 
@@ -81,9 +82,11 @@ impl ShardStore {
             .flat_map(|slot| self.0.slots.state(slot).homes())
     }
 
-    /// Closes this core's stores. Durable data is kept, and further operations are refused. It does
-    /// not wait for a hung drive, nor for a store that is opening, which is safe to interrupt. Returns
-    /// whether all open stores were closed.
+    /// Closes this core's stores. Durable data is kept, and further operations are rejected. Returns whether all open
+    /// stores were closed.
+    ///
+    /// It does not wait for a hung drive. Nor does it wait for a store that is opening, because opening is safe to
+    /// interrupt.
     pub async fn close(&self) -> bool {
         let mut all_closed = true;
         for home in self.homes() {
@@ -178,7 +181,8 @@ impl LocalDrive {
     /// Locates a shard.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if none of it is stored; [`Error::Busy`] if the drive is missing or opening.
+    /// Returns [`Error::NotFound`] if no part of the shard is stored, and [`Error::Busy`] if the drive is missing or
+    /// opening.
     pub async fn locate(
         &self,
         partition: Partition,
@@ -200,6 +204,7 @@ impl LocalDrive {
                 other => return unexpected(&other),
             }
         };
+
         located.slot = Some(self.slot);
         Ok(located)
     }
@@ -221,6 +226,7 @@ impl LocalDrive {
             let drive = self.clone();
             tasks.push(spawn(async move { drive.delete(store, data_ids).await }));
         }
+
         let mut result = Ok(());
         for task in tasks {
             result = result.and(task.await.unwrap_or(Err(Error::Closed)));
@@ -255,8 +261,8 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Marks shards as referenced. A shard that is missing from the store of its partition is marked in any
-    /// other store.
+    /// Marks shards as referenced. If a shard is missing from the store of its partition, it is marked in any other
+    /// store that holds it.
     pub async fn mark(
         &self,
         shards: impl IntoIterator<Item = (Partition, DataId)>,
@@ -278,12 +284,13 @@ impl LocalDrive {
         })
     }
 
-    /// Ends the marking: marks the shards that are marked in another store, and returns their number.
-    /// [`LocalDrive::mark`] has passed them over, because it found their ids in the right store.
+    /// Finishes the marking. Marks the unmarked shards whose ids are marked in another store, and returns their number.
+    /// [`LocalDrive::mark`] skipped these duplicates, because it found their ids in the right store.
     pub async fn mark_duplicates(&self) -> Result<u64> {
         if self.shared().stores == 1 {
             return Ok(0);
         }
+
         let unmarked = self.unmarked().await?;
         let duplicates = BTreeSet::from_iter(
             self.ask_other_stores(&unmarked, StoreRequest::Marked)
@@ -303,7 +310,8 @@ impl LocalDrive {
         Ok(count)
     }
 
-    /// Asks about each shard in all stores but the one that it is listed with. Returns the ids in the replies.
+    /// Sends `request` for each shard to every store except the one that the shard is listed with. Returns the ids in
+    /// the replies.
     async fn ask_other_stores(
         &self,
         shards: &[(Partition, DataId)],
@@ -358,9 +366,8 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Lets the stores reuse the space that recovery withheld, except what is `kept`. That applies to all
-    /// stores, because a missing shard may be hidden in any of them. Returns whether any space is still
-    /// withheld.
+    /// Lets the stores reuse the space that recovery withheld, except the kinds in `kept`. `kept` applies to all
+    /// stores, because a missing shard may be hidden in any of them. Returns whether any space is still withheld.
     pub async fn end_withholding(&self, kept: Withheld) -> Result<bool> {
         let mut withholds = false;
         for store in self.stores() {
@@ -373,7 +380,7 @@ impl LocalDrive {
     /// Looks for segment files that were removed while they were open, which reads would not notice.
     ///
     /// # Errors
-    /// The drive is missing, or does not answer.
+    /// Fails if the drive is missing or does not respond.
     pub async fn check_open_files(&self) -> Result<()> {
         for store in self.stores() {
             self.call(store, StoreRequest::CheckFiles).await?;
@@ -388,12 +395,14 @@ impl LocalDrive {
             if !self.disk().begin_trial() {
                 continue;
             }
+
             let mut result = self.try_writes().await;
-            // A refusal by an overloaded core, or by a drive that is opening, is no result.
+            // A rejection by an overloaded core, or by a drive that is opening, says nothing about the disk. Try again.
             while matches!(result, Err(Error::Busy(_))) && !self.shared().is_gone() {
                 sleep(TRIAL_CHECK_INTERVAL).await;
                 result = self.try_writes().await;
             }
+
             crate::reach!("drive-passed-its-trial", result.is_ok());
             let probe = match result {
                 Ok(()) => Probe::Passed,
@@ -409,7 +418,7 @@ impl LocalDrive {
     async fn try_writes(&self) -> Result<()> {
         for store in self.stores() {
             match self.call(store, StoreRequest::TryWrite).await {
-                // A full drive must get the deletes that make room on it.
+                // A full drive passes the trial, because it must still receive the deletes that make room on it.
                 Ok(_) | Err(Error::Full) => {}
                 Err(error) => return Err(error),
             }
@@ -430,7 +439,8 @@ impl LocalDrive {
 
     pub(super) fn check_present(&self) -> Result<()> {
         let drive = self.shared();
-        // In this order, a drive that fails to open in between is not taken for an open one.
+        // Check in this order, so that a drive that fails to open between the two checks is not mistaken for an open
+        // drive.
         if drive.is_opening() {
             Err(DRIVE_OPENING)
         } else if drive.is_gone() {
@@ -446,6 +456,7 @@ impl LocalDrive {
         request: StoreRequest,
     ) -> Result<StoreReply> {
         self.check_present()?;
+
         let store = StoreId {
             slot: self.slot,
             store: self.shared().store_of(partition),
@@ -455,6 +466,7 @@ impl LocalDrive {
         } else {
             Lane::Write
         };
+
         let mesh = &self.shards.0.mesh;
         let request = MeshRequest::Store(store, request);
         match mesh.call(self.core_of(partition), lane, request).await? {
@@ -464,7 +476,7 @@ impl LocalDrive {
     }
 }
 
-/// The waits for the drive's disk.
+/// Waiting for the drive's disk.
 impl LocalDrive {
     /// Refuses work for a missing or opening drive, and work that would only queue up behind a hung drive.
     pub(super) fn check_disk(&self) -> Result<()> {
@@ -478,8 +490,8 @@ impl LocalDrive {
     /// Waits for an operation that writes to this drive.
     ///
     /// # Errors
-    /// [`Error::DiskStalled`] once the drive is hung, or after [`DISK_TIMEOUT`]. The write may
-    /// still happen.
+    /// Returns [`Error::DiskStalled`] once the drive is hung, or after [`DISK_TIMEOUT`]. The write may still happen
+    /// later.
     pub async fn wait_for_write<F: Future>(&self, write: Pin<&mut F>) -> Result<F::Output> {
         deadline::wait_for_write(self.disk(), write).await
     }
@@ -492,14 +504,16 @@ impl LocalDrive {
         self.wait_for_write(pin!(task)).await?.ok_or(Error::Closed)
     }
 
-    /// Waits for a read from this drive. A frozen file system still serves reads, so a hung drive is tried until one read
-    /// has timed out. No more are started then, because each would keep its caller waiting.
+    /// Waits for a read from this drive. A frozen file system still serves reads, so reads are attempted on a hung
+    /// drive until one of them times out. After that, reads fail immediately while the drive is hung, because each
+    /// would keep its caller waiting.
     pub(super) async fn wait_for_read<F: Future>(&self, read: Pin<&mut F>) -> Result<F::Output> {
         let timed_out = &self.state().read_timed_out;
         if timed_out.get() {
             self.check_disk()?;
             timed_out.set(false);
         }
+
         let hung_checks = Cell::new(0);
         let is_stuck = || {
             hung_checks.update(|checks| checks + u32::from(self.disk().is_hung()));

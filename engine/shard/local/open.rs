@@ -14,12 +14,13 @@ use crate::shard::request::{MeshRequest, MeshResponse, SlotRequest};
 use crate::shard::{Lane, ShardStore};
 
 impl ShardStore {
-    /// Begins to open a drive on all cores, as they do with the drives of their start. If it was
-    /// open before, its old handle must be closed first. A drive whose stores cannot be opened is
-    /// marked as missing. Call it on the core that runs the monitors.
+    /// Begins to open a drive on all cores, in the same way as at startup. If the drive was open before, its old handle
+    /// must be closed first. A drive whose stores cannot be opened is marked as missing. Call it on the core that runs
+    /// the monitors.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the node has opened too many drives since its start, or is overloaded; [`Error::Closed`] if it is stopping.
+    /// Returns [`Error::Busy`] if the node has opened too many drives since startup or is overloaded, and
+    /// [`Error::Closed`] if it is stopping.
     pub async fn open_drive(&self, config: DriveConfig, sizes: Sizes) -> Result<LocalDrive> {
         let drives = &self.0.drives;
         let slot = drives.fill_slot(config).ok_or(NO_FREE_SLOT)?;
@@ -28,12 +29,14 @@ impl ShardStore {
             slot,
         };
         drive.disk().start_monitor(&drives.system);
+
         let tasks: Vec<_> = (0..self.cores())
             .map(|core| spawn(drive.clone().open_on(core, sizes)))
             .collect();
         for task in tasks {
             task.await.unwrap_or(Err(Error::Closed))?;
         }
+
         drives.make_current(slot);
         spawn(drive.clone().run_trials());
         Ok(drive)
@@ -48,8 +51,8 @@ impl LocalDrive {
         }
     }
 
-    /// Makes one core open its stores. An overloaded core is asked again, or the drive would never
-    /// be open.
+    /// Makes one core open its stores. The request is retried while the core is overloaded, because the drive would
+    /// otherwise never finish opening.
     async fn open_on(self, core: usize, sizes: Sizes) -> Result<bool> {
         loop {
             match self.ask_core(core, SlotRequest::Open(sizes)).await {
@@ -78,16 +81,16 @@ impl LocalDrive {
     /// Whether no download pins a shard of the drive.
     ///
     /// # Errors
-    /// A core is overloaded or stopping.
+    /// Fails if a core is overloaded or stopping.
     pub async fn is_unpinned(&self) -> Result<bool> {
         self.ask_all_cores(SlotRequest::IsUnpinned).await
     }
 
-    /// Makes the drive refuse all operations, and begins to close its files. Returns whether that
-    /// is complete. Call it again until it returns true, which never happens while the drive hangs.
+    /// Makes the drive reject all operations, and begins to close its files. Returns whether they are all closed. Call
+    /// it again until it returns true, which never happens while the drive hangs.
     ///
     /// # Errors
-    /// A core is overloaded or stopping.
+    /// Fails if a core is overloaded or stopping.
     pub async fn close(&self) -> Result<bool> {
         self.shared().set_closed();
         let is_closed = self.ask_all_cores(SlotRequest::Close).await?;

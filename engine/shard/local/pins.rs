@@ -32,7 +32,7 @@ impl ShardStore {
     /// Locates a shard, even if it is deleted but still pinned.
     ///
     /// # Errors
-    /// The errors of [`super::LocalDrive::locate`].
+    /// Returns the errors of [`super::LocalDrive::locate`].
     pub(in crate::shard) async fn locate_pinned(
         &self,
         name: ShardName,
@@ -44,6 +44,7 @@ impl ShardStore {
         {
             return Ok(located.clone());
         }
+
         let located = drive
             .locate(name.partition, name.data_id, name.shard, hold)
             .await?;
@@ -53,7 +54,7 @@ impl ShardStore {
     /// Pins the named shards of one drive, and skips any that the drive does not have.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if the drive has none of the shards; the errors of
+    /// Returns [`Error::NotFound`] if the drive has none of the shards, and the errors of
     /// [`super::LocalDrive::locate`].
     pub(in crate::shard) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
         let mut pins = LocalPins {
@@ -65,12 +66,14 @@ impl ShardStore {
                 Err(Error::NotFound) => continue,
                 located => located?,
             };
+
             let mut table = self.0.pins.0.borrow_mut();
-            // This replaces a pin from before the drive was opened again.
+            // This replaces any pin that dates from before the drive was reopened.
             let count = table.get(&name).map_or(0, |(_, count)| *count);
             table.insert(name, (located, count + 1));
             pins.names.push(name);
         }
+
         if pins.names.is_empty() {
             Err(Error::NotFound)
         } else {

@@ -34,11 +34,13 @@ pub async fn serve(shards: ShardStore, mut channel: Channel) {
     let Ok(request) = channel.receive().await else {
         return;
     };
+
     let kind = request.kind;
     let result = handle(&shards, &mut channel, request).await;
     if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &result {
         tracing::warn!(kind, %error, "a peer's shard request failed");
     }
+
     let response =
         result.unwrap_or_else(|error| message(ShardOp::Failed, &Failed::from(error), Buf::empty()));
     // If the response is lost, the other node sees the channel close. If it then abandons the
@@ -50,7 +52,7 @@ fn drive_of(shards: &ShardStore, drive: u32) -> Result<LocalDrive> {
     shards.drive(DriveId(drive)).ok_or(DRIVE_MISSING)
 }
 
-/// Runs the operation that stores a peer's shard, and tracks the shard until a command names it.
+/// Runs the operation that stores a peer's shard, and tracks the shard until a command refers to it.
 async fn track_arrival(
     drive: &LocalDrive,
     header: BlobHeader,
@@ -62,9 +64,11 @@ async fn track_arrival(
         partition: header.partition,
         data_id: header.data_id,
     };
+
     let is_tracked = arrivals.begin(shard);
     let stored = store.await;
     arrivals.end(shard);
+
     if !is_tracked {
         crate::reach!("arrivals-overflow");
         drive.disk().note_orphans();
@@ -101,7 +105,7 @@ async fn handle(shards: &ShardStore, channel: &mut Channel, request: Message) ->
             let blobs = decode::<BlobIds>(&body)?;
             let drive = drive_of(shards, blobs.drive)?;
             let partition = partition_of(blobs.partition)?;
-            // The shards stay among the arrivals: one of them may be stored only after this delete.
+            // Leave the shards in the list of arrivals, because one of them may be stored only after this delete.
             drive.delete(partition, data_ids_of(&blobs.ids)?).await?;
             Ok(done())
         }
@@ -120,6 +124,7 @@ async fn handle(shards: &ShardStore, channel: &mut Channel, request: Message) ->
             let _pins = shards.pin(names?).await?;
             // The pins may last for hours, so free the request now.
             drop((requested, body));
+
             if channel.send(done()).await.is_ok() {
                 // Keep the pins until the other node drops the channel.
                 let _ = channel.receive().await;
@@ -165,6 +170,7 @@ async fn read_all(shards: &ShardStore, request: WholeShards) -> Result<Buf> {
     {
         return Err(MALFORMED);
     }
+
     let lengths = request.lengths.iter().map(|len| *len as usize);
     let with_lengths: Vec<_> = names.into_iter().zip(lengths).collect();
     drive.read_all(&with_lengths).await
@@ -177,7 +183,9 @@ async fn read(shards: &ShardStore, request: ReadBlocks) -> Result<Buf> {
     }
     let len = request.bytes as usize;
     let name = request.shard.ok_or(MALFORMED)?.shard_name()?;
-    // The reader of an erasure-coded blob would take a record that moves during the read for a corrupt one.
+
+    // Pin the record too. If it moved during the read, the reader of an erasure-coded blob would mistake it for a
+    // corrupt shard.
     let located = shards.locate_pinned(name, Hold::All).await?;
     let offset = request
         .start
@@ -189,6 +197,7 @@ async fn read(shards: &ShardStore, request: ReadBlocks) -> Result<Buf> {
     } else {
         IoSource::Reads
     };
+
     let (mut blocks, start_in_buffer) = read_located(&drive, &located, offset, len, source).await?;
     // The record of a small shard may begin anywhere in a page.
     if start_in_buffer > 0 {
@@ -212,6 +221,7 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
     {
         return Err(Error::Invalid("the small shard does not match its header"));
     }
+
     drive.check_disk()?;
     let store = async {
         let framed = Arc::new(framed);
@@ -228,6 +238,7 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
     let shard = shard_of(write.shard)?;
     let drive = drive_of(shards, write.drive)?;
     drive.check_disk()?;
+
     let mut writer = LocalWriter::new(&drive, partition, shard, write.total);
     let holder = shards.budget().holder();
     let mut received: u64 = 0;
@@ -243,6 +254,7 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
                     "a run of blocks is empty, too long, or follows a short block",
                 ));
             }
+
             let held = holder.try_acquire(Class::Large, len);
             let is_budgeted = held.is_some();
             let extent_bytes = holder.extent_bytes(received);
@@ -252,8 +264,10 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
                 unhashed: Ranges::new(),
             };
             writer.append(&holder, extent_bytes, blocks, len).await?;
+
             if !is_budgeted {
-                // Waiting for memory could deadlock with the peer. The link's window covers the blocks until the next receive.
+                // Waiting for memory could deadlock with the peer. Instead, finish the write before the next receive,
+                // because until then the link's window covers the blocks.
                 writer.flush().await?;
             }
             received += len as u64;
@@ -265,6 +279,7 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
             {
                 return Err(Error::Invalid("the shard does not match its header"));
             }
+
             if drive
                 .locate(partition, header.data_id, shard, Hold::Extents)
                 .await
@@ -272,6 +287,7 @@ async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Resu
             {
                 return Err(ALREADY_STORED);
             }
+
             writer.flush().await?;
             return track_arrival(&drive, header, writer.finish(header)).await;
         } else {
