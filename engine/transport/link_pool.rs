@@ -28,7 +28,7 @@ pub type Serve = Box<dyn Fn(u16, Channel)>;
 
 /// The minimum time between two attempts to dial a node.
 const DIAL_PAUSE: Duration = Duration::from_millis(250);
-/// How often a link that works is checked for congestion, and for a probe that is due.
+/// How often a working link is checked for congestion, and for a probe that is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A probe fails if it takes longer than this, plus [`PROBE_ROUND_TRIPS`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub struct Peer {
     pub disk_fault: Option<DiskFault>,
     /// How long the last answered ping took.
     pub round_trip: Option<Duration>,
-    /// The total over all links to the node since the start.
+    /// The total over all links to the node since startup.
     pub traffic: Traffic,
 }
 
@@ -244,7 +244,7 @@ impl Links {
         })
     }
 
-    /// Measures a read from a node for as long as the result lives.
+    /// Measures the latency of a read from a node, until the returned guard is dropped.
     pub fn time_read(&self, node: u16) -> TimedRead {
         TimedRead {
             peer: self.0.nodes.borrow().get(&node).cloned(),
@@ -262,7 +262,7 @@ impl Links {
         self.0.probe.get_or_init(|| request);
     }
 
-    /// Whether a node is skipped while other nodes can do its work, because its links have failed.
+    /// Whether a node's links have failed, so that it is skipped as long as other nodes can do its work.
     pub fn is_skipped(&self, node: u16) -> bool {
         self.0
             .nodes
@@ -283,9 +283,9 @@ impl Links {
             .collect()
     }
 
-    /// Whether large uploads should prefer other nodes, because the links to this one have recently
-    /// failed several times. If that is true of most peers, the cause is local, and avoiding them
-    /// would only cost redundancy.
+    /// Whether large uploads should prefer other nodes, because the links to this node have recently failed several
+    /// times. Returns false if that is true of most peers, because the cause is then local, and avoiding them would
+    /// only reduce redundancy.
     pub fn is_on_probation(&self, node: u16) -> bool {
         let peers = self.0.nodes.borrow();
         let is_on_probation = peers
@@ -294,6 +294,7 @@ impl Links {
         if !is_on_probation {
             return false;
         }
+
         let affected = peers
             .values()
             .filter(|peer| peer.health.is_on_probation())
@@ -318,13 +319,14 @@ impl Links {
         }
     }
 
-    /// Checks a link that works: records its congestion, and starts a probe if one is due.
+    /// Checks a working link: records whether it is congested, and starts a probe if one is due.
     fn check(&self, link: &Link, health: &Arc<PeerHealth>) {
         // If all links are congested, the bottleneck is at this node, and skipping a peer would not help.
         if link.is_congested() && self.has_prompt_link() {
             crate::reach!("link-slow");
             health.record_failure(LinkFault::Slow);
         }
+
         let Some(request) = self.0.probe.get() else {
             return;
         };
@@ -337,8 +339,8 @@ impl Links {
         } else if health.begin_exercise() {
             let link = link.clone();
             let request = request(LINK_EXERCISE_BYTES);
-            // The result does not matter. If large packets are lost, this request holds up the pings and the link times out,
-            // so the fault is known before a client's upload meets it.
+            // The result does not matter. If large packets are lost, this request holds up the pings and the link times
+            // out. So the fault is detected before a client's upload runs into it.
             spawn_urgent(async move {
                 timeout(LINK_EXERCISE_INTERVAL, link.call(request))
                     .await
@@ -368,8 +370,8 @@ impl Links {
     /// Sends a request to a node and returns its response.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotConnected`] if nothing was sent; [`io::ErrorKind::ConnectionAborted`] if the link broke before
-    /// the response came, or there is none.
+    /// Returns [`io::ErrorKind::NotConnected`] if nothing was sent. Returns [`io::ErrorKind::ConnectionAborted`] if the
+    /// link broke before the response arrived, or if the node sent no response.
     pub async fn call(&self, node: u16, request: Message) -> io::Result<Message> {
         let link = self.link(node).ok_or(io::ErrorKind::NotConnected)?;
         link.call(request).await.map_err(call_error)
@@ -378,7 +380,7 @@ impl Links {
     /// Like [`Links::call`], but returns a future for the response once no later request can overtake this one.
     ///
     /// # Errors
-    /// As [`Links::call`].
+    /// Returns the errors of [`Links::call`].
     pub async fn send(
         &self,
         node: u16,
@@ -408,27 +410,30 @@ async fn probe(link: Link, request: Message, health: Arc<PeerHealth>) {
     health.end_probe(probe);
 }
 
-/// Dials a node whenever no link to it works, for as long as it is not forgotten.
+/// Dials a node whenever no link to it works, until the node is forgotten.
 async fn keep_linked(links: Weak<LinksInner>, node: u16, peer: Weak<PeerLinks>) {
     let mut last_dialled: Option<Instant> = None;
     loop {
         let Some(peer_links) = peer.upgrade() else {
             return;
         };
+
         if let Some(link) = peer_links.link() {
             if let Some(links) = links.upgrade() {
                 Links(links).check(&link, &peer_links.health);
             }
             drop(peer_links);
-            // Whether the link has broken or not, the next round looks at it again.
+            // Whether or not the link breaks, the next iteration checks it again.
             timeout(CHECK_INTERVAL, link.broken()).await.ok();
             continue;
         }
+
         let address = peer_links.address.borrow().clone();
         if address.is_empty() {
             peer_links.changed.wait().await;
             continue;
         }
+
         let pause = last_dialled.map_or(Duration::ZERO, |time| {
             DIAL_PAUSE.saturating_sub(time.elapsed())
         });
@@ -437,6 +442,7 @@ async fn keep_linked(links: Weak<LinksInner>, node: u16, peer: Weak<PeerLinks>) 
             sleep(pause).await;
             continue;
         }
+
         last_dialled = Some(now());
         let Some(dialling) = links.upgrade().map(|links| (links.dial)(node, address)) else {
             return;

@@ -1,7 +1,7 @@
 //! The health of this node's links to each other node: one [`CircuitBreaker`] per peer, which all cores share.
 //!
-//! Pings are small, so they can pass a network that loses large packets, flaps or is nearly saturated. A peer is therefore
-//! judged by what happens to its links while they carry real work.
+//! Pings are small, so they can get through a network that loses large packets, flaps or is nearly saturated. A peer is
+//! therefore judged by what happens to its links while they carry real work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +59,7 @@ impl PeerHealth {
     fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.record.lock();
         let result = change(&mut record);
+
         let state = record.breaker.state();
         let probation_end = record.breaker.probation_end().map_or(0, Instant::as_nanos);
         self.is_open
@@ -76,7 +77,7 @@ impl PeerHealth {
         end > 0 && now().as_nanos() < end
     }
 
-    /// Whether the peer is skipped while other nodes can do its work.
+    /// Whether the peer is skipped as long as other nodes can do its work.
     pub fn is_skipped(&self) -> bool {
         self.is_open.load(Ordering::Relaxed)
     }
@@ -86,8 +87,8 @@ impl PeerHealth {
         self.update(|record| record.failed_at)
     }
 
-    /// Returns the fault that an operator should know of. A single broken connection does not
-    /// count, because the peer may just have stopped.
+    /// Returns the fault that an operator should know about. A single broken connection does not count, because the
+    /// peer may simply have stopped.
     pub fn fault(&self) -> Option<LinkFault> {
         self.update(|record| {
             let is_slow = record.last_fault == LinkFault::Slow
@@ -96,7 +97,7 @@ impl PeerHealth {
         })
     }
 
-    /// Forgets all failures. Call it when the peer has restarted, which explains them.
+    /// Forgets all failures. Call it when the peer has restarted, because the restart explains them.
     pub fn reset(&self) {
         self.update(|record| *record = Record::default());
     }

@@ -65,7 +65,7 @@ impl Head {
     /// Decodes a header; `limit` bounds the body.
     ///
     /// # Errors
-    /// The [`Fault`] that makes the header invalid.
+    /// Returns the [`Fault`] that makes the header invalid.
     pub fn decode(bytes: [u8; HEAD_BYTES], limit: usize) -> Result<Head, Fault> {
         if bytes[0..4] != MAGIC {
             return Err(Fault::Magic);
@@ -74,6 +74,7 @@ impl Head {
         if version != VERSION {
             return Err(Fault::Version(version));
         }
+
         let kind = u16::from_le_bytes([bytes[6], bytes[7]]);
         let length = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
         if length as usize > limit {
@@ -89,7 +90,7 @@ impl Head {
     /// Checks the checksum of header and body.
     ///
     /// # Errors
-    /// [`Fault::Checksum`].
+    /// Returns [`Fault::Checksum`] if the checksum does not match.
     pub fn check(&self, body: &[u8]) -> Result<(), Fault> {
         let sum = u32::from_le_bytes([
             self.bytes[12],
@@ -115,7 +116,7 @@ fn checksum(head: &[u8], body: &[u8]) -> u32 {
 /// Converts a kind number to a protocol's enum of kinds.
 ///
 /// # Errors
-/// [`Fault::Kind`].
+/// Returns [`Fault::Kind`] if the number is unknown.
 pub fn kind<K: TryFrom<i32>>(number: u16) -> Result<K, Fault> {
     K::try_from(number.into()).map_err(|_| Fault::Kind(number))
 }
@@ -124,26 +125,29 @@ pub fn kind<K: TryFrom<i32>>(number: u16) -> Result<K, Fault> {
 pub fn encode(kind: u16, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = vec![0; HEAD_BYTES];
     body(&mut message);
+
     let length =
         u32::try_from(message.len() - HEAD_BYTES).expect("a message body is shorter than 4 GiB");
     message[..4].copy_from_slice(&MAGIC);
     message[4..6].copy_from_slice(&VERSION.to_le_bytes());
     message[6..8].copy_from_slice(&kind.to_le_bytes());
     message[8..12].copy_from_slice(&length.to_le_bytes());
+
     let sum = checksum(&message[..12], &message[HEAD_BYTES..]);
     message[12..16].copy_from_slice(&sum.to_le_bytes());
     message
 }
 
-/// Reads the next message, whose body is at most `limit` bytes long: its kind and its body.
+/// Reads the next message, whose body may be at most `limit` bytes long. Returns its kind and its body.
 ///
 /// # Errors
-/// The errors of the connection; [`io::ErrorKind::UnexpectedEof`] if it ended; [`io::ErrorKind::InvalidData`] with a
-/// [`Fault`].
+/// Returns the errors of the connection, [`io::ErrorKind::UnexpectedEof`] if the connection was closed, and
+/// [`io::ErrorKind::InvalidData`] with a [`Fault`] if the message is invalid.
 pub async fn receive(stream: &mut Stream, limit: usize) -> io::Result<(u16, Vec<u8>)> {
     let mut head = [0; HEAD_BYTES];
     read_exact(stream, &mut head).await?;
     let head = Head::decode(head, limit)?;
+
     let mut body = vec![0; head.length];
     read_exact(stream, &mut body).await?;
     head.check(&body)?;

@@ -1,6 +1,6 @@
 //! The wire format of a link (a multiplexed connection between two nodes): a greeting, which is a [message](wire),
-//! followed by frames. The greeting's body begins with the largest window of a channel that its sender accepts (4 bytes). Earlier
-//! versions send no body, and accept [`LINK_WINDOW_BYTES`].
+//! followed by frames. The greeting's body begins with the largest channel window that its sender accepts (4 bytes).
+//! Earlier versions send no body, and accept [`LINK_WINDOW_BYTES`].
 //!
 //! | offset | bytes | field                                                                  |
 //! |--------|-------|------------------------------------------------------------------------|
@@ -26,7 +26,7 @@ use crate::transport::wire;
 
 /// Length of a frame header, in bytes.
 pub const HEAD_BYTES: usize = 28;
-/// The kind of the greeting. A later version may add to its body, and this version skips the rest.
+/// The message kind of the greeting. A later version may extend its body; this version skips the extra bytes.
 const GREETING: u16 = 64;
 const GREETING_BYTES_MAX: usize = 1024;
 
@@ -64,7 +64,7 @@ pub struct Head {
     /// Kind of the message.
     pub kind: u16,
     pub channel: u64,
-    /// Length of the message's bulk, or the bytes that the receiver has consumed.
+    /// Length of the message's bulk; in a window update, the bytes that the receiver has consumed.
     pub bulk: usize,
     /// Length of the part of the bulk that follows the body.
     pub part: usize,
@@ -109,10 +109,11 @@ pub fn greeting() -> Vec<u8> {
     })
 }
 
-/// Returns the length of the greeting at the start of `bytes`, and the largest window that it allows; `None` while it is incomplete.
+/// Returns the length of the greeting at the start of `bytes`, and the largest window that it allows; `None` while the
+/// greeting is incomplete.
 ///
 /// # Errors
-/// The other end speaks another protocol or version.
+/// Fails if the other end speaks another protocol or version.
 pub fn decode_greeting(bytes: &[u8]) -> Result<Option<(usize, usize)>, wire::Fault> {
     let Some(head) = bytes.first_chunk() else {
         return Ok(None);
@@ -121,10 +122,12 @@ pub fn decode_greeting(bytes: &[u8]) -> Result<Option<(usize, usize)>, wire::Fau
     if head.kind != GREETING {
         return Err(wire::Fault::Kind(head.kind));
     }
+
     let Some(body) = bytes[wire::HEAD_BYTES..].get(..head.length) else {
         return Ok(None);
     };
     head.check(body)?;
+
     let window = body
         .first_chunk()
         .map_or(0, |window| u32::from_le_bytes(*window) as usize);
@@ -166,6 +169,7 @@ pub fn encode(head: &Head, body: &[u8], out: &mut Vec<u8>) {
     bytes[8..16].copy_from_slice(&head.channel.to_le_bytes());
     bytes[16..20].copy_from_slice(&(head.bulk as u32).to_le_bytes());
     bytes[20..24].copy_from_slice(&(head.part as u32).to_le_bytes());
+
     let sum = checksum(&bytes[..24], body);
     bytes[24..].copy_from_slice(&sum);
     out.extend_from_slice(&bytes);
@@ -175,7 +179,7 @@ pub fn encode(head: &Head, body: &[u8], out: &mut Vec<u8>) {
 /// Decodes the header and body of the frame at the start of `bytes`; `None` while they are incomplete.
 ///
 /// # Errors
-/// The [`Fault`] that makes the frame invalid.
+/// Returns the [`Fault`] that makes the frame invalid.
 pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
     let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
         return Ok(None);
@@ -184,12 +188,14 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
     if body_len > LINK_BODY_BYTES {
         return Err(Fault::TooLong);
     }
+
     let Some(body) = rest.get(..body_len) else {
         return Ok(None);
     };
     if head[24..] != checksum(&head[..24], body) {
         return Err(Fault::Checksum);
     }
+
     let frame = match head[0] {
         1 => FrameType::Message,
         2 => FrameType::Continuation,

@@ -3,9 +3,9 @@
 //! A [`Link`] is one end of the connection, driven by one task. Either end opens channels, which carry messages in both
 //! directions. A message has a small body, encoded by the higher layer, and an optional bulk: a run of data blocks.
 //!
-//! A channel is a call or a stream, and each kind has its own limited number of slots. A call completes without waiting
-//! for a client, so callers may wait for a slot. A stream lasts as long as a client needs, and is refused if no slot is
-//! free. This rules out deadlock, on one link or across several.
+//! A channel is either a *call* or a *stream*, and each kind has its own limited number of slots. A call completes
+//! without waiting for a client, so callers may wait for a slot. A stream lasts as long as a client needs it, and is
+//! rejected if no slot is free. This rules out deadlock, on one link or across several.
 //!
 //! Guarantees:
 //! - A channel whose messages are not received blocks neither other channels nor pings.
@@ -66,7 +66,7 @@ impl<B: Into<Bulk>> Message<B> {
 pub enum Bulk {
     /// Blocks that only this message needs.
     Owned(Buf),
-    /// Blocks that also go elsewhere.
+    /// Blocks that are shared with other users.
     Shared(Arc<Buf>),
 }
 
@@ -153,7 +153,7 @@ struct LinkState {
     /// Calls and streams that this end may still open.
     calls: Semaphore,
     streams: Semaphore,
-    /// The last and the shortest time that a ping took.
+    /// The latest and the shortest round-trip time of a ping.
     round_trip: Cell<Option<Duration>>,
     min_round_trip: Cell<Duration>,
     /// The number of ping intervals that have ended with a ping unanswered, since a ping was last answered promptly.
@@ -214,20 +214,21 @@ impl Link {
     /// Opens a stream with its first message.
     ///
     /// # Errors
-    /// [`End::Busy`] if [`LINK_STREAMS`] are open, [`End::Broken`].
+    /// Returns [`End::Busy`] if [`LINK_STREAMS`] streams are already open, and [`End::Broken`] if the link is broken.
     ///
     /// # Panics
-    /// If the message is too long, like every method that sends a message.
+    /// Panics if the message is too long, as does every method that sends a message.
     pub async fn open(&self, first: Message) -> Result<Channel, End> {
         let slot = self.0.streams.try_acquire(1).ok_or(End::Busy)?;
         self.begin(slot, first, ChannelKind::Stream).await
     }
 
-    /// Sends a request and returns its reply, which the other end sends by [`Channel::finish`]: two frames in all, if they
-    /// are small.
+    /// Sends a request and returns its reply, which the other end sends with [`Channel::finish`]. If both are small,
+    /// the call takes only two frames.
     ///
     /// # Errors
-    /// [`End::Dropped`] if there is no reply, [`End::Busy`] after [`QUEUE_TIMEOUT`] without a slot, [`End::Broken`].
+    /// Returns [`End::Dropped`] if the other end does not reply, [`End::Busy`] if no slot becomes free within
+    /// [`QUEUE_TIMEOUT`], and [`End::Broken`] if the link is broken.
     pub async fn call(&self, request: Message<impl Into<Bulk>>) -> Result<Message, End> {
         self.begin_call(request).await?.receive().await
     }
@@ -236,10 +237,11 @@ impl Link {
     /// requests that are sent one after the other arrive in that order.
     ///
     /// # Errors
-    /// As [`Link::call`].
+    /// Returns the errors of [`Link::call`].
     pub async fn send(&self, request: Message) -> Result<Channel, End> {
         let channel = self.begin_call(request).await?;
-        // If the channel has ended, receiving reports it.
+        // Wait until the whole request has been handed to the connection. If the channel has ended, the caller finds
+        // out when it receives.
         channel.wait_for_window(0).await.ok();
         Ok(channel)
     }
@@ -263,11 +265,13 @@ impl Link {
         if self.is_broken() {
             return Err(End::Broken);
         }
+
         let id = self.0.table.borrow_mut().open(slot, kind);
         let channel = Channel {
             link: self.clone(),
             id,
         };
+
         let position = match kind {
             ChannelKind::Call => Position::Only,
             ChannelKind::Stream => Position::First,
@@ -293,7 +297,7 @@ impl Link {
         self.0.late_intervals.get() >= LINK_CONGESTED_INTERVALS
     }
 
-    /// Whether pings are answered without a wait in a queue.
+    /// Whether pings are answered without queueing delay.
     pub fn is_prompt(&self) -> bool {
         self.0.late_intervals.get() <= 1
     }
@@ -327,7 +331,7 @@ impl Link {
         self.0.traffic.get()
     }
 
-    /// Ends the connection and all of its channels.
+    /// Closes the connection and all of its channels.
     pub fn close(&self) {
         self.0
             .reason
@@ -393,7 +397,7 @@ impl Channel {
     /// Sends a message. Waits while the flow-control window is full.
     ///
     /// # Errors
-    /// The other end has stopped receiving.
+    /// Fails if the other end has stopped receiving.
     pub async fn send(&mut self, message: Message) -> Result<(), End> {
         self.push(message, Position::Middle).await
     }
@@ -401,7 +405,7 @@ impl Channel {
     /// Sends the last message, and waits until it has been handed to the connection.
     ///
     /// # Errors
-    /// The other end has stopped receiving.
+    /// Fails if the other end has stopped receiving.
     pub async fn finish(self, last: Message) -> Result<(), End> {
         self.push(last, Position::Last).await?;
         self.wait_for_window(0).await
@@ -410,7 +414,7 @@ impl Channel {
     /// Receives the next message.
     ///
     /// # Errors
-    /// How the channel ended. Messages that arrived before an [`End::Dropped`] are discarded.
+    /// Returns the reason why the channel ended. Messages that arrived before an [`End::Dropped`] are discarded.
     pub async fn receive(&mut self) -> Result<Message, End> {
         poll_fn(|cx| self.link.0.table.borrow_mut().poll_receive(self.id, cx)).await
     }
@@ -423,6 +427,7 @@ impl Channel {
             body <= LINK_BODY_BYTES && bulk <= LINK_BULK_BYTES,
             "a message with {body} body bytes and {bulk} bulk bytes is too long for a link"
         );
+
         self.wait_for_window(table::cost(body, bulk)).await?;
         self.link.0.table.borrow_mut().send(Outgoing {
             channel: self.id,

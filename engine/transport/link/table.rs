@@ -24,7 +24,7 @@ use crate::limits::{
 
 /// Messages up to this size are copied into one queue and written together, which is cheaper than a write for each.
 const SMALL_BYTES: usize = 16 << 10;
-/// Memory that an empty message takes, rounded up.
+/// The memory that an empty message occupies, rounded up.
 const MESSAGE_BYTES: usize = 128;
 
 /// The bit of a channel's id that marks a stream.
@@ -44,7 +44,7 @@ fn pooled(channel: u64, bytes: usize) -> usize {
     bytes.saturating_sub(share(channel))
 }
 
-/// Returns the bytes of window that a message uses: at least the memory that it needs at the receiver.
+/// Returns the bytes of window that a message uses. This is at least the memory that the message needs at the receiver.
 pub fn cost(body: usize, bulk: usize) -> usize {
     MESSAGE_BYTES + body + bulk.next_multiple_of(ALIGNMENT)
 }
@@ -58,17 +58,19 @@ pub struct Outgoing {
     pub opens: bool,
     /// Whether this end sends no further message on the channel.
     pub last: bool,
-    /// Bytes of the message's bulk that are in frames already.
+    /// Bytes of the message's bulk that have already been put into frames.
     pub sent: usize,
 }
 
 impl Outgoing {
-    /// Appends the next frame to `out`, except for the tail of its part of the bulk. Returns the range of that tail.
+    /// Appends the next frame to `out`. A large part of the bulk is not copied. Returns the range of the bulk that the
+    /// caller must still write after `out`.
     fn encode_frame(&mut self, out: &mut Vec<u8>) -> Range<usize> {
         let Message { kind, body, bulk } = &self.message;
         let start = self.sent;
         let part = (bulk.len() - start).min(LINK_FRAME_BYTES);
         self.sent += part;
+
         let head = Head {
             frame: if start == 0 {
                 FrameType::Message
@@ -83,6 +85,7 @@ impl Outgoing {
             part,
         };
         frame::encode(&head, if start == 0 { body } else { &[] }, out);
+
         let copied = start + if part <= SMALL_BYTES { part } else { 0 };
         out.extend_from_slice(&bulk[start..copied]);
         copied..self.sent
@@ -163,11 +166,13 @@ impl Entry {
         if self.remote_end.is_some() || self.arriving.is_some() || head.part > head.bulk {
             return Err(Fault::Order);
         }
+
         let cost = cost(body.len(), head.bulk);
         if head.bulk > LINK_BULK_BYTES || !pool.has_room(head.channel, self.held, cost) {
             return Err(Fault::Window);
         }
         pool.change(head.channel, &mut self.held, |held| held + cost);
+
         let mut bulk = Buf::empty();
         if head.bulk > 0 {
             bulk = Buf::with_capacity(head.bulk);
@@ -319,11 +324,13 @@ impl Table {
         {
             return Poll::Ready(Err(end));
         }
+
         let sending = entry.sending;
         let in_flight = entry.in_flight;
         if !sending && self.outgoing.has_room(channel, in_flight, bytes) {
             return Poll::Ready(Ok(()));
         }
+
         self.entry(channel).sender = Some(cx.waker().clone());
         if !sending {
             self.blocked.insert(channel);
@@ -341,6 +348,7 @@ impl Table {
                 bytes + cost(body, bulk)
             });
         entry.sending = true;
+
         if body + bulk <= SMALL_BYTES && self.queue.len() < LINK_QUEUE_BYTES {
             entry.unannounced = false;
             outgoing.encode_frame(&mut self.queue);
@@ -392,6 +400,7 @@ impl Table {
         out.clear();
         out.shrink_to(LINK_QUEUE_BYTES);
         std::mem::swap(out, &mut self.queue);
+
         while let Some(mut outgoing) = self.long_messages.pop_front() {
             match self.entries.get_mut(&outgoing.channel) {
                 Some(entry) if !entry.send_refused && !entry.dropped => entry.unannounced = false,
@@ -436,6 +445,7 @@ impl Table {
                 Poll::Pending
             }
         };
+
         if entry.consumed >= share(channel) / 2 && entry.remote_end.is_none() {
             let consumed_bytes = std::mem::take(&mut entry.consumed);
             self.incoming
@@ -445,20 +455,22 @@ impl Table {
         received
     }
 
-    /// Notes that the owner has dropped a channel.
+    /// Records that the owner has dropped a channel.
     pub fn release(&mut self, channel: u64) {
         let entry = self.entry(channel);
         entry.dropped = true;
         entry.arriving = None;
         entry.arrived = VecDeque::new();
+
         if entry.unannounced {
-            // The other end will never end a channel that it does not know.
+            // The other end has never heard of this channel, so it will never close it.
             entry.local_closed = true;
             entry.remote_end = Some(End::Dropped);
         } else if !entry.is_closed() {
             entry.local_closed = true;
             self.send_control(FrameType::Dropped, channel, 0);
         }
+
         self.release_if_closed(channel);
     }
 
@@ -490,7 +502,7 @@ impl Table {
     /// Processes the header and body of a received frame, but not its part of the bulk.
     ///
     /// # Errors
-    /// The protocol violation.
+    /// Returns the [`Fault`] if the frame violates the protocol.
     pub fn receive(&mut self, head: &Head, body: &[u8]) -> Result<(), Fault> {
         match (head.frame, self.entries.get_mut(&head.channel)) {
             // Channels that the other end opens have even ids.
@@ -525,7 +537,9 @@ impl Table {
                     entry.arrived.clear();
                 }
                 entry.end(End::Dropped);
-                // The opener may be waiting for a slow client, and must not keep its part of the pool until then.
+
+                // If this end opened the channel, close it now. Its owner may be waiting for a slow client, and must
+                // not keep its part of the pool for that long.
                 let is_opener = !head.channel.is_multiple_of(2);
                 if is_opener && !entry.local_closed {
                     entry.local_closed = true;
@@ -550,6 +564,7 @@ impl Table {
         let Some(entry) = self.entries.get_mut(&head.channel) else {
             return;
         };
+
         if let Some(whole) = entry
             .arriving
             .take_if(|arriving| arriving.filled == arriving.message.bulk.len())
@@ -557,6 +572,7 @@ impl Table {
             entry.arrived.push_back(whole.message);
             wake(&mut entry.receiver);
         }
+
         if head.last {
             entry.remote_end = Some(End::Finished);
             wake(&mut entry.receiver);

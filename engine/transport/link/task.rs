@@ -36,11 +36,11 @@ pub struct Task<S> {
     read: Range<usize>,
     /// The largest window that the peer accepts; `None` before its greeting.
     window_max: Option<usize>,
-    /// The frame whose part of the bulk is being read, and how much of that is missing.
+    /// The frame whose part of the bulk is being read, and how many bytes of that part are still missing.
     frame: Option<(Head, usize)>,
     /// Whether more of a long message probably comes next.
     expects_more: bool,
-    /// The frames being written; `written` bytes of them are sent.
+    /// The frames being written, of which the first `written` bytes have been sent.
     output: Vec<u8>,
     written: usize,
     /// The bulk that follows the frames in `output`.
@@ -48,7 +48,7 @@ pub struct Task<S> {
     /// Whether the socket refused the last write.
     is_full: bool,
     ping: Option<UnansweredPing>,
-    /// The time of the next tick, and the timer that wakes the task then.
+    /// The time of the next tick, and the timer that wakes the task at that time.
     next_tick: Instant,
     alarm: Sleep,
 }
@@ -82,6 +82,7 @@ impl<S: Fn(Channel)> Task<S> {
                 Err(reason) => break reason,
             }
         };
+
         let _ = self.link.reason.set(Rc::new(reason));
         self.link.table.borrow_mut().end();
         self.link.broke.notify();
@@ -92,11 +93,13 @@ impl<S: Fn(Channel)> Task<S> {
         if Rc::strong_count(&self.link) == 1 || self.link.reason.get().is_some() {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         }
+
         let read = self.poll_read(cx)?;
         let written = self.poll_write(cx)?;
         if read.is_ready() || written.is_ready() {
             return Poll::Ready(Ok(()));
         }
+
         self.link.table.borrow_mut().task = Some(cx.waker().clone());
         self.tick(cx)?;
         Poll::Pending
@@ -107,6 +110,8 @@ impl<S: Fn(Channel)> Task<S> {
         if table.is_unread() {
             return Poll::Ready(Err(Fault::Unread.into()));
         }
+
+        // Read a large bulk directly into its message's buffer, and everything else into `input`.
         let arriving = match &mut self.frame {
             Some((head, missing)) if *missing >= DIRECT_BYTES => table
                 .arriving(head.channel)
@@ -130,6 +135,7 @@ impl<S: Fn(Channel)> Task<S> {
             count
         };
         drop(table);
+
         if count == 0 {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
@@ -156,6 +162,7 @@ impl<S: Fn(Channel)> Task<S> {
                 if *missing > 0 {
                     return Ok(());
                 }
+
                 table.complete(head);
                 self.expects_more = table.arriving(head.channel).is_some();
                 drop(table);
@@ -176,7 +183,8 @@ impl<S: Fn(Channel)> Task<S> {
                 let Some((mut head, body)) = frame::decode(bytes)? else {
                     return Ok(());
                 };
-                // The lowest bit means "opened by this end", so it flips between sender and receiver.
+
+                // The lowest bit means "opened by this end", so it must be flipped between sender and receiver.
                 head.channel ^= 1;
                 self.read.start += HEAD_BYTES + body.len();
                 match head.frame {
@@ -197,13 +205,15 @@ impl<S: Fn(Channel)> Task<S> {
                         }
                     }
                     _ => {
-                        // The pong may be queued behind blocks. A peer that works on channels is busy, not down.
+                        // The pong may be queued behind blocks. A peer that still sends on its channels is busy, not
+                        // down.
                         if let Some(ping) = &mut self.ping {
                             ping.ticks = 1;
                         }
                         table.receive(&head, body)?;
                     }
                 }
+
                 if matches!(head.frame, FrameType::Message | FrameType::Continuation) {
                     self.frame = Some((head, head.part));
                 }
@@ -220,10 +230,12 @@ impl<S: Fn(Channel)> Task<S> {
                 return Poll::Pending;
             }
         }
+
         if self.is_full {
-            // Cheaper than another write that would block.
+            // Waiting for writability is cheaper than attempting another write that would block.
             ready!(self.stream.poll_writable(cx));
         }
+
         // This stays set if the write below returns `Pending`.
         self.is_full = true;
         if self.written < self.output.len() {
@@ -249,6 +261,7 @@ impl<S: Fn(Channel)> Task<S> {
                 received: 0,
             });
         }
+
         self.is_full = false;
         Poll::Ready(Ok(()))
     }
@@ -266,6 +279,7 @@ impl<S: Fn(Channel)> Task<S> {
         if now < self.next_tick {
             return Ok(());
         }
+
         match &mut self.ping {
             Some(ping) if ping.ticks == LINK_TIMEOUT_INTERVALS => {
                 return Err(io::ErrorKind::TimedOut.into());
@@ -287,9 +301,10 @@ impl<S: Fn(Channel)> Task<S> {
                     .send_control(FrameType::Ping, 0, 0);
             }
         }
+
         self.next_tick = now + LINK_PING_INTERVAL;
         self.alarm = sleep(LINK_PING_INTERVAL);
-        // The timer keeps the waker, which is the same at every poll of a task.
+        // Poll the timer once to register the waker, which is the same at every poll of a task.
         let _ = Pin::new(&mut self.alarm).poll(cx);
         Ok(())
     }

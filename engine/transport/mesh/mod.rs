@@ -1,12 +1,14 @@
 //! The mesh: request/reply messaging between the cores of a node, over bounded mailboxes.
 //!
-//! Each core has two mailboxes, one for the requests sent to it and one for the replies to the
-//! requests that it sends. A request takes one of the `capacity` permits that its core has for the
-//! target and its [`Lane`], and keeps it until the reply has arrived, even if the caller has
-//! stopped waiting. Both mailboxes hold as many messages as there are permits for them.
+//! Each core has two mailboxes: one for the requests sent to it, and one for the replies to its own requests. A core
+//! has `capacity` permits for each target core and [`Lane`]. A request takes one permit, and keeps it until the reply
+//! has arrived, even if the caller has stopped waiting. Each mailbox has room for as many messages as the permits
+//! allow.
 //!
-//! Guarantees: a message in flight never waits for mailbox space, so two cores that flood each other cannot deadlock;
-//! every request gets a reply or [`Error::Closed`]; requests from one core to another arrive in order.
+//! Guarantees:
+//! - A message in flight never waits for mailbox space, so two cores that flood each other cannot deadlock.
+//! - Every request gets a reply or [`Error::Closed`].
+//! - Requests from one core to another arrive in the order in which they obtained their permits.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -52,15 +54,17 @@ pub struct MeshInit<Q, R> {
 /// other core.
 ///
 /// # Panics
-/// If either is 0.
+/// Panics if `cores` or `capacity` is 0.
 pub fn mesh<Q: Send + 'static, R: Send + 'static>(
     cores: usize,
     capacity: usize,
 ) -> Vec<MeshInit<Q, R>> {
     assert!(cores > 0 && capacity > 0);
+
     let room = LANES * capacity * cores.saturating_sub(1).max(1);
     let (to_cores, calls) = mailboxes(cores, room);
     let (replies_to, replies) = mailboxes(cores, room);
+
     calls
         .into_iter()
         .zip(replies)
@@ -143,8 +147,8 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
         self.core
     }
 
-    /// Starts this core's end, on its core. `handler` replies through the [`Replier`], at once or from a task. It must
-    /// not block.
+    /// Starts this core's endpoint. Call it on that core. `handler` replies through the [`Replier`], either immediately
+    /// or from a task, and must not block.
     pub fn start(self, handler: impl Fn(Q, Replier<R>) + 'static) -> Mesh<Q, R> {
         let handler: Handler<Q, R> = Rc::new(handler);
         let open = Rc::new(RefCell::new(OpenTable {
@@ -153,6 +157,7 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
         }));
         let calls_waiting = Rc::new(Cell::new(0));
         let waiting = calls_waiting.clone();
+
         io::spawn(serve_calls(
             self.calls,
             self.replies_to,
@@ -160,6 +165,7 @@ impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
             waiting,
         ));
         io::spawn(take_replies(self.replies, open.clone()));
+
         Mesh(Rc::new(MeshInner {
             core: self.core,
             capacity: self.capacity,
@@ -227,7 +233,8 @@ impl<R> Replier<R> {
         match self.0.take() {
             Some(ReplyTarget::Caller(caller)) => caller.send(reply),
             Some(ReplyTarget::Core { replies, slot }) => {
-                // There is room for the reply to every open request; the calling core may have stopped, though.
+                // There is room for the reply to every open request, so this fails only if the calling core has
+                // stopped.
                 let _ = replies.try_send(Reply { slot, reply });
             }
             None => {}
@@ -252,13 +259,14 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
         self.0.to_cores.len()
     }
 
-    /// Sends a request to `core` and waits for its reply. A request to this core calls its handler at once.
+    /// Sends a request to `core` and waits for its reply. A request to this core calls the handler directly.
     ///
     /// # Errors
-    /// [`Error::Busy`] if it could not be sent within [`QUEUE_TIMEOUT`]; [`Error::Closed`] if no reply will come.
+    /// Returns [`Error::Busy`] if the request could not be sent within [`QUEUE_TIMEOUT`], and [`Error::Closed`] if no
+    /// reply will arrive.
     ///
     /// # Panics
-    /// If there is no such core.
+    /// Panics if there is no such core.
     pub async fn call(&self, core: usize, lane: Lane, request: Q) -> Result<R> {
         let (caller, reply) = oneshot();
         self.send(core, lane, request, caller).await?;
@@ -277,6 +285,7 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
             (shared.handler)(request, Replier(Some(ReplyTarget::Caller(caller))));
             return Ok(());
         }
+
         let permit = shared.permits[core][lane as usize]
             .acquire_within(1, QUEUE_TIMEOUT)
             .await;
@@ -290,8 +299,9 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
             slot,
             request,
         };
+
         if shared.to_cores[core].try_send(call).is_err() {
-            // There is certainly room, so the receiver has stopped.
+            // The permit guarantees room in the mailbox, so the receiver must have stopped.
             shared.open.borrow_mut().remove(slot);
             return Err(Error::Closed);
         }
