@@ -355,7 +355,7 @@ impl Placement {
 }
 
 fn log_straggler(drive: DriveId) {
-    tracing::warn!(%drive, "a write did not wait for a slow drive or its node; repair adds the missing shard");
+    tracing::warn!(%drive, "a write continued without a slow drive or node; repair will add the missing shard");
 }
 
 /// The writes of a blob's shards, in order. They are polled by the task that waits for them, so that task must not be

@@ -374,7 +374,11 @@ impl ShardStore {
             let is_mine = self.0.incarnation.get() == Some(origin.incarnation);
             match by_core.get_mut(usize::from(origin.core)) {
                 Some(core_blobs) if is_mine => core_blobs.push(blob),
-                _ => return Err(Error::Busy("another incarnation created the blob")),
+                _ => {
+                    return Err(Error::Busy(
+                        "the blob was created before this node restarted",
+                    ));
+                }
             }
         }
 

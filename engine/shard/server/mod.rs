@@ -147,7 +147,7 @@ async fn handle(shards: &ShardStore, channel: &mut Channel, request: Message) ->
             let blocks = read_all(shards, decode(&body)?).await?;
             Ok(message(ShardOp::Blocks, &(), blocks))
         }
-        _ => Err(Error::Unsupported("a request of a later version")),
+        _ => Err(Error::Unsupported("the kind of request that a peer sent")),
     }
 }
 
