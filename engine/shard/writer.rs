@@ -193,10 +193,7 @@ impl LocalWriter {
         self.open_extent(holder, extent_bytes).await?;
         let slot = self.write_slot().await?;
 
-        let extent = self
-            .extents
-            .last()
-            .unwrap_or_else(|| unreachable!("opened above"));
+        let extent = self.extents.last().expect("opened above");
         let file = extent.file.clone();
         let reserved_space = extent.lease.clone();
         let position = reserved_space.at.offset + extent.framed + from as u64;
@@ -269,10 +266,7 @@ impl LocalWriter {
         self.make_room().await?;
         self.open_extent(holder, extent_bytes).await?;
         let slot = self.write_slot().await?;
-        let extent = self
-            .extents
-            .last_mut()
-            .unwrap_or_else(|| unreachable!("opened above"));
+        let extent = self.extents.last_mut().expect("opened above");
 
         buf.pad_to(ALIGNMENT);
         if extent.framed + buf.len() as u64 > extent.lease.at.length {

@@ -230,7 +230,7 @@ type Entries = HashMap<u64, Entry, FixedState>;
 fn entry_of(entries: &mut Entries, channel: u64) -> &mut Entry {
     entries
         .get_mut(&channel)
-        .unwrap_or_else(|| unreachable!("an entry outlives its channel"))
+        .expect("an entry outlives its channel")
 }
 
 /// The channels of one end.

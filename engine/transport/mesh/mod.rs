@@ -106,7 +106,7 @@ impl<R> OpenTable<R> {
         self.free.push(slot);
         self.slots[slot as usize]
             .take()
-            .unwrap_or_else(|| unreachable!("one reply for each request"))
+            .expect("one reply for each request")
     }
 }
 
