@@ -76,7 +76,7 @@ pub(super) struct Verdict {
 
 /// The recent stalls and errors of one source.
 #[derive(Default)]
-struct History {
+struct SourceState {
     stalled_ticks: u32,
     /// Probes that succeeded during the stall.
     overtaken: u64,
@@ -94,7 +94,7 @@ pub(super) struct Detector {
     /// Ticks since the disk was seen to work off a queue.
     unseen_ticks: u32,
     now: Instant,
-    sources: [History; SOURCES],
+    sources: [SourceState; SOURCES],
     /// Ticks since any write completed.
     silent_ticks: u32,
     slow_write_ticks: u32,
@@ -111,7 +111,7 @@ impl Detector {
         self.now += TICK;
         let is_busy = self.is_busy(&samples);
         let counts_as_stall = !is_busy || self.busy_ticks.is_multiple_of(BUSY_STALL_FACTOR);
-        self.update_histories(&samples, counts_as_stall);
+        self.update_sources(&samples, counts_as_stall);
 
         let is_hung = self.is_hung();
         if is_hung {
@@ -182,7 +182,7 @@ impl Detector {
     pub(super) fn stalled_ticks(&self) -> u32 {
         self.sources
             .iter()
-            .map(|history| history.stalled_ticks)
+            .map(|state| state.stalled_ticks)
             .max()
             .unwrap_or(0)
     }
@@ -191,48 +191,48 @@ impl Detector {
         self.sources[source as usize].failed_ticks >= FAILING_TICKS
     }
 
-    fn update_histories(&mut self, samples: &[Sample; SOURCES], counts_as_stall: bool) {
+    fn update_sources(&mut self, samples: &[Sample; SOURCES], counts_as_stall: bool) {
         // Only synced writes show that the disk responds. The apply thread's writes reach only the page cache, and a
         // frozen disk still serves reads.
         let synced = &samples[..IoSource::Metadata as usize];
         let is_silent = synced.iter().all(|sample| sample.completed() == 0);
         self.silent_ticks = if is_silent { self.silent_ticks + 1 } else { 0 };
 
-        for (source, (history, sample)) in self.sources.iter_mut().zip(samples).enumerate() {
+        for (source, (state, sample)) in self.sources.iter_mut().zip(samples).enumerate() {
             if sample.in_flight > 0 && sample.completed() == 0 {
-                history.stalled_ticks += u32::from(counts_as_stall);
-                history.overtaken += samples[IoSource::Probe as usize].succeeded;
+                state.stalled_ticks += u32::from(counts_as_stall);
+                state.overtaken += samples[IoSource::Probe as usize].succeeded;
             } else {
-                history.stalled_ticks = 0;
-                history.overtaken = 0;
+                state.stalled_ticks = 0;
+                state.overtaken = 0;
             }
 
-            history.ticks_since_error = if sample.failed > 0 {
+            state.ticks_since_error = if sample.failed > 0 {
                 0
             } else {
-                history.ticks_since_error + 1
+                state.ticks_since_error + 1
             };
             // A success does not clear the errors of segment writes, because some files may work while others fail.
             let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
             if sample.failed > 0 {
-                history.has_worked = false;
+                state.has_worked = false;
             } else if sample.succeeded > 0 && !self.is_confirming {
-                history.has_worked = true;
+                state.has_worked = true;
             }
 
-            let may_expire = history.has_worked || source != IoSource::Segments as usize;
-            if has_recovered || (may_expire && history.ticks_since_error >= ERROR_MEMORY_TICKS) {
-                history.failed_ticks = 0;
+            let may_expire = state.has_worked || source != IoSource::Segments as usize;
+            if has_recovered || (may_expire && state.ticks_since_error >= ERROR_MEMORY_TICKS) {
+                state.failed_ticks = 0;
             } else if sample.failed > 0 {
-                history.failed_ticks += 1;
+                state.failed_ticks += 1;
             }
         }
     }
 
     fn is_hung(&self) -> bool {
-        self.sources.iter().any(|history| {
-            history.stalled_ticks >= HUNG_TICKS
-                && (self.silent_ticks >= HUNG_TICKS || history.overtaken >= OVERTAKING_PROBES)
+        self.sources.iter().any(|state| {
+            state.stalled_ticks >= HUNG_TICKS
+                && (self.silent_ticks >= HUNG_TICKS || state.overtaken >= OVERTAKING_PROBES)
         })
     }
 

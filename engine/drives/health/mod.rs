@@ -9,7 +9,7 @@
 
 mod counters;
 mod detector;
-mod history;
+mod fault_counts;
 mod turns;
 
 use crate::placement::layout::DriveClass;
@@ -22,7 +22,7 @@ use std::{fmt, io};
 
 use counters::{Counters, Counts};
 use detector::{Detector, Sample, Verdict};
-pub use history::{FaultCounts, Integrity};
+pub use fault_counts::{FaultCounts, Integrity};
 use parking_lot::Mutex;
 use turns::{LONGEST_PAUSE, Turns};
 
@@ -162,7 +162,7 @@ pub(super) struct DiskHealth {
     is_unstable: AtomicBool,
     /// Caches part of [`FaultCounts::integrity`], so that the placement of each write needs no lock.
     is_corrupting: AtomicBool,
-    history: Mutex<FaultCounts>,
+    fault_counts: Mutex<FaultCounts>,
     trial: Mutex<Trial>,
     turns: Mutex<Turns>,
     /// When a move last read small shards in disk order.
@@ -283,19 +283,19 @@ impl Disk {
 
     /// Returns the drive's lifetime fault counts.
     pub fn history(&self) -> FaultCounts {
-        *self.health.history.lock()
+        *self.health.fault_counts.lock()
     }
 
     /// Changes the drive's fault counts, and logs any change of its integrity.
     pub fn update_history(&self, change: impl FnOnce(&mut FaultCounts)) {
-        let mut history = self.health.history.lock();
-        let before = history.integrity();
-        change(&mut history);
-        let after = history.integrity();
+        let mut counts = self.health.fault_counts.lock();
+        let before = counts.integrity();
+        change(&mut counts);
+        let after = counts.integrity();
         self.health
             .is_corrupting
             .store(after == Integrity::Corrupting, Relaxed);
-        drop(history);
+        drop(counts);
 
         if after == before {
             return;
@@ -623,7 +623,7 @@ impl Disk {
             let verdict = detector.tick(samples, self.take_trial_result());
 
             self.health.is_busy.store(verdict.is_busy, Relaxed);
-            self.add_to_history(&samples, verdict);
+            self.add_to_fault_counts(&samples, verdict);
             self.set_fault(verdict.fault);
             if verdict.begins_trial {
                 *self.health.trial.lock() = Trial::Due;
@@ -652,18 +652,18 @@ impl Disk {
 
     /// Adds the samples of a tick to the drive's fault counts. Call it before the fault is updated, so that it can
     /// detect the start of a hang.
-    fn add_to_history(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
+    fn add_to_fault_counts(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
         let segments = samples[IoSource::Segments as usize];
         let raft_log = samples[IoSource::RaftLog as usize];
         let reads = samples[IoSource::Reads as usize];
         let background = samples[IoSource::Background as usize];
         let begins_to_hang = verdict.fault == Some(DiskFault::Hung) && !self.is_hung();
 
-        self.update_history(|history| {
-            history.read_errors += reads.failed + background.failed;
-            history.write_errors += segments.failed + raft_log.failed;
-            history.slow_operations += reads.slow + background.slow + segments.slow + raft_log.slow;
-            history.hangs += u64::from(begins_to_hang);
+        self.update_history(|counts| {
+            counts.read_errors += reads.failed + background.failed;
+            counts.write_errors += segments.failed + raft_log.failed;
+            counts.slow_operations += reads.slow + background.slow + segments.slow + raft_log.slow;
+            counts.hangs += u64::from(begins_to_hang);
         });
     }
 

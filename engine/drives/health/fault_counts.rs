@@ -104,35 +104,35 @@ impl FaultCounts {
 mod tests {
     use super::*;
 
-    fn corrupt(history: &mut FaultCounts, shards: u64) -> Integrity {
-        (0..shards).for_each(|_| history.add_corrupt_shard());
-        history.integrity()
+    fn corrupt(counts: &mut FaultCounts, shards: u64) -> Integrity {
+        (0..shards).for_each(|_| counts.add_corrupt_shard());
+        counts.integrity()
     }
 
     #[test]
     fn one_burst_of_any_size_is_forgiven_after_a_clean_scrub() {
-        let mut history = FaultCounts::default();
-        assert_eq!(corrupt(&mut history, BURST_SHARDS - 1), Integrity::Sound);
-        assert_eq!(corrupt(&mut history, 1000), Integrity::Suspect);
-        history.end_scrub(false);
-        assert_eq!(history.integrity(), Integrity::Scarred);
-        history.end_scrub(true);
+        let mut counts = FaultCounts::default();
+        assert_eq!(corrupt(&mut counts, BURST_SHARDS - 1), Integrity::Sound);
+        assert_eq!(corrupt(&mut counts, 1000), Integrity::Suspect);
+        counts.end_scrub(false);
+        assert_eq!(counts.integrity(), Integrity::Scarred);
+        counts.end_scrub(true);
         assert_eq!(
-            (history.integrity(), history.corrupt_shards),
+            (counts.integrity(), counts.corrupt_shards),
             (Integrity::Sound, 1009)
         );
     }
 
     #[test]
     fn a_second_burst_lasts_until_an_operator_takes_the_drive_back() {
-        let mut history = FaultCounts::default();
-        corrupt(&mut history, BURST_SHARDS);
-        history.end_scrub(false);
-        assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);
-        history.end_scrub(true);
-        assert_eq!(history.integrity(), Integrity::Corrupting);
-        history.pardon();
-        assert_eq!(history.integrity(), Integrity::Scarred);
-        assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);
+        let mut counts = FaultCounts::default();
+        corrupt(&mut counts, BURST_SHARDS);
+        counts.end_scrub(false);
+        assert_eq!(corrupt(&mut counts, BURST_SHARDS), Integrity::Corrupting);
+        counts.end_scrub(true);
+        assert_eq!(counts.integrity(), Integrity::Corrupting);
+        counts.pardon();
+        assert_eq!(counts.integrity(), Integrity::Scarred);
+        assert_eq!(corrupt(&mut counts, BURST_SHARDS), Integrity::Corrupting);
     }
 }
