@@ -282,12 +282,12 @@ impl Disk {
     }
 
     /// Returns the drive's lifetime fault counts.
-    pub fn history(&self) -> FaultCounts {
+    pub fn fault_counts(&self) -> FaultCounts {
         *self.health.fault_counts.lock()
     }
 
     /// Changes the drive's fault counts, and logs any change of its integrity.
-    pub fn update_history(&self, change: impl FnOnce(&mut FaultCounts)) {
+    pub fn update_fault_counts(&self, change: impl FnOnce(&mut FaultCounts)) {
         let mut counts = self.health.fault_counts.lock();
         let before = counts.integrity();
         change(&mut counts);
@@ -659,7 +659,7 @@ impl Disk {
         let background = samples[IoSource::Background as usize];
         let begins_to_hang = verdict.fault == Some(DiskFault::Hung) && !self.is_hung();
 
-        self.update_history(|counts| {
+        self.update_fault_counts(|counts| {
             counts.read_errors += reads.failed + background.failed;
             counts.write_errors += segments.failed + raft_log.failed;
             counts.slow_operations += reads.slow + background.slow + segments.slow + raft_log.slow;

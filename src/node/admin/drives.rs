@@ -226,7 +226,7 @@ async fn reinstate(
             record.path
         )));
     }
-    if is_corrupting && !drive.disk().history().is_found_clean() {
+    if is_corrupting && !drive.disk().fault_counts().is_found_clean() {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "drive {number} has kept corrupting shards: fix the cause, and repeat `hamster scrub` \
              until it finds no damage"
@@ -266,7 +266,7 @@ async fn reinstate(
         }
     }
     if is_corrupting {
-        drive.disk().update_history(FaultCounts::pardon);
+        drive.disk().update_fault_counts(FaultCounts::pardon);
     }
     Ok(AddedDrive {
         number,

@@ -191,8 +191,8 @@ impl DriveKeeper {
             .drives()
             .find(|drive| drive.id().number() == config.number)
         {
-            let history = old.disk().history();
-            config.disk.update_history(|new| *new = history);
+            let history = old.disk().fault_counts();
+            config.disk.update_fault_counts(|new| *new = history);
         }
         let drive = shards.open_drive(config, self.sizes).await?;
         self.with_absence(&drive, |absence| {

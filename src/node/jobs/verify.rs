@@ -103,7 +103,9 @@ impl Context {
                     if is_corruption(&error)
                         && let Some(drive) = self.shards.drive(drive)
                     {
-                        drive.disk().update_history(FaultCounts::add_corrupt_shard);
+                        drive
+                            .disk()
+                            .update_fault_counts(FaultCounts::add_corrupt_shard);
                     }
                 }
                 Verdict::Intact(_) => {

@@ -34,7 +34,7 @@ impl HistoryRecord {
     fn of(drives: &NodeDrives) -> HistoryRecord {
         let histories = drives
             .all()
-            .map(|drive| (drive.id.number().into(), drive.disk.history()));
+            .map(|drive| (drive.id.number().into(), drive.disk.fault_counts()));
         HistoryRecord {
             drives: histories.collect(),
         }
@@ -67,7 +67,9 @@ impl HistoryKeeper {
         });
         for drive in drives.all() {
             if let Some(history) = saved.drives.get(&drive.id.number().into()) {
-                drive.disk.update_history(|current| *current = *history);
+                drive
+                    .disk
+                    .update_fault_counts(|current| *current = *history);
             }
         }
         let (stop, stopping) = flume::bounded(1);

@@ -114,7 +114,7 @@ impl Repairer {
         let drives = self.context.shards.node_drives();
         let integrity = drives
             .get(shard.drive)
-            .map(|drive| drive.disk.history().integrity());
+            .map(|drive| drive.disk.fault_counts().integrity());
         if matches!(integrity, Some(Integrity::Suspect | Integrity::Scarred)) {
             // A full queue drops the shard, but already holds enough to judge the drive.
             drives.suspects.add(shard);

@@ -201,7 +201,7 @@ impl Scrub {
         mut end: Partition,
     ) -> bool {
         let id = drive.id();
-        let history = drive.disk().history();
+        let history = drive.disk().fault_counts();
         let fault = drive.shared().fault();
         let is_faulty = fault.is_some();
         let is_opening = drive.shared().is_opening() && !is_faulty;
@@ -271,7 +271,7 @@ impl Scrub {
             && let Some(drive) = self.context.shards.drive(id)
             && drive.shared().is_working()
         {
-            drive.disk().update_history(|history| {
+            drive.disk().update_fault_counts(|history| {
                 history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
             });
             self.urgent_drives.remove(&id);

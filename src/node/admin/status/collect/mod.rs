@@ -483,7 +483,7 @@ fn drives(
 
 /// Returns what only this node knows of one of its drives.
 fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
-    let history = disk.history();
+    let history = disk.fault_counts();
     let device = disk.device().cloned().unwrap_or_default();
     let micros = |source| {
         disk.latency(source)
