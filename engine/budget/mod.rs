@@ -1,16 +1,20 @@
 //! Limits the memory and the reserved disk space of one core's requests, however many clients are connected.
 //!
-//! Every connection has a [`BudgetHolder`], its handle to the budget. The holder acquires a [`BudgetPermit`] before it uses
-//! memory for a body, an incomplete request head or a long response, and waits for at most [`BUDGET_WAIT`]. A holder
-//! that waits for its client is stalled, and reports that with [`BudgetHolder::poll_demand`]. Under memory pressure, the
-//! holders that have stalled longest must release the buffers that they can spare ([`Demand::Shrink`]), and if that is
-//! not enough, they are evicted ([`Demand::Evict`]). Holders with more than a fair share are chosen first.
+//! Every connection has a [`BudgetHolder`], its handle to the budget. The holder acquires a [`BudgetPermit`] before it
+//! uses memory for a body, an incomplete request head or a long response. It waits for the permit for at most
+//! [`BUDGET_WAIT`].
 //!
-//! Disk space that is reserved for a body and not yet written has a budget too. It is acquired immediately or not at
-//! all, and while it is low, the holders that have stalled longest are evicted.
+//! A holder is *stalled* while it waits for its client, which it reports by calling [`BudgetHolder::poll_demand`].
+//! Under memory pressure, the holders that have stalled longest must release the buffers that they can do without
+//! ([`Demand::Shrink`]). If that is not enough, they are evicted ([`Demand::Evict`]). Holders with more than a fair
+//! share of the memory are chosen first.
 //!
-//! Guarantees: the limits of [`crate::limits`] hold at all times; every wait has a timeout; small bodies have a
-//! reserve. Out of scope: how a request shrinks, and which response its client gets.
+//! Disk space that is reserved for a body but not yet written has a budget too. A request gets this space immediately
+//! or not at all. While little of it is left, the holders that have stalled longest are evicted.
+//!
+//! The module guarantees that the limits of [`crate::limits`] hold at all times, that every wait has a timeout, and
+//! that some memory is reserved for small bodies. The caller decides how a request shrinks, and which response its
+//! client gets.
 
 mod ledger;
 mod sizes;
@@ -54,7 +58,8 @@ pub enum Demand {
 /// Counters of the actions taken because memory or reservable disk space was low.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shortages {
-    /// Requests that were refused: they waited too long for memory, or no space was left to reserve.
+    /// Requests that were rejected because they waited too long for memory, or because no disk space was left to
+    /// reserve.
     pub refused: u64,
     /// Requests that were asked to shrink.
     pub shrunk: u64,
@@ -94,8 +99,8 @@ pub struct BudgetHolder {
     space: Cell<usize>,
     /// When the current wait for the client began; `None` while the holder is not waiting.
     waits_since: Cell<Option<Instant>>,
-    /// Total of the earlier waits, during which the client transferred only `progress` bytes: too few to count as
-    /// progress.
+    /// The total duration of earlier waits for the client. During that time, the client transferred only `progress`
+    /// bytes, which is too few to count as progress.
     waited: Cell<Duration>,
     progress: Cell<usize>,
     /// Whether the holder has shrunk since its client last made progress.
@@ -122,7 +127,7 @@ impl Budget {
         Budget::with_memory(CoreMemory::default())
     }
 
-    /// Creates a budget of these sizes, with nothing in use.
+    /// Creates a budget with the sizes in `memory`, with nothing in use.
     pub fn with_memory(memory: CoreMemory) -> Budget {
         let budget = Budget::default();
         budget.0.ledger.borrow_mut().memory = memory;
@@ -135,8 +140,8 @@ impl Budget {
         self.new_holder(HolderKind::Request)
     }
 
-    /// Creates a holder for background work. It defers to clients, so that slow clients are not evicted for its sake
-    /// alone.
+    /// Creates a holder for background work. Such a holder lets clients go first, so that background work alone does
+    /// not cause slow clients to be evicted.
     pub fn background_holder(&self) -> Rc<BudgetHolder> {
         self.new_holder(HolderKind::Background)
     }
@@ -157,13 +162,16 @@ impl Budget {
             demand: Cell::new(None),
             waker: RefCell::new(None),
         });
+
         let mut holders = self.0.holders.borrow_mut();
-        // Remove dead entries before the list grows, and leave room so that this happens rarely.
+        // Before the list grows, remove the holders that were dropped. Then reserve spare capacity, so that this
+        // cleanup is rare.
         if holders.len() == holders.capacity() {
             holders.retain(|holder| holder.strong_count() > 0);
             let alive = holders.len();
             holders.reserve(alive);
         }
+
         holders.push(Rc::downgrade(&holder));
         holder
     }
@@ -193,7 +201,7 @@ impl Budget {
         self.free() >= self.memory().bodies / 2 + bytes
     }
 
-    /// Returns [`AMPLE_BODY_BYTES`] for the size of this budget.
+    /// Returns [`AMPLE_BODY_BYTES`], scaled to the size of this budget.
     pub fn ample_bytes(&self) -> usize {
         self.memory().scale(AMPLE_BODY_BYTES)
     }
@@ -219,6 +227,7 @@ impl Budget {
             let Some(ticket) = self.0.ledger.borrow_mut().next() else {
                 return;
             };
+
             let waiter = self.0.waiters.borrow_mut().remove(&ticket);
             let Waiter { mut permit, sender } =
                 waiter.unwrap_or_else(|| unreachable!("a ticket has its waiter"));
@@ -235,7 +244,8 @@ impl Budget {
             || ledger.held(Class::Space) > self.space_threshold()
     }
 
-    /// Returns the reserved space above which holders are evicted: half of the budget or of the disk limit, if lower.
+    /// Returns the amount of reserved disk space above which holders are evicted. It is half of the space budget or
+    /// half of the disk limit, whichever is lower.
     fn space_threshold(&self) -> usize {
         SPACE_BUDGET_BYTES.min(self.0.disk_limit.get()) / 2
     }
@@ -245,6 +255,8 @@ impl Budget {
         if !self.under_pressure() || self.0.reclaiming.replace(true) {
             return;
         }
+
+        // The task holds only a weak reference while it sleeps, so that it does not keep the budget alive.
         let inner = Rc::downgrade(&self.0);
         io::spawn(async move {
             while let Some(budget) = inner.upgrade().map(Budget) {
@@ -252,6 +264,7 @@ impl Budget {
                     budget.0.reclaiming.set(false);
                     return;
                 }
+
                 budget.reclaim(io::now());
                 drop(budget);
                 io::sleep(RECLAIM_INTERVAL).await;
@@ -259,9 +272,9 @@ impl Budget {
         });
     }
 
-    /// Reclaims memory from stalled holders, longest stall first. They shrink while less than three quarters of the
-    /// body budget is free, and are evicted while less than a quarter is. Holders with less than a fair share are
-    /// chosen last.
+    /// Reclaims memory from stalled holders, beginning with the longest stall. Holders are asked to shrink while less
+    /// than three quarters of the body budget is free, and are evicted while less than a quarter is free. Holders with
+    /// less than a fair share are chosen last.
     fn reclaim(&self, now: Instant) {
         let ledger = self.0.ledger.borrow();
         let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
@@ -269,6 +282,7 @@ impl Budget {
         let free_input = ledger.free(Class::Input);
         let reserved_space = ledger.held(Class::Space);
         drop(ledger);
+
         let memory = self.memory();
         let stalled = self.stalled_holders(now);
 
@@ -281,7 +295,7 @@ impl Budget {
             SHRINK_AFTER_STALL,
         );
 
-        // The waiters need not all be served at once.
+        // Evict only enough for some of the waiters: they need not all be served at the same time.
         let waiter_bytes = waiting.min(memory.bodies / 8);
         let shortfall = (memory.bodies / 4 + waiter_bytes).saturating_sub(free);
         demand_from(
@@ -316,6 +330,7 @@ impl Budget {
     fn stalled_holders(&self, now: Instant) -> Vec<StalledHolder> {
         let ledger = self.0.ledger.borrow();
         let share = ledger.fair_share();
+
         let mut stalled = Vec::new();
         for holder in self.0.holders.borrow().iter().filter_map(Weak::upgrade) {
             let held = holder.bodies.get() + holder.input.get() + holder.space.get();
@@ -331,6 +346,7 @@ impl Budget {
                 });
             }
         }
+
         stalled.sort_by_key(|stalled| (stalled.is_below_share, Reverse(stalled.stall)));
         stalled
     }
@@ -351,8 +367,8 @@ struct StalledHolder {
     is_below_share: bool,
 }
 
-/// Sends `demand` to holders that have stalled for at least `min_stall`, in order, until what they
-/// hold of `class` covers the `shortfall` bytes. Small and large bodies count together.
+/// Sends `demand`, in order, to the holders that have stalled for at least `min_stall`. Stops once the bytes of `class`
+/// that these holders use add up to `shortfall`. Small and large bodies count as one class here.
 fn demand_from(
     stalled: &[StalledHolder],
     demand: Demand,
@@ -364,6 +380,7 @@ fn demand_from(
         if shortfall == 0 {
             break;
         }
+
         let held = holder.held(class).get();
         let can_comply = demand == Demand::Evict || !holder.shrunk.get();
         if can_comply && held > 0 && *stall >= min_stall {
@@ -392,6 +409,7 @@ impl BudgetHolder {
         if !is_granted {
             return None;
         }
+
         let mut permit = BudgetPermit {
             holder: self.clone(),
             account,
@@ -403,13 +421,14 @@ impl BudgetHolder {
         Some(permit)
     }
 
-    /// Returns the length of the next extent (contiguous range on disk) for a shard that has `received` bytes. It is
-    /// the maximum while little space is reserved, and otherwise about `received`, so that stalled clients reserve
-    /// little. It is always a multiple of the size of one write or read.
+    /// Returns the length of the next extent (a contiguous range on disk) for a shard of which `received` bytes have
+    /// arrived. While little space is reserved, the length is the maximum. Otherwise it is about `received`, so that
+    /// stalled clients reserve little. It is always a multiple of the size of one write or read.
     pub fn extent_bytes(&self, received: u64) -> u64 {
         if self.budget.held(Class::Space) < self.budget.space_threshold() / 4 {
             return EXTENT_BYTES;
         }
+
         crate::reach!("extent-shortened");
         received
             .next_power_of_two()
@@ -419,7 +438,7 @@ impl BudgetHolder {
     /// Checks that `bytes` of disk space could be reserved for a body now.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the budget is used up.
+    /// Returns [`Error::Busy`] if the space budget is exhausted.
     pub fn check_space(&self, bytes: usize) -> Result<()> {
         let reserve = if bytes > SMALL_SPACE_BYTES {
             SMALL_SPACE_RESERVE_BYTES
@@ -429,6 +448,7 @@ impl BudgetHolder {
         if self.budget.held(Class::Space) + bytes + reserve <= SPACE_BUDGET_BYTES {
             return Ok(());
         }
+
         crate::reach!("space-refused");
         self.budget.count(|shortages| shortages.refused += 1);
         Err(Error::Busy(crate::error::busy::SPACE_RESERVED))
@@ -438,10 +458,11 @@ impl BudgetHolder {
     /// requests may reserve before the disk runs low on space.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the budget is used up.
+    /// Returns [`Error::Busy`] if the space budget is exhausted.
     pub fn reserve_space(self: &Rc<Self>, bytes: usize, disk_share: usize) -> Result<BudgetPermit> {
         let disk_limit = self.budget.held(Class::Space).saturating_add(disk_share);
         self.budget.0.disk_limit.set(disk_limit);
+
         self.check_space(bytes)?;
         let space = self.try_acquire(Class::Space, bytes);
         Ok(space.unwrap_or_else(|| unreachable!("space has no waiters and was just checked")))
@@ -450,7 +471,8 @@ impl BudgetHolder {
     /// Acquires `bytes`, and waits for them if necessary.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the bytes are not free within [`BUDGET_WAIT`], or a quarter of that for background work.
+    /// Returns [`Error::Busy`] if the bytes do not become free within [`BUDGET_WAIT`]. Background work waits a quarter
+    /// as long.
     pub async fn acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Result<BudgetPermit> {
         if self.is_background {
             self.defer_to_clients().await;
@@ -458,6 +480,7 @@ impl BudgetHolder {
         if let Some(permit) = self.try_acquire(class, bytes) {
             return Ok(permit);
         }
+
         crate::reach!("memory-waited-for");
         let account = self.account.get();
         let (sender, served) = oneshot();
@@ -480,9 +503,11 @@ impl BudgetHolder {
             account,
             ticket,
         };
-        // This account may hold less than the earlier waiters, and so be first in line.
+
+        // This account may hold less than those of the earlier waiters, which puts it first in line.
         self.budget.serve();
         self.budget.reclaim_if_needed();
+
         // Clients may be waiting for memory that background work already holds, so background work
         // times out much sooner.
         let timeout = if self.is_background {
@@ -518,9 +543,11 @@ impl BudgetHolder {
             self.shrunk.set(true);
             return Poll::Ready(demand);
         }
+
         if self.waits_since.get().is_none() {
             self.waits_since.set(Some(io::now()));
         }
+
         let mut waker = self.waker.borrow_mut();
         if waker
             .as_ref()
@@ -531,14 +558,16 @@ impl BudgetHolder {
         Poll::Pending
     }
 
-    /// Records that the client transferred `bytes`, which ends the current wait, and returns that wait's duration.
-    /// Waits add up until `PROGRESS_BYTES` have been transferred, so a client that trickles bytes still counts as
-    /// stalled.
+    /// Records that the client transferred `bytes`, which ends the current wait. Returns the duration of that wait.
+    ///
+    /// The waits accumulate until `PROGRESS_BYTES` have been transferred, so a client that sends or reads only a
+    /// trickle of bytes still counts as stalled.
     pub fn record_transfer(&self, bytes: usize) -> Duration {
         let waited = self.waiting();
         self.waits_since.set(None);
         self.waited.set(self.waited.get() + waited);
         self.progress.set(self.progress.get().saturating_add(bytes));
+
         if self.shrinks_again.take() {
             self.shrunk.set(false);
         }
@@ -548,8 +577,8 @@ impl BudgetHolder {
         waited
     }
 
-    /// Allows another [`Demand::Shrink`] as soon as the client transfers any bytes. Call it if shrinking caused no
-    /// repeated work. (A reader must re-read the data that it releases, so it shrinks only once per block.)
+    /// Allows another [`Demand::Shrink`] as soon as the client transfers any bytes. Call this method if shrinking did
+    /// not cause work to be repeated. (A reader must read the released data again, so it shrinks only once per block.)
     pub fn may_shrink_again(&self) {
         self.shrinks_again.set(true);
     }
@@ -566,7 +595,7 @@ impl BudgetHolder {
         self.waits_since.get().is_some()
     }
 
-    /// Resets the stall time and any pending demand. Call it when a new request or phase begins.
+    /// Resets the stall time, and cancels any pending demand. Call this method when a new request or phase begins.
     pub fn reset_stall(&self) {
         self.waits_since.set(None);
         self.waited.set(Duration::ZERO);
@@ -575,13 +604,15 @@ impl BudgetHolder {
         self.demand.set(None);
     }
 
-    /// Returns the total wait since the client last made progress; `None` while the holder is not waiting.
+    /// Returns the total time spent waiting since the client last made progress, or `None` if the holder is not
+    /// waiting.
     fn stall(&self, now: Instant) -> Option<Duration> {
         Some(self.waited.get() + (now - self.waits_since.get()?))
     }
 
     fn send_demand(&self, demand: Demand) {
         self.demand.set(Some(demand));
+
         crate::reach!("asked-to-shrink", demand == Demand::Shrink);
         crate::reach!("asked-to-end", demand == Demand::Evict);
         #[cfg(sim)]
@@ -592,6 +623,7 @@ impl BudgetHolder {
             Demand::Shrink => shortages.shrunk += 1,
             Demand::Evict => shortages.evicted += 1,
         });
+
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
@@ -624,11 +656,13 @@ impl Drop for WaitGuard<'_> {
             was_waiting,
             self.budget.0.waiters.borrow().contains_key(&self.ticket)
         );
+
         if was_waiting {
             // The waiter is dropped only after the table is no longer borrowed.
             let waiter = self.budget.0.waiters.borrow_mut().remove(&self.ticket);
             drop(waiter);
-            // The next waiter may want less.
+
+            // The next waiter may need fewer bytes, and so may be served now.
             self.budget.serve();
         }
     }
@@ -672,6 +706,7 @@ impl BudgetPermit {
         if !self.granted || bytes == 0 {
             return;
         }
+
         let held = self.holder.held(self.class);
         held.set(held.get() - bytes);
         let budget = &self.holder.budget;

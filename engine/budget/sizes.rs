@@ -4,7 +4,7 @@ use crate::limits::{
     BODY_BUDGET_BYTES, BUFFER_POOL_BYTES, CACHE_BYTES_PER_CORE, INPUT_BUDGET_BYTES,
 };
 
-/// The memory of one core, bytes. The default has the full sizes of [`crate::limits`].
+/// The memory sizes of one core, in bytes. The default has the full sizes given in [`crate::limits`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoreMemory {
     /// See [`BODY_BUDGET_BYTES`].
@@ -27,11 +27,11 @@ impl CoreMemory {
     /// The most memory that a core can use, unless the cache is enlarged.
     pub const MAX_BYTES: usize =
         BODY_BUDGET_BYTES + INPUT_BUDGET_BYTES + CACHE_BYTES_PER_CORE + BUFFER_POOL_BYTES;
-    /// The least memory with which a core can serve the largest document, and rebuild the widest
+    /// The smallest amount of memory with which a core can still serve the largest document and rebuild the widest
     /// stripe.
     pub const MIN_BYTES: usize = CoreMemory::MAX_BYTES / 8;
 
-    /// Scales all sizes down to a total of `bytes`, which is clamped to the two limits.
+    /// Scales all sizes down so that they total `bytes`, which is first clamped to between `MIN_BYTES` and `MAX_BYTES`.
     pub fn within(bytes: usize) -> CoreMemory {
         let bytes = bytes.clamp(CoreMemory::MIN_BYTES, CoreMemory::MAX_BYTES) as u64;
         let scale = |full: usize| (full as u64 * bytes / CoreMemory::MAX_BYTES as u64) as usize;
@@ -48,7 +48,7 @@ impl CoreMemory {
         self.bodies + self.input + self.block_cache + self.buffer_pool
     }
 
-    /// Scales a limit of [`crate::limits`] that is derived from the body budget. The result is at least 1.
+    /// Scales a limit from [`crate::limits`] in proportion to this core's body budget. The result is at least 1.
     pub fn scale(&self, limit: usize) -> usize {
         (limit as u64 * self.bodies as u64 / BODY_BUDGET_BYTES as u64).max(1) as usize
     }

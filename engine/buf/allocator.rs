@@ -1,7 +1,8 @@
-//! The global allocator: mimalloc, which keeps freed buffers mapped. With the system allocator, every large buffer would
-//! page-fault again.
+//! The global allocator. It is mimalloc, which keeps freed buffers mapped. With the system allocator, every large
+//! buffer would cause new page faults.
 //!
-//! The `mimalloc` crate always calls the functions for aligned blocks, which take twice the instructions.
+//! This module replaces the `mimalloc` crate, which always calls mimalloc's functions for aligned blocks. Those
+//! functions take twice as many instructions.
 
 #![allow(unsafe_code)]
 
@@ -14,8 +15,8 @@ use libmimalloc_sys as mimalloc;
 pub struct Allocator;
 
 impl Allocator {
-    /// Makes the allocator return free memory to the kernel after a second, and in blocks of 64 KiB. By default it waits four
-    /// seconds, and keeps every block of 2 MiB that is partly in use, for which the memory budget has no room.
+    /// Makes the allocator return free memory to the kernel after one second, in blocks of 64 KiB. By default, it waits
+    /// four seconds, and keeps every 2 MiB block that is partly in use. The memory budget has no room for that.
     pub fn return_memory_promptly() {
         const BLOCK_KIB: c_long = 64;
 
@@ -26,8 +27,8 @@ impl Allocator {
         }
     }
 
-    /// Makes the allocator return free ranges of 512 KiB or more at once. This lowers the peak of a busy node by about 50 MiB, and
-    /// costs a large upload up to 30 % more CPU time.
+    /// Makes the allocator return free ranges of 512 KiB or more immediately. This lowers the peak memory of a busy
+    /// node by about 50 MiB, but a large upload takes up to 30 % more CPU time.
     pub fn return_large_ranges_at_once() {
         const RANGE_KIB: c_long = 512;
 
@@ -37,7 +38,7 @@ impl Allocator {
     }
 }
 
-/// Whether every block of mimalloc has this alignment. Its blocks consist of whole words.
+/// Whether every block from mimalloc already satisfies the alignment of `layout`. Its blocks consist of whole words.
 fn is_word_aligned(layout: Layout) -> bool {
     layout.align() <= size_of::<usize>()
 }
@@ -64,13 +65,13 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
-        // SAFETY: the caller has the block from this allocator.
+        // SAFETY: the caller guarantees that the block came from this allocator.
         unsafe { mimalloc::mi_free(block.cast()) }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-        // SAFETY: the caller has the block from this allocator.
+        // SAFETY: the caller guarantees that the block came from this allocator.
         unsafe { mimalloc::mi_realloc_aligned(block.cast(), new_size, layout.align()).cast() }
     }
 }

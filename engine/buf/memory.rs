@@ -15,7 +15,8 @@ pub struct Memory {
 
 // SAFETY: `Memory` owns its allocation, and any thread may use and free it.
 unsafe impl Send for Memory {}
-// SAFETY: `Memory` has no interior mutability: its bytes change only through an exclusive borrow, or while the kernel holds its owner.
+// SAFETY: `Memory` has no interior mutability. Its bytes change only through an exclusive borrow, or while the buffer
+// that owns it is handed to the kernel.
 unsafe impl Sync for Memory {}
 
 impl Memory {
@@ -24,6 +25,7 @@ impl Memory {
         assert!(length > 0, "the length must not be 0");
         let layout = Layout::from_size_align(length, PAGE_BYTES)
             .unwrap_or_else(|_| panic!("cannot allocate {length} bytes: the size is too large"));
+
         // SAFETY: the layout's size is not 0.
         let start = unsafe { alloc_zeroed(layout) };
         let start = NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout));
@@ -43,7 +45,8 @@ impl Memory {
 
     /// Returns the memory as a slice.
     pub fn bytes(&self) -> &[u8] {
-        // SAFETY: `length` bytes are allocated at `start`, initialised, and borrowed as `self` is.
+        // SAFETY: `length` bytes are allocated and initialised at `start`, and the slice has the lifetime of the borrow
+        // of `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.length()) }
     }
 

@@ -1,8 +1,8 @@
 //! Aligned buffers for direct I/O, pooled per core.
 //!
-//! A [`Buf`] of up to 1 MiB returns to the core's pool on drop. The pool has a size class for each number of pages. So
-//! in steady state no memory is allocated and no page faults occur. The pool's size is bounded; the memory that
-//! requests use is bounded by the memory budget ([`crate::budget`]).
+//! A [`Buf`] of up to 1 MiB returns to the core's pool when it is dropped. The pool has one size class for each number
+//! of pages, so in steady state no memory is allocated and no page faults occur. The pool has its own size limit. The
+//! memory that requests use is limited by the memory budget ([`crate::budget`]).
 
 mod allocator;
 mod memory;
@@ -19,7 +19,7 @@ use crate::limits::BUFFER_POOL_BYTES;
 
 /// Every capacity is a multiple of this.
 const PAGE_BYTES: usize = 4096;
-/// Largest pooled capacity, bytes.
+/// The largest capacity that is pooled, in bytes.
 const MAX_POOLED_BYTES: usize = 1 << 20;
 const CLASSES: usize = MAX_POOLED_BYTES / PAGE_BYTES + 1;
 
@@ -27,7 +27,7 @@ struct Pool {
     /// Free buffers by their number of pages.
     free: RefCell<[Vec<Memory>; CLASSES]>,
     free_bytes: Cell<usize>,
-    /// The most free memory that the pool keeps, bytes.
+    /// The maximum amount of free memory that the pool keeps, in bytes.
     limit: Cell<usize>,
 }
 
@@ -41,7 +41,7 @@ thread_local! {
     };
 }
 
-/// Sets the most free memory that this core's pool keeps, bytes.
+/// Sets the maximum amount of free memory that this core's pool keeps, in bytes.
 pub(crate) fn limit_pool(bytes: usize) {
     POOL.with(|pool| pool.limit.set(bytes));
 }
@@ -102,7 +102,7 @@ impl Buf {
             .map_or(std::ptr::null_mut(), Memory::pointer)
     }
 
-    /// Sets the length. Bytes between the old and the new length are whatever the memory held.
+    /// Sets the length. If the buffer grows, the new bytes have arbitrary contents.
     ///
     /// # Panics
     /// If `len` exceeds the capacity.
@@ -150,10 +150,12 @@ fn recycle(memory: Memory) {
     let Some(class) = class_of(capacity) else {
         return;
     };
-    // The thread may be ending: then the memory is freed.
+
+    // If the thread is exiting, its pool may be gone. The memory is then simply freed.
     let _ = POOL.try_with(|pool| {
         let mut free = pool.free.borrow_mut();
         free[class].push(memory);
+
         let mut free_bytes = pool.free_bytes.get() + capacity;
         while free_bytes > pool.limit.get() {
             // Evict from the class with the most free memory, whose size may no longer be in demand.

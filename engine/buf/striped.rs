@@ -1,4 +1,5 @@
-//! A run of blocks that are dealt out in turn to several buffers, so that each buffer can go to its shard without a copy.
+//! A sequence of blocks that is distributed round-robin over several buffers, so that each buffer can be written to its
+//! shard without being copied.
 
 use std::ops::{Index, IndexMut, Range};
 
@@ -23,7 +24,7 @@ impl StripedBuf {
         StripedBuf((0..width).map(new_buf).collect())
     }
 
-    /// Returns the memory of all buffers, bytes.
+    /// Returns the total capacity of all buffers, in bytes.
     pub fn capacity(&self) -> usize {
         self.0.iter().map(Buf::capacity).sum()
     }
@@ -39,42 +40,46 @@ impl StripedBuf {
         }
     }
 
-    /// Returns the first `len` bytes in `width` buffers, each as long as its blocks. Copies them if they have another width now.
+    /// Returns the first `len` bytes as `width` buffers, each truncated to the length of its blocks. The bytes are
+    /// copied if they are currently in a different number of buffers.
     pub fn into_shards(mut self, width: usize, len: usize) -> SmallVec<Buf, 1> {
         if self.0.len() != width {
             let mut restriped = StripedBuf::new(width, shard_bytes(width, len, 0));
             restriped.copy_from(0, &self, 0..len);
             self = restriped;
         }
+
         for (shard, buf) in self.0.iter_mut().enumerate() {
             buf.set_len(shard_bytes(width, len, shard));
         }
         self.0
     }
 
-    /// Returns the first `len` bytes in one buffer. Copies them if they are in several now.
+    /// Returns the first `len` bytes in one buffer. The bytes are copied if they are currently in several buffers.
     pub fn into_contiguous(self, len: usize) -> Buf {
         self.into_shards(1, len).pop().unwrap_or_default()
     }
 
-    /// Returns the buffer that holds a range, and the range within that buffer.
+    /// Returns the index of the buffer that holds a range, and the range within that buffer.
     fn locate(&self, range: Range<usize>) -> (usize, Range<usize>) {
         let width = self.0.len();
         if width == 1 {
             return (0, range);
         }
+
         let block = range.start / BLOCK_BYTES;
         let offset = range.start % BLOCK_BYTES;
         assert!(
             offset + range.len() <= BLOCK_BYTES,
             "the range spans two blocks"
         );
+
         let start = block / width * BLOCK_BYTES + offset;
         (block % width, start..start + range.len())
     }
 }
 
-/// Returns how many of `len` bytes of blocks go to one of `width` shards.
+/// Returns how many bytes `shard` receives when `len` bytes of blocks are distributed over `width` shards.
 fn shard_bytes(width: usize, len: usize, shard: usize) -> usize {
     let stripe_bytes = width * BLOCK_BYTES;
     let rest = (len % stripe_bytes).saturating_sub(shard * BLOCK_BYTES);

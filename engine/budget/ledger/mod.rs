@@ -1,15 +1,21 @@
-//! The accounting behind a core's memory budget: bytes in use by class and account, and fair queues of waiters. No I/O.
+//! The accounting behind a core's memory budget: the bytes in use by class and by account, and fair queues of waiting
+//! requests. This module does no I/O.
 //!
-//! Invariants: no class exceeds its limit; large bodies never use the reserve for small bodies; a request is served
-//! immediately only if its class has no waiters. Waiters are served in order of the bytes that their credential holds,
-//! then the bytes that their address holds (fewest first), then their age (oldest first).
+//! Invariants:
+//! - No class exceeds its limit.
+//! - Large bodies never use the reserve for small bodies.
+//! - A request is served immediately only if its class has no waiters.
+//!
+//! The waiter whose credential holds the fewest bytes is served first. Ties go to the waiter whose address holds the
+//! fewest bytes, and then to the oldest waiter.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::CoreMemory;
 use crate::limits::{SMALL_RESERVE_BYTES, SPACE_BUDGET_BYTES};
 
-/// Idle accounts are kept until there are more entries than this, so that a single client causes no allocations.
+/// Idle accounts are removed only once there are more accounts than this. A single client therefore does not cause an
+/// allocation with each request.
 const IDLE_ACCOUNTS: usize = 256;
 
 /// The purpose of an allocation. Each class has its own limit.
@@ -37,7 +43,7 @@ impl Class {
 /// The client that memory is charged to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account {
-    /// Hash of the credential; 0 before a request is verified.
+    /// Hash of the request's credential, or 0 until the request has been authenticated.
     pub credential: u64,
     /// The peer's address.
     pub address: u64,
@@ -54,7 +60,7 @@ struct Waiting {
 pub(super) struct Ledger {
     pub(super) memory: CoreMemory,
     held: [usize; CLASSES],
-    /// Body bytes by account and by credential.
+    /// The body bytes held by each account, and their sums for each credential.
     accounts: BTreeMap<Account, usize>,
     credentials: BTreeMap<u64, usize>,
     queues: [BTreeMap<Account, VecDeque<Waiting>>; CLASSES],
@@ -95,7 +101,7 @@ impl Ledger {
         self.credentials.get(&credential).copied().unwrap_or(0)
     }
 
-    /// Returns the mean of the body bytes over the accounts that hold any.
+    /// Returns the fair share: the average of the body bytes held, over all accounts that hold any.
     pub(super) fn fair_share(&self) -> usize {
         let holders = self.accounts.values().filter(|held| **held > 0).count();
         (self.held(Class::Small) + self.held(Class::Large)) / holders.max(1)
@@ -120,6 +126,7 @@ impl Ledger {
             *self.accounts.entry(account).or_default() += bytes;
             *self.credentials.entry(account.credential).or_default() += bytes;
         }
+
         debug_assert!(self.is_consistent(account));
     }
 
@@ -136,14 +143,17 @@ impl Ledger {
             *account_bytes -= bytes;
             *credential_bytes -= bytes;
         }
+
         debug_assert!(self.is_consistent(account));
     }
 
-    /// Whether the limits hold, and the bytes of an account are part of its credential's and of the total.
+    /// Whether all limits hold, the account's bytes do not exceed its credential's, and the credential's do not exceed
+    /// the total.
     fn is_consistent(&self, account: Account) -> bool {
         let bodies = self.held(Class::Small) + self.held(Class::Large);
         let large_limit = self.memory.bodies - self.memory.scale(SMALL_RESERVE_BYTES);
         let credential_bytes = self.held_by_credential(account.credential);
+
         self.held(Class::Input) <= self.memory.input
             && self.held(Class::Space) <= SPACE_BUDGET_BYTES
             && self.held(Class::Large) <= large_limit
@@ -152,11 +162,12 @@ impl Ledger {
             && bodies <= self.memory.bodies
     }
 
-    /// Queues a request. [`Ledger::next`] returns its ticket when it is served.
+    /// Queues a request and returns its ticket. [`Ledger::next`] returns the same ticket when the request is served.
     pub(super) fn queue(&mut self, class: Class, account: Account, bytes: usize) -> u64 {
         debug_assert_ne!(class, Class::Space, "nothing serves such a waiter");
         self.last_ticket += 1;
         self.waiting_bytes[class as usize] += bytes;
+
         let waiting = Waiting {
             ticket: self.last_ticket,
             bytes,
@@ -176,17 +187,20 @@ impl Ledger {
         let Some(position) = queue.iter().position(|waiting| waiting.ticket == ticket) else {
             return false;
         };
+
         if let Some(waiting) = queue.remove(position) {
             self.waiting_bytes[class as usize] -= waiting.bytes;
         }
         if queue.is_empty() {
             self.queues[class as usize].remove(&account);
         }
+
         debug_assert!(!self.queues[class as usize].is_empty() || self.waiting(class) == 0);
         true
     }
 
-    /// Serves the next waiter if its bytes are free, and returns its ticket. Smaller requests do not overtake it.
+    /// Serves the next waiter if enough bytes are free, and returns its ticket. If they are not, smaller requests of
+    /// the same class do not overtake that waiter.
     pub(super) fn next(&mut self) -> Option<u64> {
         [Class::Input, Class::Small, Class::Large]
             .into_iter()
@@ -205,6 +219,7 @@ impl Ledger {
         if bytes > self.free(class) {
             return None;
         }
+
         self.dequeue(class, account, ticket);
         self.take(class, account, bytes);
         Some(ticket)
