@@ -1,5 +1,5 @@
-//! AES-256-GCM from `ring`, which encrypts 3.5 times as fast as `aes-gcm` but leaves its keys in memory. This wrapper
-//! zeroes them on drop.
+//! AES-256-GCM from `ring`, which encrypts 3.5 times as fast as `aes-gcm` but does not erase its keys from memory. This
+//! wrapper zeroes the key on drop.
 
 #![allow(unsafe_code)]
 
@@ -44,7 +44,8 @@ impl Cipher {
 impl Drop for Cipher {
     fn drop(&mut self) {
         let place = (&raw mut self.0).cast::<MaybeUninit<u8>>();
-        // SAFETY: these are the bytes of the value, which owns no memory elsewhere, is not dropped, and is not used again.
+        // SAFETY: the slice covers exactly the bytes of the key. The key owns no other memory, is never dropped, and is
+        // not used again.
         let bytes = unsafe { std::slice::from_raw_parts_mut(place, size_of::<LessSafeKey>()) };
         bytes.zeroize();
     }

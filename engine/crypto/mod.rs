@@ -21,7 +21,7 @@ use crate::error::{Corrupt, Result};
 use crate::ids::DataId;
 use crate::io::fill_random;
 
-/// Length of a key, bytes.
+/// Length of a key, in bytes.
 pub const KEY_BYTES: usize = 32;
 /// The GCM authentication tag of an encrypted block.
 pub type Tag = [u8; 16];
@@ -60,7 +60,7 @@ impl DataKey {
     /// Decrypts block `block` of the blob's payload.
     ///
     /// # Errors
-    /// [`Corrupt::Block`] if authentication fails. The bytes must then be discarded.
+    /// Returns [`Corrupt::Block`] if authentication fails. The caller must then discard `payload`.
     pub fn decrypt(&self, block: u64, payload: &mut [u8], tag: &Tag) -> Result<()> {
         let aad = associated_data(self.blob, block, payload.len());
         if self.cipher.decrypt(nonce(block), &aad, payload, tag) {

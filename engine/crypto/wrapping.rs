@@ -31,6 +31,7 @@ impl WrappingKey {
             mac,
             fingerprint: 0,
         };
+
         let fingerprint = wrapping.derive(b"hamster key fingerprint", &[]);
         wrapping.fingerprint = fingerprint
             .iter()
@@ -51,14 +52,14 @@ impl WrappingKey {
         self.fingerprint
     }
 
-    /// A keyed hash of `content`, which only holders of this key can compute.
+    /// Returns a keyed hash of `content`, which only holders of this key can compute.
     pub fn etag(&self, content: &[u8]) -> [u8; 16] {
         let hash = self.derive(b"hamster etag", content);
         std::array::from_fn(|index| hash[index])
     }
 
-    /// Derives the cipher that wraps a blob's data key. Another cluster may have the same master key and a blob with
-    /// the same id, so the nonce must be random.
+    /// Derives the cipher that wraps a blob's data key. The nonce used with this cipher must be random, because another
+    /// cluster may have the same master key and a blob with the same id.
     fn cipher_for(&self, blob: DataId) -> Aes256Gcm {
         Aes256Gcm::new((&*self.derive(b"hamster blob key", &blob.0)).into())
     }
@@ -66,11 +67,13 @@ impl WrappingKey {
     fn wrap(&self, blob: DataId, key: &[u8; KEY_BYTES]) -> [u8; WRAPPED_KEY_BYTES] {
         let mut nonce = [0; NONCE_BYTES];
         fill_random(&mut nonce);
+
         let mut wrapped = [0; WRAPPED_KEY_BYTES];
         let (front, rest) = wrapped.split_at_mut(NONCE_BYTES);
         let (bytes, tag) = rest.split_at_mut(KEY_BYTES);
         front.copy_from_slice(&nonce);
         bytes.copy_from_slice(key);
+
         let computed =
             self.cipher_for(blob)
                 .encrypt_inout_detached(&nonce.into(), &blob.0, bytes.into());
@@ -84,6 +87,7 @@ impl WrappingKey {
         let (nonce, rest) = wrapped.split_first_chunk::<NONCE_BYTES>()?;
         let (bytes, tag) = rest.split_first_chunk()?;
         let mut key = Zeroizing::new(*bytes);
+
         let cipher = self.cipher_for(blob);
         cipher
             .decrypt_inout_detached(
@@ -107,12 +111,14 @@ impl WrappingKey {
         (encryptor, self.wrap(blob, &key))
     }
 
-    /// Unwraps a data key. `blob` is the data id at the time of encryption. Returns `None` if another key wrapped it.
+    /// Unwraps a data key. `blob` is the data id that the blob had when it was encrypted. Returns `None` if the data
+    /// key was wrapped with a different key.
     pub fn unwrap(&self, blob: DataId, wrapped: &[u8]) -> Option<DataKey> {
         Some(DataKey::new(&*self.unwrap_bytes(blob, wrapped)?, blob))
     }
 
-    /// Unwraps a data key and wraps it with another key. Returns `None` if this key did not wrap it.
+    /// Unwraps a data key, and wraps it again with `new_key`. Returns `None` if the data key was not wrapped with this
+    /// key.
     pub fn rewrap(
         &self,
         blob: DataId,
@@ -133,7 +139,7 @@ impl KeyRing {
         KeyRing(keys)
     }
 
-    /// The key with this fingerprint.
+    /// Returns the key with this fingerprint.
     pub fn get(&self, fingerprint: u64) -> Option<&WrappingKey> {
         self.0.iter().find(|key| key.fingerprint == fingerprint)
     }

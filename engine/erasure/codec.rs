@@ -1,10 +1,11 @@
 //! Reed-Solomon encoding and reconstruction of the blocks of one stripe.
 //!
-//! Source: `reed-solomon-simd` 3, an implementation of "Novel Polynomial Basis and Its Application to Reed-Solomon
-//! Erasure Codes" (Lin, Chung, Han, 2014) over GF(2^16). Its encoder is cached, since creating it costs more than using
-//! it.
+//! The code comes from `reed-solomon-simd` 3, an implementation of "Novel Polynomial Basis and Its Application to
+//! Reed-Solomon Erasure Codes" (Lin, Chung, Han, 2014) over GF(2^16). The library's encoder is cached, since creating
+//! an encoder costs more than using it.
 //!
-//! With one parity shard, the code's parity is the XOR of the data, which is computed directly: the library would copy it twice.
+//! With one parity shard, the parity is the XOR of the data. It is computed directly, because the library would copy
+//! the data twice.
 //!
 //! The library's decoder is designed for thousands of shards. With only a few shards, it is several
 //! times slower per stripe than necessary. A lost shard is a linear combination of k others, with
@@ -19,7 +20,8 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 use crate::error::{Error, Result};
 use crate::placement::Profile;
 
-/// The id of this codec in blob records. Blobs with k = 1 are plain copies and use 0.
+/// The id of this codec in blob records. The shards of a blob with k = 1 are whole copies, and such a blob has the id
+/// 0.
 pub const REED_SOLOMON: u8 = 1;
 
 thread_local! {
@@ -28,10 +30,10 @@ thread_local! {
     static ENGINE: DefaultEngine = DefaultEngine::new();
 }
 
-/// The codec sees a shard as chunks of 64 bytes, each of 32 elements: first their lower bytes, then their upper ones. A
-/// shorter chunk at the end is halved likewise.
+/// The codec treats a shard as chunks of 64 bytes. A chunk holds 32 field elements: first their 32 lower bytes, then
+/// their 32 upper bytes. A shorter chunk at the end of the shard is also split into a lower and an upper half.
 const CHUNK: usize = 64;
-/// Chunks that are multiplied at a time, so that they stay in the L1 cache.
+/// The number of chunks that are multiplied at a time, small enough for them to stay in the L1 cache.
 const CHUNKS: usize = 64;
 /// Maximum number of cached factor sets. The default profiles together need 53.
 const MAX_FACTORS: usize = 64;
@@ -54,7 +56,8 @@ fn zero_padded<T>(bytes: &[u8], length: usize, consume: impl FnOnce(&[u8]) -> T)
 /// Shorter payloads are treated as zero-padded.
 ///
 /// # Errors
-/// [`Error::Invalid`] if the block counts do not match the profile, or the lengths do not match each other.
+/// Returns [`Error::Invalid`] if the numbers of blocks do not match the profile, or if their lengths do not match each
+/// other.
 pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Result<()> {
     let Some(length) = parity.first().map(|parity| parity.len()) else {
         return Ok(());
@@ -69,6 +72,8 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
             "the block lengths of the stripe do not match",
         ));
     }
+
+    // A single parity block is the XOR of the data blocks.
     if let ([parity], [first, others @ ..]) = (&mut *parity, data) {
         parity[..first.len()].copy_from_slice(first);
         parity[first.len()..].fill(0);
@@ -77,6 +82,7 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
         }
         return Ok(());
     }
+
     encode_with_library(data, parity, length)
 }
 
@@ -98,10 +104,12 @@ fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) 
             }
             None => cache.insert(ReedSolomonEncoder::new(k, m, length).map_err(codec_error)?),
         };
+
         for data in data {
             zero_padded(data, length, |data| encoder.add_original_shard(data))
                 .map_err(codec_error)?;
         }
+
         let coded = encoder.encode().map_err(codec_error)?;
         for (parity, coded) in parity.iter_mut().zip(coded.recovery_iter()) {
             parity.copy_from_slice(coded);
@@ -110,11 +118,12 @@ fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) 
     })
 }
 
-/// Reconstructs the payload of shard `lost_shard` in a stripe from k other payloads, each given with its shard index. A
-/// data shard without a block in this stripe counts as known and empty. `out` is as long as the stripe's parity.
+/// Reconstructs the payload of shard `lost_shard` in a stripe from k other payloads, each given with its shard index.
+/// If a data shard has no block in this stripe, it can be passed as a source with an empty payload. `out` must be as
+/// long as the stripe's parity.
 ///
 /// # Errors
-/// [`Error::Invalid`] if fewer than k others are known, or lengths don't fit.
+/// Returns [`Error::Invalid`] if there are fewer than k sources, or if a length or shard index is wrong.
 pub fn rebuild(
     profile: Profile,
     sources: &[(u8, &[u8])],
@@ -135,6 +144,8 @@ pub fn rebuild(
             "a block of the stripe has a wrong length or shard index",
         ));
     }
+
+    // Sort the sources, so that the same set of shards always finds the same cached factors.
     sources.sort_unstable_by_key(|(shard, _)| *shard);
     FACTORS.with_borrow_mut(|cache| {
         let cached = cache
@@ -149,6 +160,7 @@ pub fn rebuild(
                 cache.len() - 1
             }
         };
+
         out.fill(0);
         for ((_, bytes), log) in sources.iter().zip(&cache[index].logs) {
             add_product(out, bytes, *log);
@@ -157,11 +169,12 @@ pub fn rebuild(
     })
 }
 
-/// `out += bytes * factor`, with `bytes` zero-padded.
+/// `out += bytes * factor`, with `bytes` zero-padded. `log` is the logarithm of the factor.
 fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
     if log == 0 {
         return xor(out, bytes);
     }
+
     let mut product = [[0; CHUNK]; CHUNKS];
     for (out, bytes) in out
         .chunks_mut(CHUNK * CHUNKS)
@@ -172,10 +185,15 @@ fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
         let flat = product.as_flattened_mut();
         flat[..bytes.len()].copy_from_slice(bytes);
         flat[bytes.len()..].fill(0);
+
+        // Give a short last chunk the layout of a full one: move its upper bytes to the second half.
         if half > 0 {
             flat.copy_within(end + half..end + 2 * half, end + CHUNK / 2);
         }
+
         ENGINE.with(|engine| engine.mul(&mut product[..out.len().div_ceil(CHUNK)], log));
+
+        // Move the upper bytes back.
         let flat = product.as_flattened_mut();
         if half > 0 {
             flat.copy_within(end + CHUNK / 2..end + CHUNK / 2 + half, end + half);
@@ -208,7 +226,8 @@ impl Factors {
                 .eq(sources.iter().map(|(shard, _)| shard))
     }
 
-    /// Finds the factors by decoding a stripe of unit vectors: element i of the result is the factor of known shard i.
+    /// Finds the factors by decoding a stripe of unit vectors. Element i of the decoded block is then the factor of
+    /// known shard i.
     fn find(profile: Profile, sources: Vec<u8>, lost_shard: u8) -> Result<Factors> {
         let mut stripe = vec![vec![0; sources.len().div_ceil(CHUNK / 2) * CHUNK]; sources.len()];
         for (index, shard) in stripe.iter_mut().enumerate() {
@@ -219,6 +238,7 @@ impl Factors {
             .copied()
             .zip(stripe.iter().map(Vec::as_slice))
             .collect();
+
         let sum = decode(profile, &stripe, lost_shard)?;
         let logs = (0..sources.len())
             .map(|index| {
@@ -227,6 +247,7 @@ impl Factors {
                 tables::get_exp_log().log[usize::from(factor)]
             })
             .collect();
+
         Ok(Factors {
             profile,
             sources,
@@ -237,12 +258,14 @@ impl Factors {
 }
 
 /// Reconstructs one block of a stripe from k others with the library's decoder.
-// The decoder keeps a table of 128 KiB on the stack. Inlined, every read of a block would probe the pages for it.
+// The decoder keeps a 128 KiB table on the stack. If this function were inlined, every read of a block would probe
+// those stack pages.
 #[inline(never)]
 fn decode(profile: Profile, sources: &[(u8, &[u8])], lost_shard: u8) -> Result<Vec<u8>> {
     let k = usize::from(profile.k);
     let m = usize::from(profile.m);
     let length = sources.first().map_or(0, |(_, bytes)| bytes.len());
+
     let mut decoder = ReedSolomonDecoder::new(k, m, length).map_err(codec_error)?;
     for (shard, bytes) in sources {
         let shard = usize::from(*shard);
@@ -253,6 +276,8 @@ fn decode(profile: Profile, sources: &[(u8, &[u8])], lost_shard: u8) -> Result<V
         .map_err(codec_error)?;
     }
     let restored = decoder.decode().map_err(codec_error)?;
+
+    // Collect all k data blocks, whether they were given or restored.
     let mut data: Vec<&[u8]> = Vec::with_capacity(k);
     for shard in 0..k {
         match sources
@@ -268,10 +293,12 @@ fn decode(profile: Profile, sources: &[(u8, &[u8])], lost_shard: u8) -> Result<V
             }
         }
     }
+
     let Some(parity) = usize::from(lost_shard).checked_sub(k) else {
         return Ok(data[usize::from(lost_shard)].to_vec());
     };
-    // The decoder restores only data shards, so parity is encoded again from them.
+
+    // The decoder restores only data blocks, so a lost parity block is encoded again from the data.
     let mut parity_blocks = vec![vec![0; length]; m];
     let mut areas: Vec<_> = parity_blocks.iter_mut().map(Vec::as_mut_slice).collect();
     encode(profile, &data, &mut areas)?;

@@ -11,7 +11,7 @@
 //! shard 2        p  p  p
 //! ```
 //!
-//! With k = 1, every shard is a copy.
+//! With k = 1, every shard is a whole copy of the blob.
 
 mod codec;
 mod restore;
@@ -46,20 +46,21 @@ impl Position {
 /// The striping of one blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// The numbers of shards.
+    /// The numbers of data and parity shards.
     pub profile: Profile,
     /// Payload bytes of the blob.
     pub size: u64,
 }
 
 impl Layout {
-    /// Number of stripes: the blocks in each parity shard, and in the first data shard.
+    /// Returns the number of stripes, which is also the number of blocks in each parity shard and in the first data
+    /// shard.
     pub fn stripes(&self) -> u64 {
         block_count(self.size).div_ceil(self.profile.k.into())
     }
 
-    /// Payload bytes of the block at a position; 0 if there is none. A parity payload is as long as the longest data
-    /// payload of its stripe, padded.
+    /// Returns the payload length of the block at `position`, or 0 if there is no such block. A parity payload is as
+    /// long as the longest data payload of its stripe, plus padding.
     pub fn payload(&self, position: Position) -> usize {
         let k = self.profile.k;
         let in_stripe = if position.shard < k {
@@ -71,6 +72,7 @@ impl Layout {
             self.size,
             position.stripe * u64::from(k) + u64::from(in_stripe),
         );
+
         if position.shard < k || k == 1 {
             payload
         } else {
@@ -78,9 +80,9 @@ impl Layout {
         }
     }
 
-    /// Payload bytes of a whole shard. Only its last block can be short.
+    /// Returns the payload length of a whole shard, in bytes. Only the shard's last block can be short.
     pub fn shard_payload(&self, shard: u8) -> u64 {
-        // All blocks before the last stripe are full. The last stripe may have none of this shard.
+        // All blocks before the last stripe are full. This shard may have no block in the last stripe.
         let stripe = self.stripes().saturating_sub(1);
         let last_payload = self.payload(Position { shard, stripe });
         stripe * BLOCK_PAYLOAD_BYTES as u64 + last_payload as u64

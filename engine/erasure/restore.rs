@@ -12,12 +12,12 @@ use crate::placement::Profile;
 /// Stripes with up to this many data blocks, as in all default profiles, need no allocation.
 const INLINE_K: usize = 4;
 
-/// Reconstructs the block at `lost` from k other blocks of its stripe, each given with its shard index. Writes it, with
-/// its trailer, to the start of `area`, which must fit any block, and returns its length. A data shard without a block
-/// in this stripe counts as known and empty.
+/// Reconstructs the block at `lost` from k other blocks of its stripe, each given with its shard index. Writes the
+/// block and its trailer to the start of `area`, which must be large enough for any block, and returns the length
+/// written. If a data shard has no block in this stripe, it can be passed as a source with an empty payload.
 ///
 /// # Errors
-/// [`Error::NotFound`] if fewer than k others are known; the errors of [`rebuild`].
+/// Returns [`Error::NotFound`] if there are fewer than k sources, and otherwise the errors of [`rebuild`].
 pub fn restore_block(
     layout: Layout,
     data_id: DataId,
@@ -27,6 +27,7 @@ pub fn restore_block(
 ) -> Result<usize> {
     let profile = layout.profile;
     let sources = sources.get(..profile.k.into()).ok_or(Error::NotFound)?;
+
     let payload = layout.payload(lost);
     match sources {
         [(_, copy)] => area[..payload].copy_from_slice(copy.payload),
@@ -43,11 +44,13 @@ pub fn restore_block(
             rebuild(profile, &payloads, lost.shard, &mut area[..coded_len])?;
         }
     }
+
     let tags: SmallVec<_, INLINE_K> = sources
         .iter()
         .map(|(shard, content)| (*shard, content.tag))
         .collect();
     let tag = restore_tag(profile, &tags, lost.shard)?;
+
     let id = BlockId {
         data_id,
         shard: lost.shard,
@@ -56,11 +59,11 @@ pub fn restore_block(
     Ok(close_block(area, payload, tag, id))
 }
 
-/// Reconstructs a block's authentication tag from k other tags of its stripe; `None` if the blob is not encrypted. Tags
-/// are erasure-coded like payloads.
+/// Reconstructs a block's authentication tag from k other tags of its stripe. Tags are erasure-coded like payloads.
+/// Returns `None` if the blob is not encrypted.
 ///
 /// # Errors
-/// The errors of [`rebuild`].
+/// Fails if [`rebuild`] fails.
 pub fn restore_tag(
     profile: Profile,
     sources: &[(u8, Option<Tag>)],
@@ -72,6 +75,7 @@ pub fn restore_tag(
     if let [(_, copy)] = sources {
         return Ok(*copy);
     }
+
     let bytes = sources
         .iter()
         .map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
