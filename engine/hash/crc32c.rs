@@ -18,7 +18,8 @@ impl Crc32c {
         Crc32c::default()
     }
 
-    /// Creates the state after `bytes`, which is cheaper than a first [`Crc32c::update`].
+    /// Creates a state to which `bytes` have already been added. This is cheaper than calling [`Crc32c::update`] on a
+    /// new state.
     pub fn after(bytes: &[u8]) -> Crc32c {
         Crc32c(!crc32c(bytes))
     }

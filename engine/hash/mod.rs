@@ -1,11 +1,11 @@
 //! Checksums and digests of request bodies, computed in one pass per buffer and batched across requests.
 //!
-//! A request opens a [`BodyHash`] at its core's [`HashService`] with the digests that it needs ([`Plan`]), and passes
-//! it buffers. MD5 and SHA-256 are slow for a single stream, so buffers are queued briefly and then hashed together,
-//! one stream per SIMD lane ([`update_many`]). The other digests are computed immediately.
+//! A request opens a [`BodyHash`] at its core's [`HashService`], with a [`Plan`] of the digests that it needs, and then
+//! passes its buffers to the `BodyHash`. MD5 and SHA-256 are slow for a single stream, so buffers are queued briefly
+//! and then hashed together, one stream per SIMD lane ([`update_many`]). The other digests are computed immediately.
 //!
-//! Guarantees: a digest does not depend on how the bytes were split or on the other streams. A lone stream never waits.
-//! Comparing digests is up to the caller.
+//! A digest never depends on how the bytes were split into buffers, or on the other streams. A stream that is alone on
+//! its core never waits. The caller is responsible for comparing digests.
 
 mod crc32c;
 mod service;
@@ -20,7 +20,7 @@ use sha1::Digest as _;
 use xxhash_rust::xxh3::Xxh3Default;
 use xxhash_rust::xxh64::Xxh64;
 
-/// Length of the longest checksum, bytes.
+/// Length of the longest checksum, in bytes.
 const VALUE_BYTES_MAX: usize = ChecksumAlgorithm::Sha512.value_len();
 
 /// S3's additional checksum algorithms.
@@ -63,7 +63,7 @@ impl ChecksumAlgorithm {
         ChecksumAlgorithm::XxHash128,
     ];
 
-    /// Length of a value, bytes.
+    /// Returns the length of a checksum of this algorithm, in bytes.
     pub const fn value_len(self) -> usize {
         match self {
             ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => 4,
@@ -107,7 +107,7 @@ impl Checksum {
         state.finish()
     }
 
-    /// Takes the value from the last bytes of `digest`: a CRC-32 may come as a wider number.
+    /// Takes the value from the last bytes of `digest`, because a CRC-32 may be passed as a wider number.
     fn from_suffix(algorithm: ChecksumAlgorithm, digest: &[u8]) -> Checksum {
         let mut bytes = [0; VALUE_BYTES_MAX];
         let len = algorithm.value_len();
@@ -115,19 +115,19 @@ impl Checksum {
         Checksum { algorithm, bytes }
     }
 
-    /// The algorithm.
+    /// Returns the algorithm.
     pub fn algorithm(&self) -> ChecksumAlgorithm {
         self.algorithm
     }
 
-    /// The value.
+    /// Returns the value.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.algorithm.value_len()]
     }
 
-    /// Combines two checksums into the checksum of the concatenated data; `next` covers `next_len`
-    /// bytes. Multipart uploads with full-object checksums need this. `None` if the algorithms
-    /// differ or can't be combined.
+    /// Combines two checksums into the checksum of the concatenated data, as multipart uploads with full-object
+    /// checksums require. `next` is the checksum of `next_len` bytes. Returns `None` if the algorithms differ, or if
+    /// they are not CRCs.
     pub fn followed_by(&self, next: &Checksum, next_len: u64) -> Option<Checksum> {
         if self.algorithm != next.algorithm {
             return None;
@@ -140,7 +140,7 @@ impl Checksum {
         ))
     }
 
-    /// The value of a CRC as a number.
+    /// Returns the value of a CRC as a number.
     fn as_crc(&self) -> u64 {
         self.as_bytes()
             .iter()
@@ -168,7 +168,7 @@ enum Hasher {
     Sha256(Sha256),
     Md5(Md5),
     XxHash64(Xxh64),
-    // Every request carries this state, and moves it, so the large ones are boxed.
+    // Every request carries this state and moves it around, so the large variants are boxed.
     Crc(Box<crc_fast::Digest>),
     Sha512(Box<sha2::Sha512>),
     XxHash3(Box<Xxh3Default>),

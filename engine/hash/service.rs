@@ -1,9 +1,9 @@
 //! Batches the MD5 and SHA-256 work of all request bodies on a core, for multi-buffer SIMD hashing.
 //!
-//! The service owns a queued buffer, so that no borrow is needed, and returns it once it is hashed. The first buffer of
-//! a scheduler round spawns a task that runs after all tasks that are ready. That task waits briefly if other requests
-//! may add buffers, and then hashes the whole batch: many buffers cost as much as one. A request that is the only one
-//! in flight on its core does not wait.
+//! The service takes ownership of a queued buffer, so that no borrow is needed, and returns the buffer once it is
+//! hashed. The first buffer of a scheduler round spawns a task, which runs after all tasks that are ready. This task
+//! waits briefly if other requests may add buffers. It then hashes the whole batch, which takes about as long as
+//! hashing one buffer. A request that is the only one in flight on its core does not wait.
 //!
 //! The last buffer of a large body is hashed while the disk syncs it. Such buffers are *deferred*: they stay queued
 //! until the first of them has been synced ([`FlushHandle`]), and are then hashed together.
@@ -25,17 +25,18 @@ use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, update
 use crate::buf::StripedBuf;
 use crate::io;
 
-/// Shorter pieces are hashed immediately: queueing them would cost more than it saves.
+/// Pieces shorter than this are hashed immediately, because queueing them would cost more than it saves.
 const QUEUE_MIN_BYTES: usize = 2048;
-/// Shorter pieces are not worth a timer: they are hashed with the buffers that are already queued.
+/// Pieces shorter than this do not justify a timer. They are hashed with the buffers that are already queued.
 const GATHER_MIN_BYTES: usize = 16 << 10;
-/// Maximum number of batches that skip the wait after earlier waits gained no buffer.
+/// Maximum number of batches that skip the wait for more buffers, after earlier waits brought none.
 const MAX_BACKOFF: u32 = 15;
 /// Buffers are deferred only with at least this many requests in flight: with fewer, there is little to batch.
 const DEFER_MIN_REQUESTS: usize = 4;
 /// A batch of this many buffers fills the SIMD lanes, and is hashed even if its buffers are deferred.
 const FULL_BATCH: usize = MAX_STREAMS / 2;
-/// The signed chunks of this many buffers fill the SIMD lanes. More per pass would only block the core for longer.
+/// The signed chunks of this many buffers fill the SIMD lanes. Hashing more buffers in one pass would only block the
+/// core for longer.
 const CHUNKED_JOBS_MAX: usize = 8;
 
 /// The parts of a buffer that hold payload, in order.
@@ -60,7 +61,8 @@ struct Queue {
     draining: Cell<bool>,
     /// Notified when a buffer is queued, removed or flushed.
     changed: io::Event,
-    /// Number of batches that skip the wait because recent waits gained no buffer, and how many have skipped it so far.
+    /// `backoff` is the number of batches that skip the wait because recent waits brought no buffer. `skipped` counts
+    /// the batches that have skipped it so far.
     backoff: Cell<u32>,
     skipped: Cell<u32>,
 }
@@ -84,7 +86,8 @@ impl Lane {
         !self.flush_requested && self.job.as_ref().is_some_and(|job| job.deferred)
     }
 
-    /// Whether the lane needs MD5 and exactly one SHA-256, and its job has not been started.
+    /// Whether the lane can be hashed by the `stitch` kernel, which computes MD5 and SHA-256 together. The lane must
+    /// need MD5 and exactly one SHA-256, and its job must not have been started.
     fn can_stitch(&self) -> bool {
         let has_one_sha256 = self.sha256.is_some() != self.chunks.is_some();
         let is_unstarted = self
@@ -119,9 +122,9 @@ impl Job {
 
 /// The SHA-256 of each signed chunk of a body.
 struct Chunks {
-    /// The chunks that end within the bytes being added, and the one after them.
+    /// The states of the chunks that end within the bytes being added, and of the chunk that follows them.
     open: SmallVec<Sha256, 2>,
-    /// Where chunks end, counted in bytes from the first one that is not yet hashed.
+    /// The offsets at which chunks end, counted from the first byte that is not yet hashed.
     ends: SmallVec<usize, 2>,
     digests: VecDeque<[u8; 32]>,
 }
@@ -146,6 +149,7 @@ impl HashService {
         let checksum_is_sha256 = plan.checksum == Some(ChecksumAlgorithm::Sha256);
         let sha256 = plan.sha256 || checksum_is_sha256;
         let needs_lane = plan.md5 || sha256 || plan.chunks;
+
         let lane = needs_lane.then(|| {
             Rc::new(RefCell::new(Lane {
                 md5: plan.md5.then(Md5::new),
@@ -154,6 +158,7 @@ impl HashService {
                 ..Lane::default()
             }))
         });
+
         let checksum = if checksum_is_sha256 {
             None
         } else {
@@ -167,18 +172,19 @@ impl HashService {
         }
     }
 
-    /// Number of queued buffers.
+    /// Returns the number of queued buffers.
     pub fn depth(&self) -> usize {
         self.0.waiting.borrow().len()
     }
 
     fn enqueue(&self, lane: &SharedLane) {
-        // The lane may still be queued although its last buffer is done: that buffer arrived while the previous batch
-        // was being hashed, and was hashed with it.
+        // The lane may still be in the queue although its previous buffer is done. This happens if that buffer arrived
+        // while a batch with this lane was being hashed, and was hashed as part of that batch.
         if !std::mem::replace(&mut lane.borrow_mut().queued, true) {
             self.0.waiting.borrow_mut().push_back(lane.clone());
         }
         self.0.changed.notify();
+
         if !self.0.draining.replace(true) {
             let queue = self.0.clone();
             io::spawn(async move { queue.drain().await });
@@ -199,12 +205,14 @@ impl Queue {
                 self.draining.set(false);
                 return;
             }
+
             for lane in &batch {
                 lane.borrow_mut().queued = false;
             }
             while advance(&batch) {
                 io::yield_if_needed().await;
             }
+
             for lane in &batch {
                 let waker = lane.borrow_mut().waker.take();
                 if let Some(waker) = waker {
@@ -214,25 +222,31 @@ impl Queue {
         }
     }
 
-    /// Waits for other requests to add their buffers, for at most the time that hashing the longest buffer alone would
-    /// take. So a wait costs at most as much as it could save. Deferred buffers wait longer, at no cost.
+    /// Waits for other requests to add their buffers. The wait is limited to the time that hashing the longest buffer
+    /// alone would take, so it costs at most as much as it could save. Deferred buffers wait longer, which costs
+    /// nothing.
     async fn gather(&self) {
-        // A new task runs immediately: let the tasks that are ready now go first.
+        // A new task runs immediately, so yield to let the tasks that are already ready go first.
         io::yield_now().await;
         while self.all_deferred() {
             self.changed.wait().await;
         }
+
         let queued_before = self.waiting.borrow().len();
         let longest = self.longest_job_bytes();
         if self.is_flush_requested() || longest < GATHER_MIN_BYTES || self.is_complete() {
             return;
         }
+
         if self.skipped.get() < self.backoff.get() {
             self.skipped.set(self.skipped.get() + 1);
             return;
         }
+
         // MD5 takes somewhat more than a nanosecond per byte.
         let _ = io::timeout(Duration::from_nanos(longest as u64), self.completed()).await;
+
+        // If the wait brought no buffer, skip the next waits, with exponential backoff.
         let has_grown = self.waiting.borrow().len() > queued_before;
         self.skipped.set(0);
         self.backoff.set(if has_grown {
@@ -255,7 +269,7 @@ impl Queue {
         waiting.iter().any(|lane| lane.borrow().flush_requested)
     }
 
-    /// Whether every request in flight has a buffer here, or the batch is full.
+    /// Whether every request in flight has a buffer in the queue, or the batch is full.
     fn is_complete(&self) -> bool {
         self.waiting.borrow().len() >= io::requests_in_flight().min(FULL_BATCH)
     }
@@ -301,16 +315,18 @@ impl<'a, F: HashFunction> Streams<'a, F> {
     }
 }
 
-/// Adds the next range of each lane's job to its digests. Returns whether there are more.
+/// Adds the next range of each lane's job to the lane's digests. Returns whether any job has work left.
 fn advance(lanes: &[SharedLane]) -> bool {
     let mut borrowed_lanes: SmallVec<_, MAX_STREAMS> =
         lanes.iter().map(|lane| lane.borrow_mut()).collect();
     if add_stitched(&mut borrowed_lanes) {
         return false;
     }
+
     if borrowed_lanes.iter().any(|lane| lane.chunks.is_some()) {
         add_chunks(&mut borrowed_lanes);
     }
+
     let mut md5s = Streams::default();
     let mut sha256s = Streams::default();
     let mut has_more = false;
@@ -324,6 +340,7 @@ fn advance(lanes: &[SharedLane]) -> bool {
         else {
             continue;
         };
+
         if let Some(range) = job.ranges.get(job.hashed) {
             let bytes = &job.buf[range.clone()];
             job.hashed += 1;
@@ -336,12 +353,14 @@ fn advance(lanes: &[SharedLane]) -> bool {
         }
         has_more |= !job.is_done();
     }
+
     md5s.advance();
     sha256s.advance();
     has_more
 }
 
-/// Completes all jobs in one pass, if there are only a few and each needs MD5 and one SHA-256. Returns false otherwise.
+/// Completes all jobs in one pass, and returns true. Returns false without hashing anything unless there are only a few
+/// jobs, and each needs MD5 and one SHA-256.
 fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     if lanes.len() > stitch::BODIES_MAX
         || !stitch::is_available()
@@ -349,6 +368,7 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
     {
         return false;
     }
+
     let mut bodies: SmallVec<_, { stitch::BODIES_MAX }> = SmallVec::new();
     for lane in lanes.iter_mut() {
         let Lane {
@@ -361,6 +381,7 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
         else {
             continue;
         };
+
         job.hashed = job.ranges.len();
         job.chunked = true;
         let parts = job.ranges.iter().map(|range| &job.buf[range.clone()]);
@@ -383,8 +404,10 @@ fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
             },
         });
     }
+
     stitch::update(&mut bodies);
     drop(bodies);
+
     for lane in lanes {
         if let Some(chunks) = &mut lane.chunks {
             chunks.close();
@@ -410,6 +433,8 @@ fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
             split.push((chunks, pieces));
         }
     }
+
+    // A chunk may have several pieces. Round n hashes the nth piece of every chunk.
     let rounds = split
         .iter()
         .flat_map(|(_, chunks)| chunks)
@@ -426,6 +451,7 @@ fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
         }
         sha256s.advance();
     }
+
     for (chunks, _) in split {
         chunks.close();
     }
@@ -451,6 +477,7 @@ impl Chunks {
         let mut chunk = Pieces::new();
         let mut ends = self.ends.iter().copied().peekable();
         let mut offset = 0;
+
         for mut part in parts {
             while let Some(end) = ends.next_if(|end| *end <= offset + part.len()) {
                 let (last, rest) = part.split_at(end - offset);
@@ -462,16 +489,19 @@ impl Chunks {
             chunk.push(part);
             offset += part.len();
         }
+
+        // Forget the ends that were reached, and make the others relative to the next byte.
         self.ends.drain(..split.len());
         for end in &mut self.ends {
             *end -= offset;
         }
+
         split.push(chunk);
         self.open.resize(split.len(), Sha256::new());
         split
     }
 
-    /// Returns the digests that were not taken yet.
+    /// Returns the chunk digests that the caller has not yet taken.
     fn finish(mut self) -> Vec<[u8; 32]> {
         // An empty part completes the chunks that end after the last byte.
         self.split([&[][..]].into_iter());
@@ -487,7 +517,7 @@ impl Chunks {
     }
 }
 
-/// Ends the deferral of one body's buffer, whether that is already queued or still to come.
+/// Stops the deferral of one body's buffer, whether the buffer is already queued or has yet to arrive.
 pub struct FlushHandle {
     service: HashService,
     lane: Option<SharedLane>,
@@ -509,8 +539,8 @@ fn complete(lane: &SharedLane) {
 }
 
 impl BodyHash {
-    /// Adds the bytes in `ranges` of `buf` and returns the buffer. Waits for other buffers if other
-    /// requests are in flight.
+    /// Adds the bytes in `ranges` of `buf` to the digests, and returns the buffer. If other requests are in flight,
+    /// waits for their buffers in order to hash them together.
     ///
     /// A caller that stops waiting loses the buffer, but the bytes are still added.
     ///
@@ -525,8 +555,10 @@ impl BodyHash {
         for range in &ranges {
             self.update_checksum(&buf[range.clone()]);
         }
+
         let Some(lane) = &self.lane else { return buf };
         self.finish_pending();
+
         let requests = io::requests_in_flight();
         let deferred = urgency == Urgency::Deferred && requests >= DEFER_MIN_REQUESTS;
         let chunked = lane.borrow().chunks.is_none();
@@ -537,6 +569,7 @@ impl BodyHash {
             hashed: 0,
             chunked,
         };
+
         let immediately = requests < 2 || job.bytes() < QUEUE_MIN_BYTES;
         lane.borrow_mut().job = Some(job);
         if immediately {
@@ -544,6 +577,7 @@ impl BodyHash {
         } else {
             self.service.enqueue(lane);
         }
+
         poll_fn(|cx| {
             let mut lane = lane.borrow_mut();
             match lane.job.take_if(|job| job.is_done()) {
@@ -557,7 +591,7 @@ impl BodyHash {
         .await
     }
 
-    /// Returns a handle that ends the deferral of this body's buffer.
+    /// Returns a handle that stops the deferral of this body's buffer.
     pub fn flush_handle(&self) -> FlushHandle {
         FlushHandle {
             service: self.service.clone(),
@@ -569,6 +603,7 @@ impl BodyHash {
     pub fn update_now(&mut self, bytes: &[u8]) {
         self.update_checksum(bytes);
         self.finish_pending();
+
         let Some(lane) = &self.lane else { return };
         let lane = &mut *lane.borrow_mut();
         if let Some(md5) = &mut lane.md5 {
@@ -579,8 +614,8 @@ impl BodyHash {
         }
     }
 
-    /// Notes that a signed chunk ends `ahead` bytes after everything that was added. These bytes must be added next,
-    /// perhaps with others after them.
+    /// Records that a signed chunk ends `ahead` bytes after the last byte added so far. The caller must add those
+    /// `ahead` bytes next, and may add further bytes with them.
     pub fn end_chunk(&mut self, ahead: usize) {
         self.finish_pending();
         if let Some(lane) = &self.lane
@@ -603,6 +638,7 @@ impl BodyHash {
             Some(lane) => lane.take(),
             None => Lane::default(),
         };
+
         let sha256 = lane.sha256.map(Sha256::finish);
         Digests {
             md5: lane.md5.map(Md5::finish),
@@ -630,11 +666,12 @@ impl BodyHash {
             .filter(|lane| lane.borrow().job.is_some())
     }
 
-    /// Completes a job whose caller stopped waiting, to keep the order of the bytes.
+    /// Completes a job whose caller has stopped waiting, so that the bytes are still hashed in order.
     fn finish_pending(&self) {
         let Some(lane) = self.busy_lane() else {
             return;
         };
+
         self.leave_queue(lane);
         complete(lane);
         lane.borrow_mut().job = None;

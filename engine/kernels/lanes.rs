@@ -15,12 +15,12 @@ pub struct Cpu {
     pub(super) sha: bool,
 }
 
-/// The widest vectors of a CPU.
+/// The widest vector instructions that a CPU supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Vectors {
     /// No SIMD: scalar code.
     None,
-    /// Eight lanes. BMI1 and BMI2 come with them.
+    /// Eight lanes. BMI1 and BMI2 are also required.
     Avx2,
     /// Sixteen lanes.
     Avx512,
@@ -41,6 +41,7 @@ impl Cpu {
             } else {
                 Vectors::None
             };
+
             let sha = is_x86_feature_detected!("sha")
                 && is_x86_feature_detected!("ssse3")
                 && is_x86_feature_detected!("sse4.1");
@@ -72,13 +73,13 @@ pub(super) trait Lanes: Copy {
     /// Broadcasts `value` to every lane.
     ///
     /// # Safety
-    /// Here and below: the CPU has the instructions of the implementing type.
+    /// This and all following methods require that the CPU has the instructions of the implementing type.
     unsafe fn splat(value: u32) -> Self;
     /// Loads the first [`Lanes::WIDTH`] words; `words` must be at least that long.
     unsafe fn load(words: &[u32]) -> Self;
     /// Stores the first [`Lanes::WIDTH`] words.
     unsafe fn store(self, words: &mut [u32; 16]);
-    /// The sixteen little-endian words of block `block_index` of each lane's input.
+    /// Loads the sixteen little-endian words of block `block_index` of each lane's input.
     unsafe fn message(inputs: &[&[[u8; BLOCK]]], block_index: usize) -> [Self; 16];
     /// Lane-wise sum.
     unsafe fn add(self, other: Self) -> Self;
@@ -94,15 +95,16 @@ pub(super) trait Lanes: Copy {
     unsafe fn shift<const R: i32>(self) -> Self;
     /// Reverses the bytes of each lane.
     unsafe fn swap_bytes(self) -> Self;
-    /// The bits of `yes` where this vector has ones, and of `no` where it has zeros.
+    /// Returns the bits of `yes` where this vector has ones, and the bits of `no` where it has zeros.
     unsafe fn choose(self, yes: Self, no: Self) -> Self;
-    /// The exclusive or of all three.
+    /// Returns the exclusive or of all three vectors.
     unsafe fn parity(self, b: Self, c: Self) -> Self;
-    /// The bits that at least two of the three have.
+    /// Returns the bits that are set in at least two of the three vectors.
     unsafe fn majority(self, b: Self, c: Self) -> Self;
-    /// Adds RFC 1321's G: `d` chooses between `b` and `c`. `b` is computed last.
+    /// Adds RFC 1321's function G, in which `d` chooses between `b` and `c`. Of the three inputs, `b` becomes available
+    /// last.
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self;
-    /// Adds RFC 1321's I: `c ^ (b | !d)`.
+    /// Adds RFC 1321's function I, which is `c ^ (b | !d)`.
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self;
 }
 
@@ -112,7 +114,7 @@ pub(super) trait Lanes: Copy {
 /// The CPU has the instructions of `L`.
 #[inline(always)]
 pub(super) unsafe fn gather<L: Lanes, const WORDS: usize>(states: &[[u32; WORDS]]) -> [L; WORDS] {
-    // SAFETY: the caller has the instructions; no vector is wider than the array.
+    // SAFETY: the caller guarantees that the CPU has the instructions. No vector is wider than the array.
     unsafe {
         let mut vectors = [L::splat(0); WORDS];
         for (word, vector) in vectors.iter_mut().enumerate() {
@@ -137,7 +139,7 @@ pub(super) unsafe fn scatter<L: Lanes, const WORDS: usize>(
 ) {
     for (word, vector) in vectors.into_iter().enumerate() {
         let mut words = [0; 16];
-        // SAFETY: the caller has the instructions.
+        // SAFETY: the caller guarantees that the CPU has the instructions.
         unsafe { vector.store(&mut words) };
         for (lane, state) in states[..L::WIDTH].iter_mut().enumerate() {
             state[word] = words[lane];
@@ -176,7 +178,7 @@ impl Lanes for u32 {
     #[cfg(target_arch = "x86_64")]
     #[inline(always)]
     unsafe fn barrier(mut self) -> u32 {
-        // SAFETY: there is no instruction, only a value that the compiler can't see through.
+        // SAFETY: the assembly contains no instruction. It only hides the value from the compiler.
         unsafe {
             std::arch::asm!("/* {0:e} */", inout(reg) self, options(pure, nomem, nostack, preserves_flags));
         }
@@ -208,8 +210,8 @@ impl Lanes for u32 {
     }
     #[inline(always)]
     unsafe fn add_g(self, b: u32, c: u32, d: u32) -> u32 {
-        // The two halves share no bits, so they may be added.
-        // SAFETY: as the caller's.
+        // The two terms have no bits in common, so they can be added instead of ORed.
+        // SAFETY: `barrier` has the same requirements as this method.
         unsafe { self.wrapping_add(!d & c).barrier().wrapping_add(d & b) }
     }
     #[inline(always)]
@@ -224,15 +226,15 @@ pub(super) mod x86 {
 
     use super::{BLOCK, Lanes};
 
-    /// Sixteen bytes of one lane's block.
+    /// Loads quarter `index` (16 bytes) of one lane's block.
     #[inline(always)]
     unsafe fn quarter(block: &[u8; BLOCK], index: usize) -> __m128i {
-        // SAFETY: the caller's index is below 4, so the load stays in the block; it needs no alignment.
+        // SAFETY: the caller passes an index below 4, so the load stays within the block. The load needs no alignment.
         unsafe { _mm_loadu_si128(block.as_ptr().add(16 * index).cast()) }
     }
 
-    /// Implements the methods that differ only in the intrinsics' names. `$rows` gathers 16 bytes of each
-    /// fourth lane into one vector, so that a 4×4 transpose within 128-bit parts finishes the message.
+    /// Implements the methods that differ only in the names of their intrinsics. `$rows` gathers 16 bytes from every
+    /// fourth lane into one vector, so that a 4×4 transpose within each 128-bit part completes the message.
     macro_rules! vector {
         ($name:ident, $width:literal, $splat:ident, $load:ident, $store:ident, $add:ident, $rows:ident,
          $lo32:ident, $hi32:ident, $lo64:ident, $hi64:ident) => {
@@ -240,13 +242,14 @@ pub(super) mod x86 {
 
             #[inline(always)]
             unsafe fn splat(value: u32) -> Self {
-                // SAFETY: the caller has the instructions.
+                // SAFETY: the caller guarantees that the CPU has the instructions.
                 $name(unsafe { $splat(value as i32) })
             }
             #[inline(always)]
             unsafe fn load(words: &[u32]) -> Self {
                 debug_assert!(words.len() >= $width);
-                // SAFETY: the caller has as many words as the vector; no alignment is needed.
+                // SAFETY: the caller passes at least as many words as the vector has lanes. The load needs no
+                // alignment.
                 $name(unsafe { $load(words.as_ptr().cast()) })
             }
             #[inline(always)]
@@ -256,12 +259,12 @@ pub(super) mod x86 {
             }
             #[inline(always)]
             unsafe fn add(self, other: Self) -> Self {
-                // SAFETY: the caller has the instructions.
+                // SAFETY: the caller guarantees that the CPU has the instructions.
                 $name(unsafe { $add(self.0, other.0) })
             }
             #[inline(always)]
             unsafe fn message(inputs: &[&[[u8; BLOCK]]], block_index: usize) -> [Self; 16] {
-                // SAFETY: the caller has the instructions; `part` is below 4.
+                // SAFETY: the caller guarantees that the CPU has the instructions. `part` is below 4.
                 unsafe {
                     let mut message = [Self::splat(0); 16];
                     for part in 0..4 {
@@ -269,10 +272,12 @@ pub(super) mod x86 {
                         let r1 = $rows(inputs, block_index, 1, part);
                         let r2 = $rows(inputs, block_index, 2, part);
                         let r3 = $rows(inputs, block_index, 3, part);
+
                         let a = $lo32(r0, r1);
                         let b = $hi32(r0, r1);
                         let c = $lo32(r2, r3);
                         let d = $hi32(r2, r3);
+
                         message[part * 4] = $name($lo64(a, c));
                         message[part * 4 + 1] = $name($hi64(a, c));
                         message[part * 4 + 2] = $name($lo64(b, d));
@@ -291,7 +296,7 @@ pub(super) mod x86 {
         lane: usize,
         part: usize,
     ) -> __m256i {
-        // SAFETY: the caller has AVX2 and a part below 4.
+        // SAFETY: the caller guarantees that the CPU has AVX2, and that `part` is below 4.
         unsafe {
             let low = quarter(&inputs[lane][block_index], part);
             let high = quarter(&inputs[lane + 4][block_index], part);
@@ -306,7 +311,7 @@ pub(super) mod x86 {
         lane: usize,
         part: usize,
     ) -> __m512i {
-        // SAFETY: the caller has AVX-512F and a part below 4.
+        // SAFETY: the caller guarantees that the CPU has AVX-512F, and that `part` is below 4.
         unsafe {
             let rows = _mm512_castsi128_si512(quarter(&inputs[lane][block_index], part));
             let rows = _mm512_inserti32x4::<1>(rows, quarter(&inputs[lane + 4][block_index], part));
@@ -335,7 +340,7 @@ pub(super) mod x86 {
         );
         #[inline(always)]
         unsafe fn rotate<const L: i32, const R: i32>(self) -> Self {
-            // SAFETY: here and below, the caller has AVX2.
+            // SAFETY: here and below, the caller guarantees that the CPU has AVX2.
             Avx2(unsafe {
                 _mm256_or_si256(
                     _mm256_slli_epi32::<L>(self.0),
@@ -399,7 +404,8 @@ pub(super) mod x86 {
         }
     }
 
-    /// Sixteen lanes with AVX-512F. Bit `4b + 2c + d` of a truth table is the function's value.
+    /// Sixteen lanes with AVX-512F. The constant of a ternary logic instruction is a truth table: its bit `4b + 2c + d`
+    /// is the function's value for the input bits `b`, `c` and `d`.
     #[derive(Clone, Copy)]
     pub(crate) struct Avx512(__m512i);
 
@@ -419,7 +425,7 @@ pub(super) mod x86 {
         );
         #[inline(always)]
         unsafe fn rotate<const L: i32, const R: i32>(self) -> Self {
-            // SAFETY: here and below, the caller has AVX-512F.
+            // SAFETY: here and below, the caller guarantees that the CPU has AVX-512F.
             Avx512(unsafe { _mm512_rol_epi32::<L>(self.0) })
         }
         #[inline(always)]

@@ -1,6 +1,6 @@
 //! The SIMD kernels of MD5 and SHA-256. Other crates use them through `engine::hash`.
 //!
-//! They are a separate crate so that every profile can optimise them: unoptimised, each vector
+//! The kernels are a separate crate so that every build profile can optimise them. Without optimisation, each vector
 //! instruction is a function call.
 
 #![cfg_attr(

@@ -1,19 +1,21 @@
 //! MD5 (RFC 1321) of one stream, and of many streams in parallel (multi-buffer hashing).
 //!
-//! S3 uses it as an object's ETag; nothing here relies on it for security.
+//! S3 uses MD5 for an object's ETag. Nothing here relies on it for security.
 //!
-//! Each step of a stream depends on the previous step, so a core can compute several streams in the time of one. The
-//! same code runs as scalar (one to four streams interleaved), AVX2 and AVX-512 (one or two vectors interleaved),
-//! selected at run time by the CPU and the number of streams. Measured in GB/s (`benches/hash.rs`):
+//! Each step of a stream depends on the previous step, which leaves execution units idle. A core can therefore compute
+//! several streams in the time of one. The same code runs as scalar code (one to four streams interleaved), and with
+//! AVX2 or AVX-512 (one or two vectors interleaved). The variant is selected at run time, from the CPU and the number
+//! of streams. Throughput in GB/s, as measured by `benches/hash.rs`:
 //!
 //! | CPU               | scalar, 1 to 4 streams | AVX2, 8 and 16 streams | AVX-512, 8, 16 and 32 streams |
 //! |-------------------|------------------------|------------------------|-------------------------------|
 //! | with AVX-512      | 0.73, 1.5, 2.1, 2.2    | 2.9, 5.4               | 3.2, 6.4, 13                  |
 //! | AVX2 only (Zen 3) | 0.65, 1.2, 1.4, 1.0    | 3.7, 5.8               |                               |
 //!
-//! With AVX-512, four interleaved scalar streams beat half-empty vectors. On Zen 3 they lose, and a vector takes the
-//! same time however full it is. Two scalar streams win there only while the sibling hardware thread is idle: if it is
-//! busy, they reach 0.7 and vectors 0.9. Time matters most on a busy machine, so two streams use vectors too.
+//! With AVX-512, four interleaved scalar streams are faster than half-empty vectors. On Zen 3 they are slower, and a
+//! vector takes the same time however many of its lanes are used. Two scalar streams are faster on Zen 3 only while the
+//! sibling hardware thread is idle. If it is busy, they reach 0.7 GB/s and vectors reach 0.9 GB/s. CPU time matters
+//! most on a busy machine, so with AVX2 even two streams use vectors.
 
 #![allow(unsafe_code)]
 
@@ -124,11 +126,11 @@ macro_rules! round {
     };
 }
 
-/// Another function of 64 rounds per block, whose instructions are interleaved with MD5's (function stitching). It uses the
-/// execution units that MD5's chain of dependent steps leaves idle.
+/// Another hash function with 64 rounds per block, whose instructions are interleaved with MD5's (function stitching).
+/// That function uses the execution units that MD5's chain of dependent steps leaves idle.
 ///
 /// # Safety
-/// For all methods: the CPU has the instructions of the implementation.
+/// All methods require that the CPU has the instructions that the implementation uses.
 pub(super) trait Stitched {
     /// Begins the block with this index.
     #[inline(always)]
@@ -154,7 +156,7 @@ pub(super) unsafe fn compress<L: Lanes, const I: usize>(
     blocks: usize,
     other: &mut impl Stitched,
 ) {
-    // SAFETY: the caller has the instructions; every index is checked.
+    // SAFETY: the caller guarantees that the CPU has the instructions. Every index is checked.
     unsafe {
         let mut vectors = [[L::splat(0); I]; 4];
         for i in 0..I {
@@ -163,12 +165,14 @@ pub(super) unsafe fn compress<L: Lanes, const I: usize>(
                 vectors[word][i] = vector;
             }
         }
+
         let [mut a, mut b, mut c, mut d] = vectors;
         for block_index in 0..blocks {
             let mut w = [[L::splat(0); 16]; I];
             for i in 0..I {
                 w[i] = L::message(&inputs[i * L::WIDTH..(i + 1) * L::WIDTH], block_index);
             }
+
             let before = [a, b, c, d];
             other.begin_block(block_index);
             round!(f, 0, 1, 0, (7 12 17 22), w, (a b c d), other);
@@ -176,6 +180,7 @@ pub(super) unsafe fn compress<L: Lanes, const I: usize>(
             round!(h, 32, 3, 5, (4 11 16 23), w, (a b c d), other);
             round!(i, 48, 7, 0, (6 10 15 21), w, (a b c d), other);
             other.end_block();
+
             for i in 0..I {
                 a[i] = a[i].add(before[0][i]);
                 b[i] = b[i].add(before[1][i]);
@@ -183,6 +188,7 @@ pub(super) unsafe fn compress<L: Lanes, const I: usize>(
                 d[i] = d[i].add(before[3][i]);
             }
         }
+
         for i in 0..I {
             scatter([a[i], b[i], c[i], d[i]], &mut states[i * L::WIDTH..]);
         }
@@ -232,11 +238,13 @@ fn advance_vectors(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; B
         let streams = states.len();
         let first = inputs[0];
         let blocks = first.len();
+
         // Unused lanes hash the first stream's input, and their results are discarded.
         let mut all_states = [Function::INITIAL; MAX_STREAMS];
         all_states[..streams].copy_from_slice(states);
         let mut all_inputs = [first; MAX_STREAMS];
         all_inputs[..streams].copy_from_slice(inputs);
+
         // SAFETY: `vectors` says that the CPU has the instructions.
         unsafe {
             match (vectors, streams) {
@@ -250,9 +258,11 @@ fn advance_vectors(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; B
                 }
             }
         }
+
         states.copy_from_slice(&all_states[..streams]);
         return;
     }
+
     for (states, inputs) in states.chunks_mut(4).zip(inputs.chunks(4)) {
         advance(vectors, states, inputs);
     }

@@ -3,9 +3,9 @@
 //! Each SHA-NI instruction depends on the previous one. Interleaving the rounds of two streams hides most of that
 //! latency.
 //!
-//! Without SHA-NI, SIMD helps in two ways. With few streams, each is hashed alone: the message schedule depends only on
-//! the input, so the schedules of consecutive blocks are computed in the lanes of a vector, and the rounds run as
-//! scalar code. With many streams, each takes one lane, as in MD5.
+//! Without SHA-NI, SIMD helps in two ways. With few streams, each stream is hashed alone. The message schedule depends
+//! only on the input, so the schedules of consecutive blocks are computed in the lanes of a vector, and the rounds run
+//! as scalar code. With many streams, each stream takes one lane, as in MD5.
 
 #![allow(unsafe_code)]
 
@@ -73,6 +73,7 @@ impl HashFunction for Function {
             }
             return;
         }
+
         let blocks = inputs.first().map_or(0, |input| input.len());
         #[cfg(target_arch = "x86_64")]
         // SAFETY: `cpu` says that the CPU has the instructions.
@@ -86,15 +87,16 @@ impl HashFunction for Function {
                 _ => {}
             }
         }
+
         for (state, input) in states.iter_mut().zip(inputs) {
             compress256(state, input);
         }
     }
 }
 
-/// Minimum number of streams to hash one per lane; fewer are hashed one after the other.
+/// Minimum number of streams for hashing one stream per lane. Fewer streams are hashed one after the other.
 const MIN_STREAMS: usize = 3;
-/// Minimum number of blocks for a vectorised message schedule; fewer leave most lanes empty.
+/// Minimum number of blocks for a vectorised message schedule. Fewer blocks would leave most lanes empty.
 const MIN_BLOCKS: usize = 4;
 
 /// FIPS 180-4, section 4.2.2.
@@ -116,18 +118,20 @@ type Schedule = [[u32; 16]; 64];
 /// Extends the message of a block in each lane to its schedule (FIPS 180-4, section 6.2.2, step 1).
 ///
 /// # Safety
-/// Here and below: the CPU has the instructions of `L`.
+/// This and the following functions require that the CPU has the instructions of `L`.
 #[inline(always)]
 unsafe fn extend<L: Lanes>(mut message: [L; 16], schedule: &mut Schedule) {
-    // SAFETY: the caller has the instructions.
+    // SAFETY: the caller guarantees that the CPU has the instructions.
     unsafe {
         for word in &mut message {
             *word = word.swap_bytes();
         }
+
         for (round, words) in schedule.iter_mut().enumerate() {
             let word_index = |ahead: usize| (round + ahead) % 16;
             let word = message[round % 16];
             word.add(L::splat(K[round])).store(words);
+
             let next = message[word_index(1)];
             let last = message[word_index(14)];
             let sigma0 = next
@@ -155,13 +159,14 @@ macro_rules! round {
     };
 }
 
-/// Adds the blocks whose schedules begin at `lane` to the states (steps 2 to 4).
+/// Adds the blocks whose schedules begin at `lane` to the states (FIPS 180-4, section 6.2.2, steps 2 to 4).
 #[inline(always)]
 unsafe fn rounds<L: Lanes>(state: &mut [L; 8], schedule: &Schedule, lane: usize) {
-    // SAFETY: the caller has the instructions, and as many schedules from `lane` on as there are lanes.
+    // SAFETY: the caller guarantees that the CPU has the instructions, and that there are as many schedules from `lane`
+    // on as `L` has lanes.
     unsafe {
         let [mut a, mut b, mut c, mut d, mut e, mut f, mut g, mut h] = *state;
-        // After eight rounds, each name stands for the word that it began with.
+        // Each round rotates the roles of the variables. After eight rounds, each variable has its original role again.
         for words in schedule.as_chunks::<8>().0 {
             round!(L::load(&words[0][lane..]), a b c d e f g h);
             round!(L::load(&words[1][lane..]), h a b c d e f g);
@@ -172,13 +177,14 @@ unsafe fn rounds<L: Lanes>(state: &mut [L; 8], schedule: &Schedule, lane: usize)
             round!(L::load(&words[6][lane..]), c d e f g h a b);
             round!(L::load(&words[7][lane..]), b c d e f g h a);
         }
+
         for (before, after) in state.iter_mut().zip([a, b, c, d, e, f, g, h]) {
             *before = before.add(after);
         }
     }
 }
 
-/// Adds each input to its state, one after the other: the lanes hold consecutive blocks.
+/// Adds each input to its state, one input after the other. The lanes hold consecutive blocks of one input.
 #[inline(always)]
 unsafe fn hash_sequentially<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     let mut schedule = [[0; 16]; 64];
@@ -189,7 +195,8 @@ unsafe fn hash_sequentially<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks
             for lane in 1..group.len() {
                 blocks[lane] = &group[lane..];
             }
-            // SAFETY: the caller has the instructions; scalar code needs none.
+
+            // SAFETY: the caller guarantees that the CPU has the instructions of `L`, and scalar code needs none.
             unsafe {
                 extend(L::message(&blocks[..L::WIDTH], 0), &mut schedule);
                 for lane in 0..group.len() {
@@ -200,7 +207,7 @@ unsafe fn hash_sequentially<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks
     }
 }
 
-/// Adds each input to its state, as many together as there are lanes.
+/// Adds each input to its state, with one input in each lane.
 #[inline(always)]
 unsafe fn hash_in_parallel<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     let mut schedule = [[0; 16]; 64];
@@ -210,7 +217,8 @@ unsafe fn hash_in_parallel<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]
         all_states[..states.len()].copy_from_slice(states);
         let mut all_inputs = [inputs[0]; 16];
         all_inputs[..inputs.len()].copy_from_slice(inputs);
-        // SAFETY: the caller has the instructions.
+
+        // SAFETY: the caller guarantees that the CPU has the instructions.
         unsafe {
             let mut vectors = gather::<L, 8>(&all_states);
             for block_index in 0..inputs[0].len() {
@@ -222,6 +230,7 @@ unsafe fn hash_in_parallel<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]
             }
             scatter(vectors, &mut all_states);
         }
+
         states.copy_from_slice(&all_states[..states.len()]);
     }
 }

@@ -13,7 +13,7 @@ use super::sha256::K;
 
 type Blocks = [[u8; BLOCK]];
 
-/// The states of `I` streams, in the order of words that the instructions need.
+/// The states of `I` streams, with their words in the order that the SHA instructions need.
 struct Streams<'a, const I: usize> {
     inputs: [&'a Blocks; I],
     abef: [__m128i; I],
@@ -27,7 +27,7 @@ struct Streams<'a, const I: usize> {
 impl<'a, const I: usize> Streams<'a, I> {
     #[inline(always)]
     unsafe fn load(states: &[[u32; 8]; I], inputs: [&'a Blocks; I]) -> Self {
-        // SAFETY: the caller has the instructions.
+        // SAFETY: the caller guarantees that the CPU has the instructions.
         unsafe {
             let zero = [_mm_setzero_si128(); I];
             let mut streams = Streams {
@@ -37,6 +37,7 @@ impl<'a, const I: usize> Streams<'a, I> {
                 before: [zero; 2],
                 words: [zero; 4],
             };
+
             for (i, state) in states.iter().enumerate() {
                 let [a, b, c, d, e, f, g, h] = state.map(u32::cast_signed);
                 streams.abef[i] = _mm_set_epi32(a, b, e, f);
@@ -69,7 +70,8 @@ impl<const I: usize> Stitched for Streams<'_, I> {
                 .iter()
                 .enumerate()
             {
-                // SAFETY: the caller has the instructions; `bytes` are 16 readable bytes; the load needs no alignment.
+                // SAFETY: the caller guarantees that the CPU has the instructions. `bytes` are 16 readable bytes, and
+                // the load needs no alignment.
                 self.words[n][i] = unsafe {
                     let big_endian = _mm_set_epi64x(0x0c0d_0e0f_0809_0a0b, 0x0405_0607_0001_0203);
                     _mm_shuffle_epi8(_mm_loadu_si128(bytes.as_ptr().cast()), big_endian)
@@ -82,7 +84,9 @@ impl<const I: usize> Stitched for Streams<'_, I> {
     unsafe fn four_rounds(&mut self, first: usize) {
         let [w0, w1, w2, w3] = self.words;
         let mut next = w0;
-        // SAFETY: the caller has the instructions; the slice has four constants; the load needs no alignment.
+
+        // SAFETY: the caller guarantees that the CPU has the instructions. The slice has four constants, and the load
+        // needs no alignment.
         unsafe {
             let k = _mm_loadu_si128(K[first..first + 4].as_ptr().cast());
             for i in 0..I {
@@ -93,6 +97,7 @@ impl<const I: usize> Stitched for Streams<'_, I> {
                     self.cdgh[i],
                     _mm_shuffle_epi32::<0x0e>(sum),
                 );
+
                 let sum = _mm_add_epi32(
                     _mm_sha256msg1_epu32(w0[i], w1[i]),
                     _mm_alignr_epi8::<4>(w3[i], w2[i]),
@@ -100,13 +105,14 @@ impl<const I: usize> Stitched for Streams<'_, I> {
                 next[i] = _mm_sha256msg2_epu32(sum, w3[i]);
             }
         }
+
         self.words = [w1, w2, w3, next];
     }
 
     #[inline(always)]
     unsafe fn end_block(&mut self) {
         for i in 0..I {
-            // SAFETY: the caller has the instructions.
+            // SAFETY: the caller guarantees that the CPU has the instructions.
             unsafe {
                 self.abef[i] = _mm_add_epi32(self.abef[i], self.before[0][i]);
                 self.cdgh[i] = _mm_add_epi32(self.cdgh[i], self.before[1][i]);

@@ -1,6 +1,6 @@
-//! Computes MD5 and SHA-256 of one or two bodies in a single pass, if the CPU has SHA-NI. One or
-//! two streams cannot fill SIMD lanes, and each step of MD5 waits for the one before it; SHA-256
-//! then runs in those waits.
+//! Computes MD5 and SHA-256 of one or two bodies in a single pass (function stitching), if the CPU has SHA-NI. One or
+//! two streams cannot fill the SIMD lanes, and each step of MD5 waits for the previous step. The instructions of
+//! SHA-256 run during those waits.
 
 #![allow(unsafe_code)]
 
@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::lanes::Cpu;
 use super::{Md5, Sha256};
 
-/// Maximum number of bodies that are stitched. More are faster in SIMD lanes.
+/// Maximum number of bodies that are stitched. More bodies are hashed faster in SIMD lanes.
 pub const BODIES_MAX: usize = 2;
 
 /// Whether stitching is faster on this CPU than hashing twice.
@@ -23,12 +23,13 @@ pub struct Body<'a> {
     pub md5: &'a mut Md5,
     /// The SHA-256 of the whole body, or of each of its signed chunks.
     pub sha256s: &'a mut [Sha256],
-    /// The bytes, last first, each with its index in `sha256s`.
+    /// The pieces to hash, in reverse order. Each has the index of its digest in `sha256s`.
     pub pieces: SmallVec<(usize, &'a [u8]), 10>,
 }
 
 impl Body<'_> {
-    /// Removes the next `length` bytes, which must lie in one piece. Returns them with their digests.
+    /// Removes the next `length` bytes, which must lie in one piece. Returns them with the digests to which they must
+    /// be added.
     fn take(&mut self, length: usize) -> (&mut Md5, &mut Sha256, &[u8]) {
         let (index, piece) = self
             .pieces
@@ -66,6 +67,7 @@ pub fn update_each<const I: usize>(mut lanes: [(&mut Md5, &mut Sha256, &[u8]); I
     let inputs = lanes
         .each_mut()
         .map(|(md5, sha256, bytes)| (md5.begin(cpu, bytes), sha256.begin(cpu, bytes)));
+
     // The streams may be at different offsets in their blocks, so their numbers of whole blocks may differ by one.
     let shortest = inputs
         .iter()
@@ -76,6 +78,7 @@ pub fn update_each<const I: usize>(mut lanes: [(&mut Md5, &mut Sha256, &[u8]); I
     } else {
         0
     };
+
     #[cfg(target_arch = "x86_64")]
     if common > 0 {
         let mut md5s = lanes.each_ref().map(|(md5, ..)| md5.state);
@@ -89,6 +92,8 @@ pub fn update_each<const I: usize>(mut lanes: [(&mut Md5, &mut Sha256, &[u8]); I
             sha256.state = sha256s[i];
         }
     }
+
+    // Hash the remaining blocks without stitching.
     for ((md5, sha256, _), (md5_blocks, sha256_blocks)) in lanes.into_iter().zip(inputs) {
         md5.advance(cpu, &md5_blocks[common..]);
         sha256.advance(cpu, &sha256_blocks[common..]);

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use super::blocks::{BLOCK, BlockBuffer};
 use super::lanes::Cpu;
 
-/// Maximum number of streams that one call of [`HashFunction::advance`] takes.
+/// Maximum number of streams that one call of [`HashFunction::advance`] accepts.
 pub const MAX_STREAMS: usize = 32;
 
 /// A Merkle-Damgård hash function: it adds blocks of 64 bytes to a state, and ends a stream with its length.
@@ -23,8 +23,8 @@ pub trait HashFunction {
     /// Encodes the stream's length in bits for the final padding.
     fn length(bits: u64) -> [u8; 8];
 
-    /// Adds all blocks of each input to the state of the same index. All inputs have the same length, and there are at
-    /// most 32.
+    /// Adds all blocks of each input to the state with the same index. All inputs must have the same length, and there
+    /// may be at most 32 inputs.
     fn advance(cpu: Cpu, states: &mut [Self::State], inputs: &[&[[u8; BLOCK]]]);
 }
 
@@ -78,10 +78,11 @@ impl<F: HashFunction> Stream<F> {
     }
 }
 
-/// Adds each input to the stream of the same index. Many streams take the time of a few.
+/// Adds each input to the stream with the same index. Hashing many streams together takes only as long as hashing a few
+/// separately.
 ///
-/// The inputs may have any lengths: the streams advance together by the blocks of the shortest one, and a finished
-/// stream frees its lane for the next stream.
+/// The inputs may have any lengths. The streams advance together by the number of blocks in the shortest input, and a
+/// stream that has finished frees its lane for the next stream.
 ///
 /// # Panics
 /// If there is not one input per stream.
@@ -91,7 +92,8 @@ pub fn update_many<F: HashFunction>(streams: &mut [&mut Stream<F>], inputs: &[&[
 
 fn update_many_with<F: HashFunction>(cpu: Cpu, streams: &mut [&mut Stream<F>], inputs: &[&[u8]]) {
     assert_eq!(streams.len(), inputs.len(), "one input per stream");
-    // The rest of each input that has whole blocks: (stream, blocks).
+
+    // Collect the whole blocks that remain of each input, as pairs of the stream's index and the blocks.
     let mut waiting = Vec::with_capacity(streams.len());
     for (index, (stream, input)) in streams.iter_mut().zip(inputs).enumerate() {
         let blocks = stream.begin(cpu, input);
@@ -99,12 +101,15 @@ fn update_many_with<F: HashFunction>(cpu: Cpu, streams: &mut [&mut Stream<F>], i
             waiting.push((index, blocks));
         }
     }
-    // The shortest finish first. With equal lengths, the usual case, all lanes finish together.
+
+    // Sort the shortest inputs to the end, where they are taken first. With equal lengths, the usual case, all lanes
+    // finish together.
     waiting.sort_by_key(|(_, blocks)| std::cmp::Reverse(blocks.len()));
     while !waiting.is_empty() {
         let from = waiting.len().saturating_sub(MAX_STREAMS);
         let lanes = &mut waiting[from..];
         let run = lanes.last().map_or(0, |(_, blocks)| blocks.len());
+
         let mut states = [F::INITIAL; MAX_STREAMS];
         let mut heads: [&[[u8; BLOCK]]; MAX_STREAMS] = [&[]; MAX_STREAMS];
         for (lane, (stream, blocks)) in lanes.iter_mut().enumerate() {
@@ -113,23 +118,27 @@ fn update_many_with<F: HashFunction>(cpu: Cpu, streams: &mut [&mut Stream<F>], i
             heads[lane] = head;
             *blocks = rest;
         }
+
         let active = lanes.len();
         F::advance(cpu, &mut states[..active], &heads[..active]);
         for ((stream, _), state) in lanes.iter().zip(states) {
             streams[*stream].state = state;
         }
+
         while waiting.last().is_some_and(|(_, blocks)| blocks.is_empty()) {
             waiting.pop();
         }
-        // The lanes that have advanced are shorter than those that waited: restore the order for the next run.
+
+        // If some inputs had no lane, restore the order for the next run, because the inputs that advanced have become
+        // shorter.
         if from > 0 {
             waiting.sort_by_key(|(_, blocks)| std::cmp::Reverse(blocks.len()));
         }
     }
 }
 
-/// Stands in for both functions in the simulator, which would spend a third of its time on them. The result depends on
-/// every bit and on the order of the words.
+/// Replaces both hash functions in the simulator, which would otherwise spend a third of its time on them. The result
+/// depends on every bit of the input, and on the order of the words.
 #[cfg(sim)]
 pub(super) fn simulate<const WORDS: usize>(states: &mut [[u32; WORDS]], inputs: &[&[[u8; BLOCK]]]) {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -143,6 +152,7 @@ pub(super) fn simulate<const WORDS: usize>(states: &mut [[u32; WORDS]], inputs: 
                 .wrapping_mul(ODD)
                 .rotate_left(29);
         }
+
         let words = [
             even as u32,
             (even >> 32) as u32,
