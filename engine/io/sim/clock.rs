@@ -23,12 +23,12 @@ pub fn busy_share() -> (Duration, Duration) {
     (Duration::ZERO, now() - Instant(0))
 }
 
-/// Whether this bug is planted in this world.
+/// Whether the bug with this name is planted in the current simulation.
 pub fn is_planted(name: &str) -> bool {
     try_with(|world| world.planted == Some(name)).unwrap_or_default()
 }
 
-/// Fills `bytes` from the world's randomness.
+/// Fills `bytes` from the simulation's seeded random generator.
 pub fn fill_random(bytes: &mut [u8]) {
     with(|world| world.random.fill(bytes));
 }
@@ -54,10 +54,12 @@ impl Future for Sleep {
             if let Some(event) = self.event.take() {
                 world.events.remove(&event);
             }
+
             let now = world.monotonic();
             if now >= self.at.0 {
                 return Poll::Ready(());
             }
+
             let wake_time = world.now.saturating_add(self.at.0 - now);
             self.event = Some(world.at(wake_time, Event::Wake(cx.waker().clone())));
             Poll::Pending

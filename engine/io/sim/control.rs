@@ -29,7 +29,7 @@ pub struct Summary {
     pub evictions: u64,
     /// How often each state marked with [`crate::reach!`] was reached.
     pub reached: BTreeMap<&'static str, u64>,
-    /// The first objection of an [observer of deletions](super::durable::observe_deletions).
+    /// The first error reported by an [observer of deletions](super::durable::observe_deletions).
     pub unsafe_deletion: Option<String>,
 }
 
@@ -37,7 +37,7 @@ pub struct Summary {
 /// enable.
 ///
 /// # Errors
-/// The run deadlocked or exceeded the step limit.
+/// Fails if the run deadlocks or exceeds the step limit.
 pub fn run<T: 'static>(
     seed: u64,
     steps: u64,
@@ -49,13 +49,16 @@ pub fn run<T: 'static>(
     fresh.traced = trace;
     fresh.planted = planted;
     let before = world::replace(Some(fresh));
+
     let handle = spawn(main);
     let result = drive(handle, steps);
+
     for node in 0..with(|world| world.nodes.len()) {
         kill(node);
     }
     // Tasks outside the nodes are dropped while the world still exists, because they may touch it.
     drop(with(|world| world.take_tasks(0)));
+
     let summary = with(|world| summary(world));
     drop(world::replace(before));
     (result, summary)
@@ -99,8 +102,8 @@ pub fn add_node(disk_bytes: u64) -> NodeId {
     })
 }
 
-/// Mounts an additional disk of `disk_bytes` bytes on a machine. The disk functions of this module accept the returned
-/// id in place of a machine's id.
+/// Mounts an additional disk of `disk_bytes` bytes on a machine. The disk-related functions of this module accept the
+/// returned id in place of a machine's id.
 pub fn add_disk(node: NodeId, mount: &Path, disk_bytes: u64) -> NodeId {
     let disk = add_node(disk_bytes);
     with(|world| world.nodes[node].mounts.push((mount.to_owned(), disk)));
@@ -120,7 +123,7 @@ pub fn replace_disk(disk: NodeId, disk_bytes: u64) {
 pub enum Attachment {
     /// The disk is mounted and works.
     Mounted,
-    /// The disk's mount point is empty, but files that are open go on working.
+    /// The disk's mount point is empty, but files that are already open continue to work.
     Unmounted,
     /// The disk's mount point is empty, and every operation on an open file fails.
     Unplugged,
@@ -135,16 +138,17 @@ pub fn attach(disk: NodeId, attachment: Attachment) {
     });
 }
 
-/// Durably writes whole pages to the start of a file, at once and without faults.
+/// Durably writes whole pages to the start of a file, immediately and without faults.
 ///
 /// # Errors
-/// The disk is full.
+/// Fails if the disk is full.
 pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()> {
     with(|world| {
         let World {
             nodes, random, now, ..
         } = world;
         let disk = &mut nodes[disk].disk;
+
         let directory = path.parent().unwrap_or(path);
         disk.make_directory(directory);
         let mode = match disk.find(path) {
@@ -152,6 +156,7 @@ pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()
             None => OpenMode::Create,
         };
         let file = disk.open(path, mode, *now)?;
+
         let write = disk.begin_write(file, 0, pages.into())?;
         disk.end_write(write, Completion::Whole, random);
         disk.sync(file, WHOLE_FILE, disk.writes());
@@ -161,7 +166,7 @@ pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()
     })
 }
 
-/// Durably creates a directory and its parents, at once and without faults.
+/// Durably creates a directory and its parents, immediately and without faults.
 pub fn make_directory(disk: NodeId, path: &Path) {
     with(|world| {
         world.nodes[disk].disk.make_directory(path);
@@ -169,7 +174,7 @@ pub fn make_directory(disk: NodeId, path: &Path) {
     });
 }
 
-/// Durably removes the files whose paths match `filter`. Files that are open go on working.
+/// Durably removes the files whose paths match `filter`. Files that are already open continue to work.
 pub fn remove_files(disk: NodeId, mut filter: impl FnMut(&Path) -> bool) {
     with(|world| {
         let files = world.nodes[disk].disk.files();
@@ -217,7 +222,7 @@ impl DiskImage {
         self
     }
 
-    /// Makes this the disk of a machine on which no process runs.
+    /// Installs this image as the disk of a machine. No process may be running on that machine.
     pub fn install(self, node: NodeId) {
         assert!(!is_running(node), "the disk is in use");
         with(|world| world.nodes[node].disk = self.0);
@@ -231,6 +236,7 @@ pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
             world.nodes[node].process.is_none(),
             "node {node} already runs a process"
         );
+
         world.processes += 1;
         let process = world.processes;
         world.nodes[node].process = Some(process);
@@ -240,6 +246,7 @@ pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
         world.trace(|| format!("node {node}: process {process} starts"));
         process
     });
+
     run_as(process, 0, body)
 }
 
@@ -250,12 +257,14 @@ fn stop(node: NodeId, how: Stop) -> Option<ProcessId> {
             let World { nodes, random, .. } = &mut *world;
             nodes[disk].disk.kill(random);
         }
-        // From here on its tasks see no disk, even while they are dropped.
+
+        // From here on, the process's tasks see no disk, not even while they are being dropped.
         world.nodes[node].process = None;
         world.hang_up(process, how);
         world.trace(|| format!("node {node}: process {process} has stopped"));
         Some(process)
     })?;
+
     for (core, body) in with(|world| world.take_tasks(process)) {
         run_as(process, core, || drop(body));
     }
@@ -267,7 +276,7 @@ pub fn kill(node: NodeId) {
     stop(node, Stop::Killed);
 }
 
-/// Cuts the power of a machine. Unsynced writes may be lost or torn, as its fault rates allow.
+/// Cuts the power of a machine. Unsynced writes may be lost or torn, if the machine's fault rates allow that.
 pub fn power_off(node: NodeId) {
     stop(node, Stop::PowerLoss);
     with(|world| {
@@ -280,6 +289,7 @@ pub fn power_off(node: NodeId) {
                 may_be_torn: rates.torn,
             };
             let Losses { lost, torn } = nodes[disk].disk.power_off(unsynced, random);
+
             for _ in 0..lost {
                 world.fault(Fault::LostWrite, || format!("disk {disk}"));
             }
@@ -320,11 +330,13 @@ pub fn pause(node: NodeId, duration: Duration) {
     });
 }
 
-/// Pauses a machine for `duration`, as a hypervisor does: its monotonic clock stands still. Does nothing if it is paused.
+/// Pauses a machine for `duration` as a hypervisor does, so that its monotonic clock stands still. Does nothing if the
+/// machine is already paused.
 pub fn freeze(node: NodeId, duration: Duration) {
     if is_paused(node) {
         return;
     }
+
     pause(node, duration);
     with(|world| {
         let machine = &mut world.nodes[node];
@@ -340,7 +352,7 @@ pub fn freeze(node: NodeId, duration: Duration) {
     });
 }
 
-/// Gives the links between a machine and all others a defect for `duration`.
+/// Applies a defect to the links between a machine and all other machines, for `duration`.
 pub fn damage_links(node: NodeId, defect: LinkDefect, duration: Duration) {
     with(|world| {
         world
@@ -358,7 +370,7 @@ pub fn is_paused(node: NodeId) -> bool {
     with(|world| world.nodes[node].paused_until > world.now)
 }
 
-/// Makes the disk of a machine, and the threads that use it, slow for a time; `None` makes it fast again.
+/// Makes the disk of a machine, and the threads that use it, slow for `duration`. `None` makes them fast again.
 pub fn slow_disk(node: NodeId, duration: Option<Duration>) {
     with(|world| {
         world.nodes[node].slow_until = world.now + duration.map_or(0, nanos);
@@ -368,7 +380,7 @@ pub fn slow_disk(node: NodeId, duration: Option<Duration>) {
     });
 }
 
-/// Makes the disk of a machine complete no new operation for `duration`.
+/// Makes the disk of a machine hang: it completes no new operation for `duration`.
 pub fn hang_disk(node: NodeId, duration: Duration) {
     with(|world| {
         let until = world.now + duration.as_nanos() as u64;
@@ -416,7 +428,7 @@ pub fn wall_clock(node: NodeId) -> (u64, i64) {
     with(|world| (world.wall_clock(node), world.nodes[node].clock_ms))
 }
 
-/// Fills a machine's disk up to `left_bytes` free bytes, as if another program did; `None` frees the space again.
+/// Fills a machine's disk until `left_bytes` bytes are free, as another program might. `None` frees that space again.
 pub fn fill_disk(node: NodeId, left_bytes: Option<u64>) {
     with(|world| {
         let disk = &mut world.nodes[node].disk;
@@ -435,7 +447,7 @@ pub fn free_bytes(node: NodeId) -> u64 {
     with(|world| world.nodes[node].disk.free_bytes())
 }
 
-/// Returns the files in a directory of a disk, each with the space that it takes, bytes.
+/// Returns the files in a directory of a disk, each with the space that it occupies, in bytes.
 pub fn allocated_bytes(disk: NodeId, directory: &Path) -> Vec<(PathBuf, u64)> {
     with(|world| {
         let disk = &world.nodes[disk].disk;
@@ -447,7 +459,8 @@ pub fn allocated_bytes(disk: NodeId, directory: &Path) -> Vec<(PathBuf, u64)> {
     })
 }
 
-/// Returns the minimum of the free bytes now and of those that the machine observed during the last `ago`.
+/// Returns the lowest free space of a disk, in bytes, among the current value and the values that the machine observed
+/// during the last `ago`.
 pub fn least_free_bytes(node: NodeId, ago: Duration) -> u64 {
     with(|world| {
         let disk = &world.nodes[node].disk;
@@ -581,7 +594,8 @@ pub fn evictions() -> u64 {
     with(|world| world.evictions)
 }
 
-/// Counts that a marked state was reached, and wakes the tasks that wait for it. Does not affect the trace hash.
+/// Records that a state marked with `reach!` was reached, and wakes the tasks that wait for it. This does not affect
+/// the trace hash.
 pub fn reach(name: &'static str) {
     world::try_with(|world| {
         *world.reached.entry(name).or_default() += 1;
@@ -617,7 +631,7 @@ pub fn trace(line: impl FnOnce() -> String) {
     with(|world| world.trace(line));
 }
 
-/// Sets for how long a disk retries an unreadable page before it reports the error.
+/// Sets how long a disk retries an unreadable page before it reports the error.
 pub fn set_retry_time(node: NodeId, time: Duration) {
     with(|world| world.nodes[node].retry_time = time);
 }
@@ -647,11 +661,13 @@ fn flip_any_bit(
             .into_iter()
             .filter(|(path, _)| filter(path))
             .collect();
+
         let World { nodes, random, .. } = &mut *world;
         let index = random.index(files.len().max(1));
         let (path, file) = files.get(index)?;
         let length = nodes[node].disk.length(*file);
         let offset = nodes[node].disk.flip_bit(*file, 0, length, random)?;
+
         world.damaged.insert(path.clone());
         world.fault(Fault::BitRot, || format!("{} at {offset}", path.display()));
         Some((*file, offset))

@@ -1,5 +1,5 @@
-//! A directory of a simulated disk. Readers see a change at once, but it is durable only after a sync of this directory
-//! that began later. That also holds for the name of a new subdirectory.
+//! A directory of a simulated disk. Readers see a change immediately, but the change is durable only after a sync of
+//! this directory that began later. The same holds for the name of a new subdirectory.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -9,7 +9,7 @@ use super::disk::FileId;
 /// The files of a directory, by name.
 pub type Entries = BTreeMap<OsString, FileId>;
 
-/// A directory. Its disk keeps the subdirectories.
+/// A directory. Its subdirectories are stored in the disk, not here.
 #[derive(Clone, Default)]
 pub struct Directory {
     current: Entries,
@@ -27,12 +27,12 @@ pub enum Change {
 }
 
 impl Directory {
-    /// The files that readers see.
+    /// Returns the files that readers see.
     pub fn files(&self) -> &Entries {
         &self.current
     }
 
-    /// Returns the files that every power failure leaves.
+    /// Returns the files that are certain to survive a power failure.
     pub fn durable_files(&self) -> Entries {
         let mut files = self.durable.clone();
         for (_, name, change) in &self.pending {
@@ -43,7 +43,7 @@ impl Directory {
         files
     }
 
-    /// Whether the directory names a file now, or may name it after a power failure.
+    /// Whether the directory lists a file now, or may list it after a power failure.
     pub fn refers_to(&self, file: FileId) -> bool {
         let mut named = self.current.values().chain(self.durable.values());
         let mut pending = self.pending.iter();
@@ -57,18 +57,19 @@ impl Directory {
         pending.any(|(_, name, change)| *change == Change::AddSubdirectory && name == subdirectory)
     }
 
-    /// The number of unsynced changes.
+    /// Returns the number of unsynced changes.
     pub fn unsynced_changes(&self) -> usize {
         self.pending.len()
     }
 
-    /// Makes a change, as the write with this number.
+    /// Makes a change. `number` is the sequence number of the write.
     pub fn change(&mut self, number: u64, name: OsString, change: Change) {
         apply(&mut self.current, name.clone(), change);
         self.pending.push((number, name, change));
     }
 
-    /// Makes the changes durable that `is_covered` selects by number and name. Returns the files that lose a name.
+    /// Makes durable the changes that `is_covered` selects by their write number and name. Returns the files that
+    /// thereby lose a name.
     pub fn sync(&mut self, is_covered: impl Fn(u64, &OsStr) -> bool) -> Vec<FileId> {
         let covered = self
             .pending
@@ -91,7 +92,7 @@ impl Directory {
     }
 }
 
-/// Returns the file that had the name before.
+/// Applies a change to `entries`. Returns the file that had the name before, if any.
 fn apply(entries: &mut Entries, name: OsString, change: Change) -> Option<FileId> {
     match change {
         Change::AddFile(file) => entries.insert(name, file),

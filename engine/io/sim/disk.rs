@@ -1,10 +1,12 @@
 //! A simulated disk and file system that can lose unsynced data in every way that a real one can.
 //!
-//! Readers see a write at once, but it is durable only after a data sync that began later. After a power loss, an
-//! unsynced page is any version written since the last sync, or a mixture of their sectors; a directory has its synced
-//! entries plus a prefix of the later changes; a file has any length that it had since the last sync. A sync makes no
-//! more durable than Linux promises, and one that fails makes nothing durable. Space is accounted: reserving and
-//! writing consume it, and punching holes frees it.
+//! Readers see a write immediately, but the write is durable only after a data sync that began later. A sync makes no
+//! more data durable than Linux promises, and a failed sync makes nothing durable. After a power loss:
+//! - An unsynced page is any version written since the last sync, or a mixture of the sectors of such versions.
+//! - A directory has its synced entries, plus a prefix of the later changes.
+//! - A file has any length that it has had since the last sync.
+//!
+//! The disk also accounts for space: reserving and writing consume it, and punching holes frees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -31,27 +33,27 @@ pub const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 pub type FileId = u64;
 type Bytes = Option<Rc<[u8]>>;
 
-/// A page: the durable version first, then the unsynced ones, each with the number of its write.
+/// The versions of a page, each with the number of its write. The durable version comes first, then the unsynced ones.
 #[derive(Clone)]
 struct Page(Vec<(u64, Bytes)>);
 
 #[derive(Clone, Default)]
 struct Inode {
-    /// When the file was created or copied, nanoseconds.
+    /// When the file was created or copied, in nanoseconds.
     born: u64,
     pages: BTreeMap<u64, Page>,
     /// Pages with unsynced versions.
     dirty: BTreeSet<u64>,
-    /// Lengths: the durable one first, then the unsynced ones.
+    /// The file's lengths, each with the number of its write. The durable length comes first, then the unsynced ones.
     lengths: Vec<(u64, u64)>,
     /// Space is reserved for all pages below this one, except for `holes`.
     reserved: u64,
-    /// Pages below `reserved` without space.
+    /// Pages below `reserved` that have no space allocated.
     holes: BTreeSet<u64>,
     handles: usize,
     /// Pages that can't be read until they are rewritten.
     bad_pages: BTreeSet<u64>,
-    /// Whether a bit of it has flipped, or a write to it was misdirected.
+    /// Whether a bit of the file has flipped, or a write to the file was misdirected.
     is_corrupt: bool,
 }
 
@@ -114,7 +116,7 @@ impl Unsynced {
         may_be_torn: true,
     };
 
-    /// Chooses which of `count` versions survives, oldest first.
+    /// Chooses which of `count` versions survives. Returns its index, where 0 is the oldest version.
     fn survivor(self, count: usize, random: &mut Random) -> usize {
         if self.may_be_lost {
             random.index(count)
@@ -188,7 +190,8 @@ impl Inode {
         self.dirty.insert(page);
     }
 
-    /// Makes a range of bytes durable, and the length that is needed to read it, as of the write with number `upto`.
+    /// Makes a range of bytes durable as of the write with number `upto`, together with the length that is needed to
+    /// read the range.
     fn sync(&mut self, bytes: Range<u64>, upto: u64) {
         let pages = &mut self.pages;
         self.dirty.retain(|page| {
@@ -198,6 +201,7 @@ impl Inode {
             let Some(Page(versions)) = pages.get_mut(page) else {
                 return false;
             };
+
             let last = versions
                 .iter()
                 .rposition(|(number, _)| *number <= upto)
@@ -205,6 +209,7 @@ impl Inode {
             versions.drain(..last);
             versions.len() > 1
         });
+
         let last = self
             .lengths
             .iter()
@@ -220,7 +225,8 @@ impl Inode {
         }
     }
 
-    /// Shows readers a random version of each dirty page, and of the length. None of them becomes durable.
+    /// Simulates a failed sync: readers now see a random version of each dirty page, and of the length. None of these
+    /// versions becomes durable.
     fn fail_sync(&mut self, random: &mut Random) {
         fn choose<T>(versions: &mut Vec<T>, random: &mut Random) {
             let chosen = random.index(versions.len());
@@ -254,15 +260,17 @@ impl Inode {
         }
     }
 
-    /// Reduces every page and the length to one of their versions.
+    /// Simulates a power failure: reduces every page, and the length, to a single one of its versions.
     fn settle(&mut self, unsynced: Unsynced, losses: &mut Losses, random: &mut Random) {
         for page in std::mem::take(&mut self.dirty) {
             let Some(Page(versions)) = self.pages.get_mut(&page) else {
                 continue;
             };
+
             let chosen = unsynced.survivor(versions.len(), random);
             losses.lost += u64::from(chosen + 1 < versions.len());
             let mut bytes = versions[chosen].1.clone();
+
             if unsynced.may_be_torn && random.one_in(3) {
                 let other = versions[random.index(versions.len())].1.clone();
                 if other != bytes {
@@ -270,12 +278,15 @@ impl Inode {
                     bytes = tear(&bytes, &other, random);
                 }
             }
+
             *versions = vec![(0, bytes)];
         }
+
         if self.lengths.len() > 1 {
             let chosen = unsynced.survivor(self.lengths.len(), random);
             self.lengths = vec![(0, self.lengths[chosen].1)];
         }
+
         let length = self.length();
         self.pages.retain(|page, _| page * PAGE < length);
         // A file system commits a length together with its blocks, so a lost length takes no space.
@@ -317,6 +328,7 @@ impl Disk {
     pub fn durable(&self, path: &Path) -> Disk {
         let mut disk = Disk::new(u64::MAX / 2);
         disk.last_id = self.last_id;
+
         let may_be_lost = path.ancestors().map(split).any(|(parent, name)| {
             let parent = self.directories.get(&parent);
             parent.is_some_and(|parent| parent.may_lose(&name))
@@ -372,7 +384,7 @@ impl Disk {
 
         if let Some(parent) = path.parent() {
             self.make_directory(parent);
-            // Only a relative path has no directory above it.
+            // This fails only at the top of a relative path, which has no directory above it.
             let _ = self.change(path, Change::AddSubdirectory);
         }
     }
@@ -428,6 +440,7 @@ impl Disk {
             None if create => self.create(path, now)?,
             None => return Err(not_found(path)),
         };
+
         if create {
             self.truncate(file, 0);
         }
@@ -500,8 +513,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes the entries that lead to `path` durable, and no others. No system call can do that, but a test must
-    /// not sync what a node has left unsynced.
+    /// Makes durable the directory entries that lead to `path`, and no others. No system call can do that, but a test
+    /// must not sync changes that a node has left unsynced.
     pub fn sync_entry(&mut self, path: &Path) {
         for (parent, name) in path.ancestors().map(split) {
             if let Some(directory) = self.directories.get_mut(&parent) {
@@ -516,11 +529,12 @@ impl Disk {
         self.inodes.get(&file).map_or(0, Inode::length)
     }
 
-    /// Calls `visit` with the bytes of a file from `position` on, at most `length`, page by page.
+    /// Calls `visit`, page by page, with up to `length` bytes of a file from `position` on.
     pub fn read(&self, file: FileId, position: u64, length: usize, mut visit: impl FnMut(&[u8])) {
         let Some(inode) = self.inodes.get(&file) else {
             return;
         };
+
         let end = inode.length().min(position.saturating_add(length as u64));
         for offset in (position..end).step_by(PAGE as usize) {
             let page = inode
@@ -550,6 +564,7 @@ impl Disk {
         if needed_pages > free {
             return Err(no_space());
         }
+
         inode.holes.retain(|hole| !(from..to).contains(hole));
         inode.holes.extend(inode.reserved..from.max(inode.reserved));
         inode.reserved = inode.reserved.max(to);
@@ -572,6 +587,7 @@ impl Disk {
             position / PAGE,
             (position + bytes.len() as u64).div_ceil(PAGE),
         )?;
+
         let number = self.next_write();
         self.in_flight.insert(
             number,
@@ -594,6 +610,7 @@ impl Disk {
         else {
             return;
         };
+
         let mut length = 0;
         let number = self.next_write();
         for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
@@ -606,6 +623,7 @@ impl Disk {
             inode.write_page(index, number, page_bytes(chunk), random);
             length = (index + 1) * PAGE;
         }
+
         self.grow(file, length);
     }
 
@@ -614,6 +632,7 @@ impl Disk {
         let Some(write) = self.in_flight.get_mut(&number) else {
             return 0;
         };
+
         let file = write.file;
         let length = write.bytes.len() as u64;
         let pages = self
@@ -623,6 +642,7 @@ impl Disk {
             .saturating_sub(length)
             / PAGE;
         let position = random.below(pages + 1) * PAGE;
+
         self.inode(file).is_corrupt = true;
         if let Some(write) = self.in_flight.get_mut(&number) {
             write.position = position;
@@ -631,12 +651,13 @@ impl Disk {
         position
     }
 
-    /// Makes durable everything written to a file up to the write with number `upto`.
+    /// Makes a range of a file durable, up to the write with number `upto`.
     pub fn sync(&mut self, file: FileId, bytes: Range<u64>, upto: u64) {
         self.inode(file).sync(bytes, upto);
     }
 
-    /// Fails a sync: each dirty page becomes a random one of its versions, for readers too.
+    /// Simulates a failed sync: each dirty page reverts to a random one of its versions, and readers see that version
+    /// too.
     pub fn fail_sync(&mut self, file: FileId, random: &mut Random) {
         self.inode(file).fail_sync(random);
     }
@@ -654,6 +675,7 @@ impl Disk {
         let number = self.next_write();
         let inode = self.inode(file);
         let end = ((position + length) / PAGE).min(inode.reserved);
+
         let mut freed = 0;
         for page in position.div_ceil(PAGE)..end {
             freed += u64::from(inode.holes.insert(page));
@@ -671,14 +693,18 @@ impl Disk {
         if inode.length() == length {
             return;
         }
+
         inode.lengths.push((number, length));
         let pages = length.div_ceil(PAGE);
         let before = inode.space();
-        // Bytes that a later, greater length brings back are zeros. A power failure may bring back what was cut.
+
+        // Record the removed pages as unsynced zeros. They then read as zeros if the file grows again, but a power
+        // failure may restore their old contents.
         for (page, Page(versions)) in inode.pages.range_mut(pages..) {
             versions.push((number, None));
             inode.dirty.insert(*page);
         }
+
         inode.holes.split_off(&pages);
         inode.reserved = inode.reserved.min(pages);
         let after = inode.space();
@@ -698,6 +724,7 @@ impl Disk {
                 _ => self.end_write(number, Completion::Whole, random),
             }
         }
+
         for inode in self.inodes.values_mut() {
             inode.handles = 0;
         }
@@ -726,6 +753,7 @@ impl Disk {
             inode.settle(unsynced, &mut losses, random);
             self.pages_used -= before - inode.space();
         }
+
         let files: Vec<FileId> = self.inodes.keys().copied().collect();
         self.delete_unreferenced(&files);
         losses
@@ -749,6 +777,7 @@ impl Disk {
             .map(|(number, _)| *number)
             .collect();
         let number = *non_zero_pages.get(random.index(non_zero_pages.len()))?;
+
         let bit = random.index(PAGE as usize * 8);
         let versions = &mut inode.pages.get_mut(&number)?.0;
         let (_, current) = versions.last_mut()?;
@@ -777,7 +806,7 @@ impl Disk {
         self.has_bad_pages() || files.any(|inode| inode.is_corrupt)
     }
 
-    /// Returns the space that a file takes, bytes.
+    /// Returns the space that a file occupies, in bytes.
     pub fn allocated_bytes(&self, file: FileId) -> u64 {
         self.inodes.get(&file).map_or(0, Inode::space) * PAGE
     }

@@ -1,8 +1,9 @@
 //! Lets a test see what is durable at the moment at which a process deletes something.
 //!
-//! A deletion that comes too early does harm only if the power fails within a few milliseconds, which a run rarely
-//! meets. So an [observer](observe_deletions) is told of each one, and examines the [`DurableFiles`] in a world of
-//! their own. That takes no virtual time and draws no random number, so the run goes on as it would without it.
+//! A premature deletion does harm only if the power fails within a few milliseconds, which rarely happens in a run. So
+//! an [observer](observe_deletions) is notified of each deletion, and examines the [`DurableFiles`] in a separate
+//! simulation. The examination takes no virtual time and draws no random numbers, so the run continues as it would
+//! without the observer.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -14,33 +15,34 @@ use super::executor::{spawn, without_woken_tasks};
 use super::world::{self, NodeId, current_process, run_as, with};
 use crate::ids::DataId;
 
-/// The most steps that one examination takes.
+/// The maximum number of steps that one examination may take.
 const STEPS_MAX: u64 = 10_000_000;
 
 /// What a process is about to delete.
 pub enum Deletion<'a> {
-    /// A file, which is removed or gets another name.
+    /// A file that is removed or renamed.
     File(&'a Path),
     /// Shards of the store with this directory.
     Shards(&'a Path, &'a [DataId]),
 }
 
-/// Returns why a deletion is not safe.
+/// Checks a deletion, and returns an error with the reason if the deletion is not safe.
 pub type Observer = Rc<dyn Fn(Deletion<'_>) -> Result<(), String>>;
 
-/// Tells `observer` of each deletion by the process that now runs on a machine. The first error of any observer becomes
-/// [`control::Summary::unsafe_deletion`].
+/// Notifies `observer` of each deletion by the process that currently runs on a machine. The first error of any
+/// observer becomes [`control::Summary::unsafe_deletion`].
 pub fn observe_deletions(node: NodeId, observer: Observer) {
     with(|world| world.nodes[node].observer = Some(observer));
 }
 
-/// Tells the observer of the current process that the store in `directory` is about to write tombstones for these shards.
+/// Notifies the observer of the current process that the store in `directory` is about to write tombstones for these
+/// shards.
 pub fn announce_tombstones(directory: &Path, shards: impl Iterator<Item = DataId>) {
     let ids = Vec::from_iter(shards);
     announce(Deletion::Shards(directory, &ids));
 }
 
-/// Tells the observer of the current process of a deletion.
+/// Notifies the observer of the current process of a deletion.
 pub(super) fn announce(deletion: Deletion<'_>) {
     let observer = with(|world| {
         let node = world.node_of(current_process())?;
@@ -86,10 +88,10 @@ impl DurableFiles {
         self.0.has_damaged_files()
     }
 
-    /// Runs `work` to its end in another world, on a machine without faults that has only these files.
+    /// Runs `work` to completion in a separate simulation, on a machine that has only these files and no faults.
     ///
     /// # Errors
-    /// The work does not end, or ends its process.
+    /// Fails if the work does not complete, or if it exits its process.
     pub fn examine<T: 'static>(
         self,
         work: impl Future<Output = T> + 'static,

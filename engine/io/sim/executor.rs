@@ -20,13 +20,13 @@ use super::world::{
 };
 use crate::io::{OneshotReceiver, oneshot};
 
-/// Longest virtual time that a step takes, nanoseconds.
+/// The longest virtual time that a step takes, in nanoseconds.
 const STEP_NS: u64 = 2_000;
 /// A woken OS thread runs within the shorter of these times, or occasionally within the longer one.
 const THREAD_LAG: [Duration; 2] = [Duration::from_micros(60), Duration::from_millis(8)];
 /// The longest pause of a preempted thread, which occurs rarely.
 const PREEMPTED: Duration = Duration::from_millis(200);
-/// One task in this many is sluggish: it runs late whenever it is woken, so that others get far ahead of it.
+/// One task in this many is sluggish: it runs late whenever it is woken, so that other tasks get far ahead of it.
 const SLUGGISH_ONE_IN: u64 = 16;
 
 type Body = Pin<Box<dyn Future<Output = ()>>>;
@@ -68,7 +68,8 @@ pub struct Tasks {
 }
 
 thread_local! {
-    /// Tasks that were woken and are not queued yet: a waker may be called while the world is borrowed.
+    /// Tasks that were woken but are not queued yet. They are kept outside the world, because a waker may be called
+    /// while the world is borrowed.
     static WOKEN: RefCell<Vec<u64>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -84,7 +85,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// Sets the woken tasks aside while `body` runs another world, whose tasks have the same ids.
+/// Saves the list of woken tasks while `body` runs another world, whose tasks have the same ids, and then restores it.
 pub fn without_woken_tasks<R>(body: impl FnOnce() -> R) -> R {
     let woken = WOKEN.take();
     let result = body();
@@ -118,6 +119,7 @@ impl World {
         let id = self.tasks.last_id;
         let waker = Waker::from(Arc::new(TaskWaker(id)));
         waker.wake_by_ref();
+
         let is_sluggish = self.random.one_in(SLUGGISH_ONE_IN);
         let task = Task {
             body: Some(body),
@@ -141,6 +143,7 @@ impl World {
             if std::mem::replace(&mut task.queued, true) {
                 continue;
             }
+
             let process = task.process;
             let is_thread = task.kind == TaskKind::Thread;
             let is_sluggish = task.is_sluggish;
@@ -151,6 +154,7 @@ impl World {
             } else {
                 Duration::ZERO
             };
+
             if longest.is_zero() {
                 self.tasks.ready.push(id);
                 continue;
@@ -183,6 +187,7 @@ impl World {
             let Some(task) = self.tasks.all.get(&id) else {
                 continue;
             };
+
             let process = task.process;
             let core = task.core;
             let until = self
@@ -195,6 +200,7 @@ impl World {
                 );
                 continue;
             }
+
             let Some(task) = self.tasks.all.get_mut(&id) else {
                 continue;
             };
@@ -232,6 +238,7 @@ pub fn step() -> bool {
     let picked = with(|world| {
         world.steps += 1;
         world.now += 1 + world.random.below(STEP_NS);
+
         loop {
             world.take_woken();
             world.run_due();
@@ -245,6 +252,7 @@ pub fn step() -> bool {
             world.now = world.now.max(next_event_at);
         }
     });
+
     let Some(PickedTask {
         id,
         process,
@@ -255,6 +263,7 @@ pub fn step() -> bool {
     else {
         return false;
     };
+
     let polled = run_as(process, core, || {
         catch_unwind(AssertUnwindSafe(|| {
             body.as_mut().poll(&mut Context::from_waker(&waker))
@@ -278,7 +287,7 @@ fn put_back(id: u64, process: ProcessId, core: usize, body: Body) {
             task.body = body.take();
         }
     });
-    // If the process was killed while the task ran, the body is still here.
+    // If the process was killed while the task ran, the body was not put back, and is dropped here.
     run_as(process, core, || drop(body));
 }
 
@@ -286,6 +295,7 @@ fn handle_panic(payload: Box<dyn Any + Send>, process: ProcessId, core: usize, b
     if !payload.is::<Exited>() {
         resume_unwind(payload);
     }
+
     run_as(process, core, || drop(body));
     if let Some(node) = with(|world| world.node_of(process)) {
         control::kill(node);
@@ -310,6 +320,7 @@ fn spawn_on<T: 'static>(
     let (sender, receiver) = oneshot();
     let (process, _) = current();
     let mut body: Option<Body> = Some(Box::pin(async move { sender.send(future.await) }));
+
     try_with(|world| {
         if world.is_alive(process)
             && let Some(body) = body.take()
@@ -349,11 +360,13 @@ pub async fn preemption_point() {
             1..3 => THREAD_LAG[1],
             _ => THREAD_LAG[0],
         };
+
         if slow.is_none() && world.random.one_in(4) {
             return Some(world.delay(Duration::ZERO, longest));
         }
         slow
     });
+
     if let Some(pause) = pause {
         super::sleep(pause).await;
     }
@@ -374,7 +387,7 @@ pub fn spawn_thread(
 pub struct Executors(Rc<Cell<usize>>);
 
 impl Executors {
-    /// Waits until every core's future has ended.
+    /// Waits until every core's future has completed.
     pub fn join(self) -> io::Result<()> {
         while self.0.get() > 0 {
             if !step() {
@@ -423,9 +436,11 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let before = world::replace(Some(World::new(1)));
     let node = control::add_node(1 << 40);
     let process = control::start(node, current_process);
+
     let main = Arc::new(MainWaker(AtomicBool::new(true)));
     let waker = Waker::from(main.clone());
     let mut future = Box::pin(future);
+
     let value = loop {
         if main.0.swap(false, Ordering::Relaxed)
             && let Poll::Ready(value) = run_as(process, 0, || {
@@ -440,6 +455,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
             ));
         }
     };
+
     run_as(process, 0, || drop(future));
     control::kill(node);
     drop(world::replace(before));
@@ -492,7 +508,7 @@ pub fn begin_request() -> RequestInFlight {
     RequestInFlight(requests)
 }
 
-/// Number of requests in flight on this core.
+/// Returns the number of requests in flight on this core.
 pub fn requests_in_flight() -> usize {
     requests().get()
 }
@@ -503,7 +519,7 @@ impl Drop for RequestInFlight {
     }
 }
 
-/// Does nothing: a simulated process that ends always closes its sockets.
+/// Does nothing, because a simulated process always closes its sockets when it exits.
 pub fn close_sockets() {}
 
 /// Returns false: a simulated core cannot block.

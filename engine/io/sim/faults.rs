@@ -17,7 +17,7 @@ pub enum Fault {
     ReadError,
     /// A write fails; some of its pages may have been written.
     WriteError,
-    /// A sync fails. Each page that it covered is old or new.
+    /// A sync fails. Each page that it covered has either its old or its new contents.
     SyncError,
     /// The file system is full.
     NoSpace,
@@ -43,7 +43,7 @@ pub enum Fault {
     Garbage,
     /// A disk completes no operation for a time.
     HungDisk,
-    /// A disk refuses every change for a time.
+    /// A disk rejects every change for a time.
     ReadOnlyDisk,
     /// Messages from one node to another arrive late.
     Delay,
@@ -53,7 +53,8 @@ pub enum Fault {
     Membership,
     /// A drive is unmounted, loses files, is replaced or is added.
     Drive,
-    /// An operator drains or removes a node or a drive, changes a setting, or takes down what the cluster says it can lose.
+    /// An operator drains or removes a node or a drive, changes a setting, or takes down a node or drive that the
+    /// cluster reports as safe to lose.
     Operator,
     /// A machine is paused, and its monotonic clock stands still.
     FrozenClock,
@@ -148,11 +149,11 @@ pub struct FaultRates {
     pub write_error: u32,
     /// Syncs that fail.
     pub sync_error: u32,
-    /// Only syncs of files whose names begin with this fail.
+    /// Only the syncs of files whose names begin with this prefix can fail.
     pub sync_errors_in: &'static str,
     /// Writes that go to the wrong offset.
     pub misdirected_write: u32,
-    /// Reads before which a bit of the range flips.
+    /// Reads that are preceded by a bit flip in the range being read.
     pub bit_rot: u32,
     /// A directory that is exempt from permanent damage: bit flips, misdirected writes and unreadable pages.
     pub undamaged: Option<&'static str>,
@@ -160,9 +161,9 @@ pub struct FaultRates {
     pub slow: u32,
     /// Operations that take a few milliseconds longer, as on every disk. Not counted as a fault.
     pub late: u32,
-    /// Maximum extra latency of a sync, microseconds. Not counted as a fault.
+    /// Maximum extra latency of a sync, in microseconds. Not counted as a fault.
     pub sync_us: u32,
-    /// Maximum scheduling delay of a sluggish task, microseconds. Not counted as a fault.
+    /// Maximum scheduling delay of a sluggish task, in microseconds. Not counted as a fault.
     pub lag_us: u32,
     /// Whether a power loss may tear a page.
     pub torn: bool,

@@ -19,7 +19,7 @@ use crate::io::{ALIGNMENT, FileSystemSize, SpaceReuse, WritePath, oneshot};
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(200)];
 /// Range of the extra latency of a late operation.
 const LATE: [Duration; 2] = [Duration::from_micros(200), Duration::from_millis(10)];
-/// Bytes whose transfer takes as long as the operation itself.
+/// Transferring this many bytes doubles the latency of an operation.
 const BYTES_PER_LATENCY: usize = 256 << 10;
 /// One in this many failed reads leaves its page unreadable.
 const BAD_PAGE_ONE_IN: u64 = 4;
@@ -78,6 +78,7 @@ async fn operate_for<T: 'static>(
         let mut latency = world.delay(LATENCY[0], LATENCY[1]);
         latency +=
             latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + extra_latency(world, node);
+
         if world.random.chance(world.nodes[node].rates.late) {
             latency += world.delay(LATE[0], LATE[1]);
         }
@@ -89,6 +90,7 @@ async fn operate_for<T: 'static>(
         }
         latency = world.slow_delay(node).unwrap_or(latency);
         latency += Duration::from_nanos(world.nodes[node].hung_until.saturating_sub(world.now));
+
         let run = move |world: &mut World| {
             if world.is_alive(process) {
                 let result = change(world, node);
@@ -97,6 +99,7 @@ async fn operate_for<T: 'static>(
         };
         world.after(latency, Event::Run(Box::new(run)));
     });
+
     receiver.await.unwrap_or_else(|_| Err(eio()))
 }
 
@@ -115,6 +118,7 @@ impl File {
             Ok((node, file))
         })
         .await?;
+
         Ok(File {
             node,
             process,
@@ -123,7 +127,7 @@ impl File {
         })
     }
 
-    /// The disk on which the file was opened, even if that has been unmounted since.
+    /// Returns the disk on which the file was opened, even if that disk has since been unmounted.
     fn disk(&self) -> io::Result<NodeId> {
         disk_of(&self.path).map(|_| self.node)
     }
@@ -143,11 +147,13 @@ impl File {
         File::open_with(path, OpenMode::Create).await
     }
 
-    /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
+    /// Reads up to `len` bytes at `pos`. Both must be multiples of the alignment. Returns fewer bytes at the end of the
+    /// file.
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         let file = self.file;
         let path = self.path.clone();
+
         let retries = |world: &mut World, node: NodeId| {
             let node = &world.nodes[node];
             if node.disk.is_bad(file, pos, len) {
@@ -156,9 +162,11 @@ impl File {
                 Duration::ZERO
             }
         };
+
         operate_for(self.disk()?, retries, len, move |world, node| {
             may_flip_bit(world, node, file, &path, pos, len);
             may_fail_to_read(world, node, file, &path, pos, len)?;
+
             let mut buf = Buf::with_capacity(len);
             world.nodes[node]
                 .disk
@@ -169,7 +177,7 @@ impl File {
         .await
     }
 
-    /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
+    /// Writes the whole of `buf` at `pos`, and returns the buffer. Its length must be a multiple of the alignment.
     pub async fn write_at(&self, buf: Buf, pos: u64) -> io::Result<Buf> {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
         let file = self.file;
@@ -177,6 +185,7 @@ impl File {
         let bytes: Rc<[u8]> = Rc::from(&buf[..]);
         let length = bytes.len();
         let node = self.disk()?;
+
         let number = with(|world| {
             world.hash_bytes(&bytes);
             world.trace(|| format!("write {} at {pos}, {length} bytes", path.display()));
@@ -188,6 +197,7 @@ impl File {
                     world.fault(Fault::NoSpace, || format!("write of {}", path.display()));
                 })
         })?;
+
         operate(self.disk()?, length, move |world, node| {
             if let Err(error) = may_fail_to_write(world, node, &path) {
                 let World { nodes, random, .. } = world;
@@ -196,6 +206,7 @@ impl File {
                     .end_write(number, Completion::Partial, random);
                 return Err(error);
             }
+
             let rates = world.nodes[node].rates;
             let misdirected =
                 world.random.chance(rates.misdirected_write) && rates.may_damage(&path);
@@ -217,13 +228,14 @@ impl File {
         Ok(buf)
     }
 
-    /// Like [`File::write_at`], and makes these bytes durable. Earlier writes need [`File::sync_data`].
+    /// Like [`File::write_at`], but also makes these bytes durable. Earlier writes become durable only with
+    /// [`File::sync_data`].
     pub async fn write_synced(&self, buf: Buf, pos: u64) -> io::Result<()> {
         let written = self.write_at(buf, pos).await?;
         self.sync_range(pos..pos + written.len() as u64).await
     }
 
-    /// Makes everything written durable (data and the size needed to read it back).
+    /// Makes all completed writes durable, together with the file size that is needed to read them back.
     pub async fn sync_data(&self) -> io::Result<()> {
         self.sync_range(WHOLE_FILE).await
     }
@@ -233,10 +245,12 @@ impl File {
         let path = self.path.clone();
         let node = self.disk()?;
         let upto = with(|world| world.nodes[node].disk.writes());
+
         let extra = |world: &mut World, node: NodeId| {
             let longest = world.nodes[node].rates.sync_us;
             world.delay(Duration::ZERO, Duration::from_micros(longest.into()))
         };
+
         operate_for(self.disk()?, extra, 0, move |world, node| {
             world.trace(|| format!("sync {}", path.display()));
             if let Err(error) = may_fail_to_sync(world, node, &path) {
@@ -244,6 +258,7 @@ impl File {
                 nodes[node].disk.fail_sync(file, random);
                 return Err(error);
             }
+
             world.nodes[node].disk.sync(file, bytes, upto);
             Ok(())
         })
@@ -281,7 +296,7 @@ impl File {
         .await
     }
 
-    /// Returns what can be done with the file's unused ranges.
+    /// Returns how the space of the file's unused ranges can be reused or freed.
     pub async fn space_reuse(&self) -> io::Result<SpaceReuse> {
         Ok(SpaceReuse::Any)
     }
@@ -304,7 +319,7 @@ impl File {
             .map(|node| with(|world| world.nodes[node].disk.length(self.file)))
     }
 
-    /// Whether `path` leads to this file. It does not once the file was removed, renamed or replaced.
+    /// Whether `path` refers to this file. That is no longer so once the file has been removed, renamed or replaced.
     pub async fn is_at(&self, path: &Path) -> io::Result<bool> {
         let is_same_disk = disk_of(path)? == self.node;
         let named = with(|world| world.nodes[self.node].disk.find(path));
@@ -356,6 +371,7 @@ fn may_fail_to_read(
         }
         return Err(eio());
     }
+
     if world.nodes[node].is_dead || world.nodes[node].disk.is_bad(file, pos, len) {
         Err(eio())
     } else {
@@ -367,6 +383,7 @@ fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result
     if world.nodes[node].is_dead {
         return Err(eio());
     }
+
     let (until, writable) = world.nodes[node].read_only;
     if until > world.now && writable.is_none_or(|directory| !path.starts_with(directory)) {
         world.fault(Fault::ReadOnlyDisk, || {
@@ -374,10 +391,12 @@ fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result
         });
         return Err(io::Error::from_raw_os_error(EROFS));
     }
+
     if world.random.chance(world.nodes[node].rates.write_error) {
         world.fault(Fault::WriteError, || format!("{}", path.display()));
         return Err(eio());
     }
+
     Ok(())
 }
 
@@ -391,13 +410,16 @@ fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<
         .file_name()
         .and_then(|name| name.to_str())
         .unwrap_or_default();
+
     if world.nodes[node].is_dead {
         return Err(eio());
     }
+
     if world.random.chance(sync_error) && name.starts_with(sync_errors_in) {
         world.fault(Fault::SyncError, || format!("{}", path.display()));
         return Err(eio());
     }
+
     Ok(())
 }
 
@@ -455,18 +477,19 @@ pub fn file_exists(path: &Path) -> bool {
     with(|world| disk(world, path).is_ok_and(|disk| disk.find(path).is_some()))
 }
 
-/// Identifies a file across restarts and renames. A file-level copy has another identity.
+/// Returns a number that identifies a file across restarts and renames. A file-level copy has a different identity.
 pub fn file_identity(path: &Path) -> io::Result<u128> {
     with(|world| disk(world, path)?.identity(path))
 }
 
-/// Reads a whole small file of at most `limit` bytes.
+/// Reads a whole file of at most `limit` bytes.
 pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     with(|world| {
         let disk = disk(world, path)?;
         let file = disk
             .find(path)
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+
         let length = disk.length(file);
         if length > limit {
             return Err(io::Error::new(
@@ -474,6 +497,7 @@ pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
                 "the file is larger than its limit",
             ));
         }
+
         let mut bytes = Vec::with_capacity(length as usize);
         disk.read(file, 0, length as usize, |page| {
             bytes.extend_from_slice(page)
@@ -493,7 +517,7 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     })
 }
 
-/// Returns the entries of a directory, sorted by name. Creates it and its parents if it does not exist.
+/// Returns the entries of a directory, sorted by name. Creates the directory and its parents if it does not exist.
 pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !file_exists(path) {
         create_dir_all(path)?;
@@ -514,12 +538,13 @@ pub async fn list_inodes(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
             .filter_map(name_and_inode)
             .collect())
     });
+
     crate::io::yield_now().await;
     entries
 }
 
-/// Returns the size and the free space of the file system of `path`. A real file system answers
-/// from memory, so only other tasks delay it.
+/// Returns the size and the free space of the file system of `path`. A real file system answers from memory, so the
+/// call only yields to other tasks, and has no disk latency.
 pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
     let total_bytes = with(|world| disk(world, path).map(|disk| disk.total_bytes()))?;
     let free_bytes = free_bytes(path)?;
@@ -531,12 +556,12 @@ pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
     })
 }
 
-/// Stands for the threads of a directory. Simulated disks share nothing.
+/// A placeholder for the threads of an isolated directory. Simulated disks share nothing, so they need no isolation.
 #[derive(Debug)]
 #[must_use]
 pub struct Isolation;
 
-/// Returns `None`, because simulated writes take neither path.
+/// Returns `None`, because simulated writes use neither a ring nor threads.
 pub fn write_path_of(_directory: &Path) -> Option<WritePath> {
     None
 }

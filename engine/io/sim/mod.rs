@@ -24,7 +24,7 @@ mod world;
 pub use clock::{
     Sleep, busy_share, fill_random, is_planted, now, now as recent_time, sleep, unix_ms,
 };
-// Tasks run in random order, so an urgent one is like any other.
+// Tasks run in random order, so an urgent task is treated like any other.
 pub use executor::spawn as spawn_urgent;
 pub use executor::{
     Executors, JoinHandle, RequestInFlight, begin_request, block_on, close_sockets, end_process,

@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use super::faults::Fault;
 use super::world::{Event, NodeId, ProcessId, Stop, World, current_process, nanos, try_with, with};
 
-/// Maximum number of bytes that one direction of a connection holds, sent but not read.
+/// Maximum number of bytes that have been sent but not yet read in one direction of a connection.
 const WINDOW: usize = 64 << 10;
 /// Range of the one-way latency.
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(500)];
@@ -34,13 +34,13 @@ type Side = usize;
 /// One direction of a connection.
 #[derive(Default)]
 struct Pipe {
-    /// Bytes that have arrived and are not read.
+    /// Bytes that have arrived but have not been read.
     arrived: VecDeque<u8>,
     /// Number of bytes in flight.
     in_flight: usize,
     /// Nothing arrives before this time.
     not_before: u64,
-    /// Whether no more will be sent.
+    /// Whether the sender has shut down this direction.
     ended: bool,
     /// Number of sent pieces that have not arrived.
     pieces: usize,
@@ -75,14 +75,14 @@ struct Listening {
 pub struct NetworkRates {
     /// Connections that are reset.
     pub cut: u32,
-    /// Stalls that begin.
+    /// Connections that stall.
     pub stall: u32,
 }
 
 /// A partial failure of a machine's links.
 #[derive(Clone, Copy, Debug)]
 pub enum LinkDefect {
-    /// Packets of more than 1,400 bytes are lost. TCP repeats them, so their connection stands still.
+    /// Packets of more than 1,400 bytes are lost. TCP retransmits them, so their connection makes no progress.
     LosesLargePackets,
     /// Each connection carries this many bytes per second.
     Slow(u64),
@@ -155,14 +155,15 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// Returns how long the current process must wait before it tries again to connect to a host;
-    /// `None` if it can connect now.
+    /// Returns how long the current process must wait before it tries again to connect to a host, or `None` if it can
+    /// connect now.
     fn connect_delay(&self, remote: Host) -> Option<Duration> {
         let local_host = self.node_of(current_process());
-        // A machine that is powered off sends no refusal.
+        // A machine that is powered off does not even refuse the connection.
         if local_host.is_some() && remote.is_some_and(|node| self.nodes[node].is_off) {
             return Some(Duration::from_nanos(OFF_CHECK_NANOS));
         }
+
         // Connecting needs both directions.
         let until = self
             .reachable_from(local_host, remote)
@@ -180,11 +181,13 @@ impl World {
             })
             .map(|(id, _)| *id)
             .collect();
+
         // The system distributes connections among the listeners of one address.
         let index = self.random.index(listeners.len());
         let listener = *listeners
             .get(index)
             .ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+
         self.network.last_id += 1;
         let id = self.network.last_id;
         let port = FIRST_PORT + (id % 16_384) as u16;
@@ -201,6 +204,7 @@ impl World {
             addresses: [SocketAddr::from((address_of(local_host), port)), address],
             client_certificate: None,
         };
+
         listening.backlog.push_back(id);
         let waker = listening.waker.take();
         self.network.connections.insert(id, connection);
@@ -222,6 +226,7 @@ impl World {
         if connection.reset {
             return Poll::Ready(Err(reset()));
         }
+
         let available = pipe.arrived.len().min(buf.len());
         if available == 0 {
             if pipe.is_complete() || buf.is_empty() {
@@ -230,44 +235,51 @@ impl World {
             pipe.reader = Some(waker.clone());
             return Poll::Pending;
         }
+
         // Usually return all available bytes; sometimes fewer, as with real packets.
         let count = if self.random.one_in(4) {
             1 + self.random.index(available)
         } else {
             available
         };
+
         let (front, back) = pipe.arrived.as_slices();
         let front_count = count.min(front.len());
         buf[..front_count].copy_from_slice(&front[..front_count]);
         buf[front_count..count].copy_from_slice(&back[..count - front_count]);
         pipe.arrived.drain(..count);
+
         wake(pipe.writer.take());
         Poll::Ready(Ok(count))
     }
 
-    /// Ready if a read by this side would make progress; otherwise keeps the waker.
+    /// Returns `Ready` if a read by this side would make progress. Otherwise stores the waker.
     fn poll_readable(&mut self, id: ConnectionId, side: Side, waker: &Waker) -> Poll<()> {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return Poll::Ready(());
         };
+
         let pipe = &mut connection.pipes[side];
         if connection.reset || !pipe.arrived.is_empty() || pipe.is_complete() {
             return Poll::Ready(());
         }
+
         pipe.reader = Some(waker.clone());
         Poll::Pending
     }
 
-    /// Ready if a write by this side would make progress or fail; otherwise keeps the waker.
+    /// Returns `Ready` if a write by this side would make progress or fail. Otherwise stores the waker.
     fn poll_writable(&mut self, id: ConnectionId, side: Side, waker: &Waker) -> Poll<()> {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return Poll::Ready(());
         };
+
         let is_over = connection.reset || connection.closed[1 - side];
         let pipe = &mut connection.pipes[1 - side];
         if is_over || pipe.arrived.len() + pipe.in_flight < WINDOW {
             return Poll::Ready(());
         }
+
         pipe.writer = Some(waker.clone());
         Poll::Pending
     }
@@ -284,22 +296,26 @@ impl World {
             self.fault(Fault::Cut, || format!("connection {id}"));
             self.cut(id);
         }
+
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return Poll::Ready(Err(reset()));
         };
         if connection.reset || connection.closed[1 - side] {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::BrokenPipe)));
         }
+
         let pipe = &mut connection.pipes[1 - side];
         let room = WINDOW.saturating_sub(pipe.arrived.len() + pipe.in_flight);
         if room == 0 {
             pipe.writer = Some(waker.clone());
             return Poll::Pending;
         }
+
         let mut sent = bytes.len().min(room);
         if self.random.one_in(8) {
             sent = 1 + self.random.index(sent);
         }
+
         let piece: Vec<u8> = bytes[..sent].to_vec();
         pipe.in_flight += sent;
         pipe.pieces += 1;
@@ -314,12 +330,14 @@ impl World {
             latency = self.delay(STALL[0], STALL[1]);
             self.fault(Fault::Stall, || format!("connection {id}, {latency:?}"));
         }
+
         // Data sent into a partition is retransmitted until it arrives.
         let hosts = self
             .network
             .connections
             .get(&id)
             .map(|connection| connection.hosts);
+
         let mut defect = None;
         if let Some(route @ (Some(sender), Some(receiver))) =
             hosts.map(|ends| (ends[1 - to], ends[to]))
@@ -327,17 +345,20 @@ impl World {
             for waiter in self.nodes[sender].awaits_send.drain(..) {
                 waiter.send(());
             }
+
             let delay = self
                 .network
                 .delays
                 .get(&route)
                 .filter(|(_, until)| *until > self.now);
             latency += delay.map_or(Duration::ZERO, |(delay, _)| *delay);
+
             let mut defects = [sender, receiver]
                 .into_iter()
                 .filter_map(|node| self.network.defects.get(&node));
             defect = defects.find(|(_, until)| *until > self.now).copied();
         }
+
         let reachable = hosts
             .map_or(0, |ends| self.reachable_from(ends[1 - to], ends[to]))
             .max(self.now);
@@ -345,6 +366,7 @@ impl World {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return;
         };
+
         let pipe = &mut connection.pipes[to];
         let mut arrival_time = earliest.max(pipe.not_before);
         match defect {
@@ -356,6 +378,7 @@ impl World {
             }
             _ => {}
         }
+
         pipe.not_before = arrival_time;
         self.at(
             arrival_time,
@@ -368,6 +391,7 @@ impl World {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return;
         };
+
         let pipe = &mut connection.pipes[to];
         pipe.pieces = pipe.pieces.saturating_sub(1);
         pipe.in_flight -= piece.len();
@@ -419,6 +443,7 @@ impl World {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return;
         };
+
         connection.closed[side] = true;
         // Closing with bytes unread resets the connection.
         connection.reset |= !connection.pipes[side].arrived.is_empty();
@@ -426,6 +451,7 @@ impl World {
             connection.wake_all();
         }
         wake(connection.pipes[side].writer.take());
+
         if connection.closed == [true; 2] {
             self.network.connections.remove(&id);
         }
@@ -436,6 +462,7 @@ impl World {
         self.network
             .listeners
             .retain(|_, listening| listening.process != process);
+
         let mut closed_connections = Vec::new();
         for (id, connection) in &mut self.network.connections {
             for side in 0..2 {
@@ -445,6 +472,7 @@ impl World {
                 }
             }
         }
+
         for id in closed_connections {
             match how {
                 Stop::Killed => self.cut(id),
@@ -454,6 +482,7 @@ impl World {
                 }
             }
         }
+
         self.network
             .connections
             .retain(|_, connection| connection.closed != [true; 2]);
@@ -476,6 +505,7 @@ impl Listener {
             if address.port() == 0 {
                 address.set_port(FIRST_PORT - 1 - (id % 16_384) as u16);
             }
+
             let process = current_process();
             let listening = Listening {
                 process,
@@ -513,6 +543,7 @@ impl Listener {
             })
         })
         .await?;
+
         Ok(Accepted(Stream {
             connection,
             side: 1,
@@ -522,7 +553,7 @@ impl Listener {
     }
 }
 
-/// A connection that no core reads or writes yet. It may be sent to another core. Dropping it closes it.
+/// A connection that is not yet bound to a core, and so may be sent to another core. Dropping it closes the connection.
 pub struct Accepted(Stream);
 
 impl Accepted {
@@ -564,7 +595,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Fails: the simulator has no descriptors.
+    /// Always fails, because the simulator has no file descriptors.
     pub fn adopt(_socket: std::os::fd::OwnedFd) -> io::Result<Stream> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -573,10 +604,12 @@ impl Stream {
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
         let latency = with(|world| world.delay(LATENCY[0], LATENCY[1]));
         super::sleep(latency).await;
+
         let remote = host_of(address);
         while let Some(wait) = with(|world| world.connect_delay(remote)) {
             super::sleep(wait).await;
         }
+
         let connection = with(|world| world.connect(address))?;
         Ok(Stream {
             connection,
@@ -586,12 +619,13 @@ impl Stream {
         })
     }
 
-    /// Waits for the client's first bytes, and takes its certificate. The bytes stay unencrypted: session keys would not
-    /// follow from the seed.
+    /// Waits for the client's first bytes, and takes its certificate. The connection stays unencrypted, because session
+    /// keys would not be determined by the seed.
     pub async fn accept_tls(mut self, _config: Arc<rustls::ServerConfig>) -> io::Result<Stream> {
         let mut first = [0];
         let count = self.read(&mut first).await?;
         self.unread(&first[..count]);
+
         self.peer_certificate = with(|world| {
             world
                 .network
@@ -612,6 +646,7 @@ impl Stream {
         let certified_key = config
             .client_auth_cert_resolver
             .resolve(&[], &[rustls::SignatureScheme::ED25519]);
+
         with(|world| {
             let connection = world
                 .network
@@ -672,12 +707,12 @@ impl Stream {
         drop(self.unread.splice(..0, bytes.iter().copied()));
     }
 
-    /// Reads the available bytes, at most `buf.len()`; 0 at the end of the stream.
+    /// Reads the available bytes, at most `buf.len()`. Returns 0 at the end of the stream.
     pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         poll_fn(|cx| self.poll_read(cx, buf)).await
     }
 
-    /// Reads without keeping `buf` while it waits, so that an idle connection needs no memory.
+    /// Polls for a read. The caller need not keep `buf` while it waits, so an idle connection needs no memory.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         if !self.unread.is_empty() {
             let count = self.unread.len().min(buf.len());
@@ -698,7 +733,7 @@ impl Stream {
         with(|world| world.poll_writable(self.connection, self.side, cx.waker()))
     }
 
-    /// Writes some of `bytes`; returns how many.
+    /// Writes some of `bytes`, and returns the number of bytes written.
     pub fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));

@@ -33,11 +33,13 @@ impl Spool {
         Ok(Spool(Arc::new(Mutex::new(Cursor::new(bytes)))))
     }
 
-    /// Writes the contents to the simulated disk, with zeros up to the end of a page. The caller syncs the directory.
+    /// Writes the contents to the simulated disk, padded with zeros to a whole page. The caller must sync the
+    /// directory.
     pub async fn save(&self, path: &Path) -> io::Result<()> {
         let bytes = self.0.lock().get_ref().clone();
         let draft = path.with_file_name("spool.tmp");
         let file = File::create(&draft).await?;
+
         let written = async {
             for (number, chunk) in bytes.chunks(CHUNK_BYTES).enumerate() {
                 let mut buf = Buf::with_capacity(chunk.len().next_multiple_of(ALIGNMENT));
@@ -51,6 +53,7 @@ impl Spool {
             remove_file(&draft).await?;
             return Err(error);
         }
+
         rename(&draft, path).await
     }
 
@@ -59,7 +62,7 @@ impl Spool {
         Ok(self.0.lock().get_ref().len() as u64)
     }
 
-    /// Reads up to `len` bytes from `offset` on; fewer only at the end.
+    /// Reads `len` bytes at `offset`, or fewer if the file ends earlier.
     pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         preemption_point().await;
         let file = self.0.lock();

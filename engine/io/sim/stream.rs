@@ -12,7 +12,8 @@ impl Stream {
         self.accept_tls(config).await
     }
 
-    /// Reads into `buf`, and into `overflow` if `buf` is filled and more bytes are at hand. Returns their total.
+    /// Reads into `buf`, and then into `overflow` if `buf` is full and more bytes are available. Returns the total
+    /// number of bytes read.
     pub fn poll_read_vectored(
         &mut self,
         cx: &mut Context<'_>,
@@ -29,7 +30,7 @@ impl Stream {
         Poll::Ready(Ok(count))
     }
 
-    /// Writes some bytes of consecutive slices, none of which is empty; returns how many.
+    /// Writes some bytes from consecutive slices, none of which may be empty. Returns the number of bytes written.
     pub fn poll_write_vectored(
         &mut self,
         cx: &mut Context<'_>,

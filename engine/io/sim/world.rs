@@ -1,8 +1,8 @@
 //! The state of one simulation run, called the world: virtual time, randomness, nodes, scheduled events and the trace.
 //!
-//! Guarantees: the seed determines the whole state. Only one thread accesses the world, through [`with`]; no task is
-//! polled and no future dropped while the world is borrowed. The trace hash covers every step, every byte to or from a
-//! disk and every byte that the network delivers.
+//! The seed determines the whole state. Only one thread accesses the world, through [`with`]. No task is polled and no
+//! future is dropped while the world is borrowed. The trace hash covers every step, every byte read from or written to
+//! a disk, and every byte that the network delivers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,13 +37,13 @@ pub type NodeId = usize;
 /// Latency range of a slow disk operation.
 pub const SLOW: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(2)];
 
-/// The wall clock when the world begins: 2026-01-01, milliseconds since 1970.
+/// The wall clock time at which the world begins (2026-01-01), in milliseconds since 1970.
 const EPOCH_MS: u64 = 1_767_225_600_000;
 
 /// Why a process stops.
 #[derive(Clone, Copy)]
 pub enum Stop {
-    /// The process is killed, and its machine resets its connections at once.
+    /// The process is killed, and its machine resets its connections immediately.
     Killed,
     /// The machine loses power, which its peers notice only after a while.
     PowerLoss,
@@ -67,7 +67,7 @@ pub struct Node {
     pub disk: Disk,
     /// Additional disks, with their mount points.
     pub mounts: Vec<(PathBuf, NodeId)>,
-    /// This disk is not mounted: its paths lead to the machine's own disk.
+    /// Whether this disk is unmounted. Paths under its mount point then refer to the machine's own disk.
     pub is_unmounted: bool,
     /// The process that currently runs on the machine.
     pub process: Option<ProcessId>,
@@ -77,7 +77,7 @@ pub struct Node {
     pub frozen: FrozenTime,
     /// A stalled core, and the time before which its tasks do not run.
     pub stalled: (usize, u64),
-    /// How far the machine's wall clock is ahead of the world's, milliseconds.
+    /// How far the machine's wall clock is ahead of the world's, in milliseconds.
     pub clock_ms: i64,
     /// The message with which the machine's last process exited.
     pub exit_message: Option<String>,
@@ -97,14 +97,14 @@ pub struct Node {
     pub awaits_send: Vec<OneshotSender<()>>,
     /// The machine has no power.
     pub is_off: bool,
-    /// Is told what the machine's process deletes.
+    /// The observer that is notified of each deletion by the machine's process.
     pub observer: Option<Observer>,
 }
 
-/// The time that a machine's monotonic clock has missed, nanoseconds.
+/// The time during which a machine's monotonic clock stood still, in nanoseconds.
 #[derive(Clone, Copy, Default)]
 pub struct FrozenTime {
-    /// The sum of the pauses before the latest.
+    /// The total duration of all pauses before the latest one.
     pub earlier: u64,
     /// The beginning of the latest pause.
     pub from: u64,
@@ -181,11 +181,11 @@ pub struct World {
     pub traced: Trace,
     /// The name of the planted bug, if any.
     pub planted: Option<&'static str>,
-    /// The lowest and the highest offset that any wall clock has had, milliseconds.
+    /// The lowest and the highest offset that any wall clock has had, in milliseconds.
     pub clock_offsets_ms: (i64, i64),
     /// Files that faults have damaged.
     pub damaged: BTreeSet<PathBuf>,
-    /// The first objection of an [`Observer`].
+    /// The first error reported by an [`Observer`].
     pub unsafe_deletion: Option<String>,
 }
 
@@ -236,6 +236,7 @@ pub fn run_as<R>(process: ProcessId, core: usize, body: impl FnOnce() -> R) -> R
             CURRENT.set(self.0);
         }
     }
+
     let _restore = Restore(CURRENT.replace((process, core)));
     body()
 }
@@ -317,7 +318,7 @@ impl World {
             .collect()
     }
 
-    /// Returns the monotonic time of the current process, nanoseconds.
+    /// Returns the monotonic time of the current process, in nanoseconds.
     pub fn monotonic(&self) -> u64 {
         match self.node_of(current_process()) {
             Some(node) => self.now - self.nodes[node].frozen.lag(self.now),
@@ -338,7 +339,7 @@ impl World {
         (EPOCH_MS + self.now / 1_000_000).saturating_add_signed(self.nodes[node].clock_ms)
     }
 
-    /// Whether a process is running; the clients always are.
+    /// Whether a process is running. The clients (process 0) always count as running.
     pub fn is_alive(&self, process: ProcessId) -> bool {
         process == 0 || self.node_of(process).is_some()
     }
@@ -367,6 +368,7 @@ impl World {
             let node = self
                 .node_of(current_process())
                 .map_or_else(|| "-".to_owned(), |node| node.to_string());
+
             let _ = writeln!(
                 std::io::stderr(),
                 "{seconds:5}.{micros:06} {node} {}",
