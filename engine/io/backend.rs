@@ -22,10 +22,11 @@ pub enum Backend {
 }
 
 impl Backend {
-    /// The locked memory of one core's rings, in bytes and rounded up. Our ring takes 68 KiB, and glommio's three take
-    /// 8 KiB each. The kernel counts them against the limit of the user, together with those of other processes.
+    /// The locked memory that one core's rings need, in bytes and rounded up. Our ring takes 68 KiB, and glommio's
+    /// three rings take 8 KiB each. The kernel counts this memory against the user's limit, together with the rings of
+    /// other processes.
     pub const LOCKED_BYTES_PER_CORE: u64 = 128 << 10;
-    /// glommio refuses to start with a lower limit on locked memory, in bytes, even as root.
+    /// The lowest limit on locked memory with which glommio starts, in bytes. This applies even to root.
     pub const GLOMMIO_LOCKED_BYTES_MIN: u64 = 512 << 10;
     /// The descriptors that glommio keeps open for each core: three rings and an eventfd.
     pub const GLOMMIO_FILES_PER_CORE: u64 = 4;

@@ -1,9 +1,10 @@
 //! Makes btrfs overwrite files in place, so that an overwrite needs no free space. Other file systems are left alone.
 //!
-//! btrfs accepts the setting (`chattr +C`) only for an empty file, so a file with contents needs a copy. A file that
-//! keeps its copy-on-write still works while the disk has room, and [`Fallback::CopyOnWrite`] reports it.
+//! btrfs accepts the setting (`chattr +C`) only for an empty file, so a file that already has contents must be copied.
+//! If copy-on-write cannot be turned off for a file, the file still works while the disk has free space, and
+//! [`Fallback::CopyOnWrite`] reports the problem.
 //!
-//! Everything here blocks.
+//! All functions in this module block.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,12 +16,13 @@ use rustix::fs::IFlags;
 
 use super::{Fallback, free_bytes, random_u64};
 
-/// The size of the reads and writes of a copy.
+/// The size of each read and write while a file is copied.
 const COPY_BYTES: usize = 1 << 20;
-/// A copy leaves this much free, so that it does not take the space that a start on a full disk has freed for itself.
+/// A file is copied only if this much space remains free afterwards. Otherwise, the copy could take the space that
+/// startup on a full disk has freed for its own use.
 const FREE_BYTES_MIN: u64 = 8 << 20;
 
-/// Whether a file lies on btrfs.
+/// Whether a file is on btrfs.
 pub fn is_on_btrfs(file: impl AsFd) -> rustix::io::Result<bool> {
     Ok(rustix::fs::fstatfs(file)?.f_type as u32 == libc::BTRFS_SUPER_MAGIC as u32)
 }
@@ -37,10 +39,10 @@ pub fn disable(file: impl AsFd, path: &Path) {
     }
 }
 
-/// Makes a durable copy without copy-on-write beside a file, and returns its path, which has the extension `tmp`.
-/// Reports a failure, and returns `None` for it.
+/// Makes a durable copy of a file, in the same directory and without copy-on-write. Returns the path of the copy, which
+/// has the extension `tmp`. If the copy fails, reports the failure and returns `None`.
 pub fn make_copy(path: &Path) -> Option<PathBuf> {
-    // A copy that was abandoned on a slow disk may still be under way, so each has its own name.
+    // An earlier copy that was abandoned on a slow disk may still be running, so each copy has its own name.
     let draft = path.with_extension(format!("{:016x}.tmp", random_u64()));
     let Err(error) = copy(path, &draft) else {
         return Some(draft);
@@ -61,7 +63,8 @@ pub fn make_copy(path: &Path) -> Option<PathBuf> {
 
 fn try_disable(file: impl AsFd) -> io::Result<()> {
     if is_enabled(&file)? {
-        // btrfs refuses the flag while the file has a compression flag from its directory.
+        // btrfs rejects the flag while the file has a compression flag inherited from its directory, so clear the flags
+        // first.
         rustix::fs::ioctl_setflags(&file, IFlags::empty())?;
         rustix::fs::ioctl_setflags(&file, IFlags::NOCOW)?;
     }
@@ -79,7 +82,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut target = options.open(to)?;
     try_disable(&target)?;
 
-    // `io::copy` would ask the kernel to share the blocks.
+    // Copy through a buffer, because `io::copy` would ask the kernel to share the blocks.
     let mut buffer = vec![0; COPY_BYTES];
     loop {
         match source.read(&mut buffer)? {

@@ -10,8 +10,8 @@ use parking_lot::{Mutex, MutexGuard};
 pub enum Fallback {
     /// Hamster's own executor instead of glommio. Enable it before the first executor starts.
     OwnExecutor,
-    /// epoll and a thread pool instead of io_uring. It implies [`Fallback::OwnExecutor`], and replaces that entry.
-    /// Enable it before the first executor starts.
+    /// epoll and a thread pool instead of io_uring. This fallback implies [`Fallback::OwnExecutor`], and is reported in
+    /// its place. Enable it before the first executor starts.
     Epoll,
     /// Files go through the page cache.
     BufferedIo,
@@ -52,7 +52,7 @@ impl Fallback {
         in_use().clone()
     }
 
-    /// Says what this fallback means for the operator.
+    /// Describes what this fallback means for the operator.
     pub fn effect(self) -> &'static str {
         match self {
             Fallback::OwnExecutor => "the cores run Hamster's own executor instead of glommio",

@@ -1,7 +1,7 @@
 //! Mailboxes: bounded multi-producer, single-consumer queues between cores, or between a core and an OS thread.
 //!
-//! A full mailbox makes the sender wait (back-pressure); it never drops a message. The receiver is woken only when it
-//! sleeps, so under load a message costs a push and a pop.
+//! A full mailbox makes the sender wait (back-pressure), and never drops a message. The receiver is woken only if it is
+//! asleep, so under load a message costs only a push and a pop.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -22,7 +22,7 @@ struct Mailbox<T> {
     blocked_count: AtomicUsize,
 }
 
-/// The sending half of a mailbox; cloned freely, usable from any thread.
+/// The sending half of a mailbox. It can be cloned, and used from any thread.
 pub struct Sender<T>(Arc<Mailbox<T>>);
 
 /// The receiving half of a mailbox.
@@ -53,7 +53,8 @@ pub fn mailboxes<T: Send>(cores: usize, capacity: usize) -> (Vec<Sender<T>>, Vec
 
 impl<T> Mailbox<T> {
     fn wake_receiver(&self) {
-        // Pairs with the fence in poll_recv: either we see that the receiver sleeps, or it sees our message.
+        // Pairs with the fence in `poll_recv`: either this thread sees that the receiver sleeps, or the receiver sees
+        // the message.
         std::sync::atomic::fence(Ordering::SeqCst);
         if self.receiver_sleeps.swap(false, Ordering::SeqCst) {
             let waker = self.receiver.lock().take();
@@ -67,6 +68,7 @@ impl<T> Mailbox<T> {
         if self.blocked_count.load(Ordering::SeqCst) == 0 {
             return;
         }
+
         let wakers = {
             let mut blocked = self.blocked.lock();
             self.blocked_count.store(0, Ordering::SeqCst);
@@ -108,10 +110,12 @@ impl<T> Sender<T> {
             if self.0.receiver_dropped.load(Ordering::Acquire) {
                 return Poll::Ready(Err(SendError(message)));
             }
+
             match self.try_send(message) {
                 Ok(()) => return Poll::Ready(Ok(())),
                 Err(message) => *unsent = Some(message),
             }
+
             if !registered {
                 let mut blocked = self.0.blocked.lock();
                 blocked.push_back(cx.waker().clone());
@@ -161,6 +165,8 @@ impl<T> Receiver<T> {
         if let Some(message) = self.try_recv() {
             return Poll::Ready(Some(message));
         }
+
+        // Announce the sleep, and then check again, because a sender may have pushed a message in between.
         *self.0.receiver.lock() = Some(cx.waker().clone());
         self.0.receiver_sleeps.store(true, Ordering::SeqCst);
         std::sync::atomic::fence(Ordering::SeqCst);
@@ -168,6 +174,7 @@ impl<T> Receiver<T> {
             self.0.receiver_sleeps.store(false, Ordering::SeqCst);
             return Poll::Ready(Some(message));
         }
+
         if self.0.senders.load(Ordering::Acquire) == 0 {
             // The last sender may have pushed a message since the check above.
             return Poll::Ready(self.try_recv());

@@ -1,9 +1,12 @@
 //! The I/O interface: tasks, time, randomness, files, sockets and mailboxes. One backend implements it, selected at
 //! build time: `native`, or `sim` (the deterministic simulator).
 //!
-//! Guarantees: no code outside this directory names the executor library, and the simulator can implement every
-//! signature here. Invariants: a task stays on the core that spawned it; a detached task runs to completion; file
-//! positions and lengths are multiples of [`ALIGNMENT`].
+//! No code outside this directory refers to the executor library, and the simulator can implement every signature here.
+//!
+//! Invariants:
+//! - A task stays on the core that spawned it.
+//! - A detached task runs to completion.
+//! - File positions and lengths are multiples of [`ALIGNMENT`].
 //!
 //! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
@@ -48,13 +51,13 @@ pub use sync::{Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphor
 pub use time::{Elapsed, Instant, timeout};
 pub use wait_queue::WaitQueue;
 
-/// Alignment of direct I/O, bytes: applies to the position, length and memory of every file access.
+/// The alignment of direct I/O, in bytes. It applies to the position, the length and the memory of every file access.
 pub const ALIGNMENT: usize = 4096;
 
 /// The result of measuring a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileSystemSize {
-    /// The file system's size, bytes.
+    /// The file system's size, in bytes.
     pub total_bytes: u64,
     /// The bytes available to an unprivileged writer.
     pub free_bytes: u64,
@@ -62,22 +65,23 @@ pub struct FileSystemSize {
     pub device: u64,
 }
 
-/// What can be done with the unused ranges of a file.
+/// How the space of a file's unused ranges can be reused or freed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpaceReuse {
-    /// They can be overwritten without new space, or punched out.
+    /// The ranges can be overwritten without taking new space, or freed by punching holes.
     Any,
-    /// They can be overwritten without new space, and all are allocated. A hole would waste its space, because btrfs frees the
-    /// blocks of one allocation only together.
+    /// The ranges are all allocated, and can be overwritten without taking new space. Punching a hole would waste the
+    /// range's space, because btrfs frees the blocks of one allocation only all together.
     OverwriteOnly,
-    /// Overwriting them may take new space, and free none: a file on btrfs that has copy-on-write or holes.
+    /// Overwriting the ranges may take new space without freeing any. This applies to a file on btrfs that has
+    /// copy-on-write or holes.
     PunchOnly,
 }
 
 /// How the writes and syncs of a file reach the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePath {
-    /// Through the ring of the core that makes them.
+    /// Through the ring of the core that issues them.
     Ring,
     /// On the threads of the file's drive.
     Threads,

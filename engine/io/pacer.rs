@@ -4,12 +4,12 @@
 //! their next record. With many writers, a short wait makes batches several times as large, and each batch costs one
 //! write, one sync and one round of wake-ups. The first of many writers after a pause does not wait.
 //!
-//! With few clients, nothing waits. The writers that a batch would wait for are then in another stage, and the core would
-//! be idle meanwhile.
+//! With few clients, a batch never waits. The writers that it would wait for are then in another stage of their
+//! requests, so the core would be idle during the wait.
 //!
-//! A request counts as a writer from the moment when its record is certain to come (its body has arrived) until it has
-//! its reply; its client is expected to send the next record soon. Requests that only read, or whose bodies have not
-//! arrived, don't count: they may never produce a record.
+//! A request counts as a *writer* from the moment its record is certain to be written (its body has arrived) until it
+//! has its reply. Its client is expected to send the next record soon afterwards. Requests that only read, or whose
+//! bodies have not arrived, do not count, because they may never produce a record.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use parking_lot::Mutex;
 
 use super::{Event, Instant, requests_in_flight};
 
-/// Batches wait only if the log has this many writers, or its core this many requests. Waiting halved the rate of 8
-/// connections, and saved a quarter of the CPU time of 32.
+/// Batches wait only if the log has this many writers, or its core has this many requests. In measurements, waiting
+/// halved the request rate with 8 connections, and saved a quarter of the CPU time with 32.
 const BUSY_MIN: usize = 16;
 /// Longest time between the starts of two batches while records are waiting.
 const INTERVAL_MAX: Duration = Duration::from_millis(6);
-/// On a faster drive, that time is as long as this many commits.
+/// On a fast drive, the time between two batches is instead limited to the duration of this many commits.
 const COMMITS_PER_INTERVAL: u32 = 12;
 
 /// One core's number of writers, in a cache line of its own.
 type Counter = Arc<CachePadded<AtomicUsize>>;
 
-/// Counts the writers of one log across all cores. Clones share a counter, so each core should have its own
+/// Counts the writers of one log across all cores. Clones share a counter, so each core should get its own handle from
 /// [`Writers::for_another_core`].
 #[derive(Clone, Debug)]
 pub struct Writers {
@@ -40,7 +40,8 @@ pub struct Writers {
     all: Arc<Mutex<Vec<Counter>>>,
 }
 
-/// A guard that counts as a writer until dropped: its record is about to be queued, or it waits for its reply.
+/// A guard that counts a request as a writer until it is dropped. The request is about to queue its record, or waits
+/// for its reply.
 #[derive(Debug)]
 pub struct Writer(Counter);
 
@@ -51,7 +52,7 @@ impl Default for Writers {
 }
 
 impl Writers {
-    /// Returns a handle of the same log with a counter of its own.
+    /// Returns a handle for the same log that has a counter of its own.
     pub fn for_another_core(&self) -> Writers {
         Writers::add_to(self.all.clone())
     }
@@ -86,9 +87,10 @@ impl Drop for Writer {
 pub struct Pacer {
     writers: Writers,
     last_batch_start: Cell<Option<Instant>>,
-    /// The number of writers at that time. Their clients are expected to write again.
+    /// The number of writers when the last batch started. Their clients are expected to write again.
     last_writers: Cell<usize>,
-    /// The moving average of the interval that suits the duration of the commits.
+    /// The current limit on the time between two batches. It is a moving average that follows the duration of the
+    /// commits.
     interval: Cell<Duration>,
     /// The number of records that the pacer waits for; 0 while it is not waiting.
     awaited_records: Cell<usize>,
@@ -117,7 +119,8 @@ impl Pacer {
         writers * 3 / 4
     }
 
-    /// Returns how long a batch may still wait for more records: until at most 6 ms after the previous batch started.
+    /// Returns how long a batch may still wait for more records. The wait ends at most 6 ms after the previous batch
+    /// started.
     pub fn time_left(&self) -> Duration {
         self.last_batch_start
             .get()
@@ -129,16 +132,18 @@ impl Pacer {
     }
 
     /// Waits until the target number of records is queued or [`Pacer::time_left`] has elapsed. `queued` is the number
-    /// queued so far. Call it when there is something to write.
+    /// of records queued so far. Call this method when there is something to write.
     pub async fn wait(&self, queued: usize) {
         let awaited_records = self.target_records();
         if queued >= awaited_records {
             return;
         }
+
         let time_left = self.time_left();
         if time_left.is_zero() {
             return;
         }
+
         self.awaited_records.set(awaited_records);
         let _ = super::timeout(time_left, self.target_reached.wait()).await;
         self.awaited_records.set(0);
@@ -153,14 +158,15 @@ impl Pacer {
         }
     }
 
-    /// Notes how long a batch took to become durable. Where a sync takes microseconds, no batch is worth milliseconds.
+    /// Records how long a batch took to become durable. On a drive where a sync takes microseconds, it is not worth
+    /// waiting milliseconds for a larger batch.
     pub fn committed(&self, duration: Duration) {
         let suitable = (duration * COMMITS_PER_INTERVAL).min(INTERVAL_MAX);
         self.interval
             .update(|interval| (interval * 7 + suitable) / 8);
     }
 
-    /// Notes that a batch starts now, and returns that time.
+    /// Records that a batch starts now, and returns the current time.
     pub fn started(&self) -> Instant {
         let started = super::now();
         self.last_writers.set(self.writers.count());

@@ -64,6 +64,7 @@ impl<T> Future for OneshotReceiver<T> {
         if self.0.sender_dropped.get() {
             return Poll::Ready(Err(Canceled));
         }
+
         *self.0.waker.borrow_mut() = Some(cx.waker().clone());
         Poll::Pending
     }
@@ -138,6 +139,7 @@ impl Semaphore {
         if !self.0.waiters.borrow().is_empty() || self.0.free.get() < units {
             return None;
         }
+
         self.0.free.set(self.0.free.get() - units);
         Some(Permit {
             semaphore: self.clone(),
@@ -148,7 +150,7 @@ impl Semaphore {
     /// Acquires `units`, waiting for at most `limit`. Returns `None` on timeout.
     pub async fn acquire_within(&self, units: usize, limit: Duration) -> Option<Permit> {
         match self.try_acquire(units) {
-            // Boxed, so that the state of this rare wait does not enlarge every caller.
+            // The future is boxed, so that the state of this rare wait does not enlarge the future of every caller.
             None => Box::pin(super::timeout(limit, self.acquire(units)))
                 .await
                 .ok(),
@@ -161,6 +163,7 @@ impl Semaphore {
         if let Some(permit) = self.try_acquire(units) {
             return permit;
         }
+
         let waiter = Rc::new(Waiter {
             requested_units: units,
             granted: Cell::new(false),
@@ -172,6 +175,7 @@ impl Semaphore {
             semaphore: self.clone(),
             waiter,
         };
+
         std::future::poll_fn(|cx| {
             if guard.waiter.granted.get() {
                 return Poll::Ready(());
@@ -180,6 +184,8 @@ impl Semaphore {
             Poll::Pending
         })
         .await;
+
+        // The permit now owns the units, so the guard must not release them.
         guard.waiter.granted.set(false);
         Permit {
             semaphore: self.clone(),
@@ -207,9 +213,11 @@ impl Semaphore {
                 }
             };
             let Some(waiter) = next else { return };
+
             if waiter.cancelled.get() {
                 continue;
             }
+
             self.0.free.set(self.0.free.get() - waiter.requested_units);
             waiter.granted.set(true);
             if let Some(waker) = waiter.waker.borrow_mut().take() {

@@ -81,7 +81,8 @@ pub struct Elapsed;
 /// Waits for `future`, for at most `duration` after its first poll. The future is dropped when the time is up.
 pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);
-    // Most futures are ready at once, and need neither the clock nor a timer.
+    // Create the timer only when it is needed: most futures are ready immediately, and need neither the clock nor a
+    // timer.
     let mut sleep = None;
     std::future::poll_fn(|cx| {
         if let Poll::Ready(value) = future.as_mut().poll(cx) {

@@ -1,7 +1,7 @@
 //! The tasks of one core that wait for a condition.
 //!
-//! Tasks are woken in the order in which they began to wait, so a run is repeatable. A cancelled wait leaves the queue,
-//! because its waker would keep the memory of its task until the next wake-up, which may never come.
+//! Tasks are woken in the order in which they began to wait, so a run is repeatable. A cancelled wait is removed from
+//! the queue. Otherwise its waker would keep its task's memory alive until the next wake-up, which may never come.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,7 +17,8 @@ pub struct WaitQueue {
 }
 
 impl WaitQueue {
-    /// Waits until `check` returns a value. It is called at every poll, and so after each [`WaitQueue::wake_all`].
+    /// Waits until `check` returns a value. `check` is called at every poll, which includes after each
+    /// [`WaitQueue::wake_all`].
     pub fn wait_for<T>(&self, mut check: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
         let mut registration = Registration {
             queue: self,
@@ -62,6 +63,7 @@ impl Registration<'_> {
         if self.ticket < *first_ticket {
             return None;
         }
+
         waiters
             .binary_search_by_key(&self.ticket, |(ticket, _)| *ticket)
             .ok()
@@ -74,6 +76,7 @@ impl Registration<'_> {
             waiters[position].1.clone_from(waker);
             return;
         }
+
         self.ticket = self.queue.last_ticket.get() + 1;
         self.queue.last_ticket.set(self.ticket);
         waiters.push_back((self.ticket, waker.clone()));

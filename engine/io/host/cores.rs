@@ -9,21 +9,21 @@ use std::thread::{Builder, JoinHandle};
 use super::watchdog::{Heartbeat, Watchdog};
 use crate::io::Fallback;
 
-/// The part of a core that other threads may touch, and how to run its executor.
+/// The part of a core's state that other threads may access, and the methods that run the core's executor.
 pub trait Executor: Heartbeat + Sized {
-    /// What an executor needs from the kernel, such as its rings. It stays on the thread that has set it up.
+    /// The kernel resources that an executor needs, such as its rings. They stay on the thread that set them up.
     type Resources;
 
     /// Creates the state of a core whose executor has not started.
     ///
     /// # Errors
-    /// The system has no free descriptor.
+    /// Fails if the system has no free file descriptor.
     fn new() -> io::Result<Self>;
 
     /// Acquires the resources for running an executor on this thread.
     ///
     /// # Errors
-    /// The kernel or a sandbox forbids one of them, or a limit of the process is too low.
+    /// Fails if the kernel or a sandbox forbids one of the resources, or if a limit of the process is too low.
     fn set_up(&self) -> io::Result<Self::Resources>;
 
     /// Runs an executor on this thread until `future` completes.
@@ -37,7 +37,7 @@ pub struct Executors {
 }
 
 impl Executors {
-    /// Waits until every core's future has ended.
+    /// Waits until every core's future has completed.
     pub fn join(self) -> io::Result<()> {
         let mut result = Ok(());
         for thread in self.threads {
@@ -51,8 +51,8 @@ impl Executors {
     /// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it.
     ///
     /// # Errors
-    /// A thread or an executor cannot be set up. Then `main` has not been called for any core, and all threads have
-    /// ended, so the caller can try another kind of executor.
+    /// Fails if a thread or an executor cannot be set up. In that case, `main` has not been called for any core and all
+    /// threads have exited, so the caller can try another kind of executor.
     pub fn start<E: Executor, G, F>(cores: usize, main: G) -> io::Result<Executors>
     where
         G: Fn(usize) -> F + Clone + Send + 'static,
@@ -62,7 +62,7 @@ impl Executors {
             .map(|_| E::new().map(Arc::new))
             .collect::<io::Result<_>>()?;
 
-        // After an error, dropping these ends their threads.
+        // If a later step fails, dropping the waiting cores terminates their threads.
         let mut waiting = Vec::with_capacity(cores);
         for (core, executor) in executors.iter().enumerate() {
             waiting.push(WaitingCore::set_up(core, executor.clone(), main.clone())?);
@@ -76,8 +76,8 @@ impl Executors {
     }
 }
 
-/// The thread of a core whose executor is set up, but waits until the other cores' executors are set up too. Dropping
-/// this ends the thread without running anything.
+/// The thread of a core whose executor is set up, and which waits until the other cores' executors are set up too.
+/// Dropping this value terminates the thread without running anything.
 struct WaitingCore {
     thread: Option<JoinHandle<()>>,
     should_run: mpsc::Sender<bool>,
@@ -115,6 +115,7 @@ impl WaitingCore {
             thread: Some(thread),
             should_run,
         };
+
         match set_up_result.recv() {
             Ok(result) => result.map(|()| waiting),
             Err(RecvError) => Err(io::Error::other("a core's thread exited during start-up")),
@@ -131,7 +132,7 @@ impl WaitingCore {
 impl Drop for WaitingCore {
     fn drop(&mut self) {
         if let Some(thread) = self.thread.take() {
-            // The thread has ended already if its set-up failed, and `set_up` has returned that error.
+            // If its set-up failed, the thread has already exited, and `set_up` has returned that error.
             let _ = self.should_run.send(false);
             let _ = thread.join();
         }
@@ -146,7 +147,7 @@ pub struct LocalCore<E: Executor> {
 }
 
 impl<E: Executor> LocalCore<E> {
-    /// Sets up the executor, with the errors of [`Executor::set_up`].
+    /// Sets up the executor. Fails if [`Executor::set_up`] fails.
     pub fn set_up() -> io::Result<LocalCore<E>> {
         let executor = Arc::new(E::new()?);
         Ok(LocalCore {
@@ -162,10 +163,11 @@ impl<E: Executor> LocalCore<E> {
     }
 }
 
-/// Pins this thread to one of the CPUs that the process may use, unless a cgroup quota grants only a share of them: all
-/// containers of a machine would then compete for its first CPUs.
+/// Pins this thread to one of the CPUs that the process may use. Does nothing if a cgroup quota grants only a share of
+/// those CPUs, because all containers on a machine would then compete for its first CPUs.
 fn pin_to_cpu(core: usize) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
     let allowed = sched_getaffinity(None)?;
     let cpus: Vec<usize> = (0..CpuSet::MAX_CPU)
         .filter(|cpu| allowed.is_set(*cpu))
@@ -173,6 +175,7 @@ fn pin_to_cpu(core: usize) -> io::Result<()> {
     if std::thread::available_parallelism()?.get() < cpus.len() {
         return Ok(());
     }
+
     let mut own = CpuSet::new();
     own.set(cpus[core % cpus.len()]);
     Ok(sched_setaffinity(None, &own)?)

@@ -8,11 +8,12 @@ use rustix::fs::{Mode, OFlags};
 use super::isolation::Workers;
 use crate::io::WritePath;
 
-/// An open file's descriptor. Closing the last descriptor of a removed file frees its space, which takes time, so it
-/// happens on another thread.
+/// An open file's descriptor. It is closed on another thread, because closing the last descriptor of a removed file
+/// frees the file's space, which takes time.
 pub struct Descriptor {
     fd: Option<OwnedFd>,
-    /// `Some` if `fd` is open only for reading. It gets a descriptor for writing once the file system allows that.
+    /// `Some` if `fd` is open only for reading. The cell receives a writable descriptor once the file system allows
+    /// writing.
     reopened: Option<OnceLock<OwnedFd>>,
     /// The threads of the file's drive.
     pub workers: Arc<Workers>,
@@ -31,7 +32,8 @@ impl Descriptor {
         }
     }
 
-    /// Takes ownership of a descriptor that is open only for reading. Its writes use threads, because they have to reopen it.
+    /// Takes ownership of a descriptor that is open only for reading. Writes to the file run on threads, because they
+    /// must first reopen it.
     pub fn read_only(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
         Descriptor {
             fd: Some(fd),
@@ -41,10 +43,10 @@ impl Descriptor {
         }
     }
 
-    /// Returns a descriptor of the same file that can be written. It may block.
+    /// Returns a writable descriptor of the same file. This call may block.
     ///
     /// # Errors
-    /// The file system is still read-only.
+    /// Fails if the file system is still read-only.
     pub fn writable(&self) -> rustix::io::Result<&OwnedFd> {
         let Some(reopened) = &self.reopened else {
             return Ok(self.get());
@@ -52,8 +54,9 @@ impl Descriptor {
         if let Some(fd) = reopened.get() {
             return Ok(fd);
         }
+
         let direct = rustix::fs::fcntl_getfl(self.get())? & OFlags::DIRECT;
-        // The file's own path may lead to another file by now.
+        // Reopen through /proc, because the original path may refer to another file by now.
         let path = format!("/proc/self/fd/{}", self.get().as_raw_fd());
         let fd = rustix::fs::open(path, direct | OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
         Ok(reopened.get_or_init(|| fd))
@@ -69,7 +72,7 @@ impl Descriptor {
 
 impl Drop for Descriptor {
     fn drop(&mut self) {
-        // The same threads open files, so descriptors cannot pile up while they are stuck.
+        // Files are opened by the same pool of threads, so unclosed descriptors cannot pile up while the pool is stuck.
         self.workers
             .reads
             .drop_in_background((self.fd.take(), self.reopened.take()));

@@ -23,9 +23,9 @@ pub async fn remove_file(path: &Path) -> io::Result<()> {
     change(path, std::fs::remove_file).await
 }
 
-/// Returns the entries of a directory, sorted by name. Creates it and its parents if it does not exist.
+/// Returns the entries of a directory, sorted by name. Creates the directory and its parents if it does not exist.
 pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
-    // On a frozen file system, even an attempt to create an existing directory blocks.
+    // List first, because on a frozen file system even an attempt to create an existing directory blocks.
     match query(path, |path| read_dir(&path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             change(path, std::fs::create_dir_all).await?;
@@ -61,12 +61,12 @@ pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
     })
 }
 
-/// Creates a directory and its parents. Blocking; use it only at start-up.
+/// Creates a directory and its parents. This call blocks, so use it only at startup.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
-/// Returns the entries of a directory, sorted by name. Blocking; use it only at start-up.
+/// Returns the entries of a directory, sorted by name. This call blocks, so use it only at startup.
 pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut entries = std::fs::read_dir(path)?
         .map(|entry| Ok(entry?.path()))
@@ -75,13 +75,14 @@ pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(entries)
 }
 
-/// Whether a file exists. Blocking; use it only at start-up.
+/// Whether a file exists. This call blocks, so use it only at startup.
 pub fn file_exists(path: &Path) -> bool {
     path.exists()
 }
 
-/// Returns a number that survives renames and restarts, but differs in a copy of the file: the inode number, and the
-/// birth time where the file system records it. Blocking; use it only at start-up.
+/// Returns a number that identifies a file. It survives renames and restarts, but differs in a copy of the file. It
+/// consists of the inode number and, if the file system records it, the birth time. This call blocks, so use it only at
+/// startup.
 pub fn file_identity(path: &Path) -> io::Result<u128> {
     let metadata = std::fs::metadata(path)?;
     let birth = metadata
@@ -91,7 +92,7 @@ pub fn file_identity(path: &Path) -> io::Result<u128> {
     Ok((birth.unwrap_or_default().as_nanos() << 64) | u128::from(metadata.ino()))
 }
 
-/// Reads a whole small file of at most `limit` bytes. Blocking; use it only at start-up.
+/// Reads a whole file of at most `limit` bytes. This call blocks, so use it only at startup.
 pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > limit {
         return Err(io::Error::new(
@@ -102,7 +103,8 @@ pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     std::fs::read(path)
 }
 
-/// Returns the bytes available to an unprivileged writer on the file system of `path`. Blocking; do not use it on a core.
+/// Returns the bytes available to an unprivileged writer on the file system of `path`. This call blocks, so do not use
+/// it on a core.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(stat.f_bavail * stat.f_frsize)

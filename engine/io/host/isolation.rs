@@ -1,7 +1,8 @@
 //! Gives each drive its own threads for blocking calls, so that a drive that hangs cannot use up
 //! the threads of another.
 //!
-//! A path belongs to the innermost directory that is [`isolate`]d. All other paths share one set of threads.
+//! A path uses the threads of the innermost [`isolate`]d directory that contains it. Paths outside all such directories
+//! share one set of threads.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,8 +16,8 @@ use crate::io::WritePath;
 static ISOLATED: RwLock<Vec<(PathBuf, Weak<Workers>)>> = RwLock::new(Vec::new());
 static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
 
-/// The threads of one drive. A frozen file system blocks changes and still serves reads, so each
-/// kind of call has its own pool.
+/// The threads of one drive. Each kind of call has its own pool, because a frozen file system blocks changes but still
+/// serves reads.
 pub struct Workers {
     /// For reading, opening, closing and querying files.
     pub reads: ThreadPool,
@@ -41,13 +42,13 @@ impl Workers {
         })
     }
 
-    /// Notes the write path of a file that was just opened.
+    /// Records the write path of a file that was just opened.
     pub fn note_write_path(&self, path: WritePath) {
         *self.write_path.lock() = Some(path);
     }
 }
 
-/// Keeps a directory isolated until it is dropped.
+/// A guard that keeps a directory isolated until the guard is dropped.
 #[must_use]
 pub struct Isolation {
     _workers: Arc<Workers>,
@@ -59,7 +60,7 @@ impl std::fmt::Debug for Isolation {
     }
 }
 
-/// Gives the files under `directory` threads of their own. Paths are compared as they are written, without asking the disk.
+/// Gives the files under `directory` threads of their own. Paths are compared literally, without accessing the disk.
 pub fn isolate(directory: &Path) -> Isolation {
     let workers = Workers::new();
     let mut isolated = ISOLATED.write();
@@ -81,13 +82,14 @@ pub fn workers_of(path: &Path) -> Arc<Workers> {
     }
 }
 
-/// Returns how the files of an [`isolate`]d directory are written; `None` until one has been opened for writing.
+/// Returns how the files of an [`isolate`]d directory are written, or `None` if no file has been opened for writing
+/// yet.
 pub fn write_path_of(directory: &Path) -> Option<WritePath> {
     let workers = workers_of(directory);
     *workers.write_path.lock()
 }
 
-/// Runs a call that changes the file system of `path` on one of its threads, and waits for the result.
+/// Runs a call that changes the file system on one of the threads that serve `path`, and waits for the result.
 pub async fn change<T: Send + 'static>(
     path: &Path,
     call: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,

@@ -17,7 +17,7 @@ pub fn begin_request() -> RequestInFlight {
     RequestInFlight(requests)
 }
 
-/// Number of requests in flight on this core.
+/// Returns the number of requests in flight on this core.
 pub fn requests_in_flight() -> usize {
     REQUESTS.with(|requests| requests.get())
 }

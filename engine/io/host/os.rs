@@ -16,8 +16,8 @@ thread_local! {
     static RECENT: Cell<Instant> = const { Cell::new(Instant(0)) };
 }
 
-/// Reads a clock in nanoseconds. The standard library takes several times as many instructions, and rustix
-/// bypasses the libraries with which tests change the time.
+/// Reads a clock, in nanoseconds. This function calls libc directly: the standard library takes several times as many
+/// instructions, and rustix bypasses the libraries that tests use to change the time.
 #[allow(unsafe_code)]
 fn read_clock_ns(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec {
@@ -27,6 +27,7 @@ fn read_clock_ns(clock: libc::clockid_t) -> u64 {
     // SAFETY: the call writes one `timespec`.
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
     assert_eq!(result, 0, "cannot read clock {clock}");
+
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
     seconds
         .saturating_mul(1_000_000_000)
@@ -42,8 +43,9 @@ pub fn now() -> Instant {
     time
 }
 
-/// Returns the time at which this core last read the clock, which it does in every round. That is usually less than a
-/// millisecond ago, but can be much longer if the thread was held up. Use [`now`] where an early deadline would do harm.
+/// Returns the time at which this core last read the clock, which it does in every round of its event loop. That is
+/// usually less than a millisecond ago, but can be much longer if the thread was delayed. Use [`now`] if a deadline
+/// that expires early would do harm.
 #[inline]
 pub fn recent_time() -> Instant {
     RECENT.get()
@@ -54,7 +56,7 @@ pub fn unix_ms() -> u64 {
     read_clock_ns(libc::CLOCK_REALTIME) / 1_000_000
 }
 
-/// Returns the CPU time that this core's thread has used, and the time since the process began.
+/// Returns the CPU time that this core's thread has used, and the time since the process started.
 pub fn busy_share() -> (Duration, Duration) {
     let spent = clock_gettime(ClockId::ThreadCPUTime);
     let busy = Duration::try_from(spent).unwrap_or_default();
@@ -66,7 +68,8 @@ pub fn fill_random(bytes: &mut [u8]) {
     rand::Rng::fill_bytes(&mut rand::rng(), bytes);
 }
 
-/// Starts a plain OS thread, for a library that blocks. It may use all CPUs of the process, even if a pinned core starts it.
+/// Starts a plain OS thread, for a library that blocks. The thread may use all CPUs of the process, even if it is
+/// started by a pinned core.
 pub fn spawn_thread(
     name: &str,
     body: impl FnOnce() + Send + 'static,
@@ -108,23 +111,27 @@ pub fn log_line(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Shuts down all network sockets of the process, which is about to end. The kernel cannot end a thread that waits for a hung
-/// disk, and keeps the sockets open until then. Clients would go on connecting to a process that never responds.
+/// Shuts down all network sockets of the process, which is about to exit. The kernel cannot terminate a thread that
+/// waits for a hung disk, and keeps the sockets open until it can. Without this call, clients would keep connecting to
+/// a process that never responds.
 #[allow(unsafe_code)]
 pub fn close_sockets() {
     use rustix::net::{AddressFamily, Shutdown, getsockname, shutdown};
+
     let Ok(entries) = std::fs::read_dir("/proc/self/fd") else {
         return;
     };
     let numbers = entries
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+
     for number in numbers.filter(|number| *number > libc::STDERR_FILENO) {
-        // SAFETY: if another thread closes or reuses the descriptor meanwhile, the calls fail or end another socket.
+        // SAFETY: if another thread closes or reuses the descriptor meanwhile, the calls either fail or shut down
+        // another socket.
         let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
         let family = getsockname(descriptor).map(|address| address.address_family());
         if matches!(family, Ok(AddressFamily::INET | AddressFamily::INET6)) {
-            // The call fails only for a socket that is not connected any more.
+            // The call fails only for a socket that is no longer connected.
             let _ = shutdown(descriptor, Shutdown::Both);
         }
     }
@@ -137,12 +144,13 @@ pub fn end_process(line: &str, code: u8) -> ! {
     std::process::exit(i32::from(code))
 }
 
-/// Sets `TCP_NOTSENT_LOWAT` (Linux, tcp(7)), which rustix lacks.
+/// Sets `TCP_NOTSENT_LOWAT` (Linux, tcp(7)), which rustix does not support.
 #[allow(unsafe_code)]
 pub fn limit_unsent(fd: &OwnedFd, value: libc::c_int) -> io::Result<()> {
     let length = size_of_val(&value) as libc::socklen_t;
     let level = libc::IPPROTO_TCP;
     let option = libc::TCP_NOTSENT_LOWAT;
+
     // SAFETY: the descriptor is open, and `value` has `length` bytes.
     let result = unsafe {
         libc::setsockopt(
@@ -153,6 +161,7 @@ pub fn limit_unsent(fd: &OwnedFd, value: libc::c_int) -> io::Result<()> {
             length,
         )
     };
+
     if result == 0 {
         Ok(())
     } else {

@@ -1,7 +1,8 @@
 //! Resolves host names on background threads, so that DNS lookups do not block a core.
 //!
-//! Each lookup has its own thread, so a name server that hangs delays neither file operations nor other names. Concurrent
-//! callers share a lookup, which bounds the threads by the number of names. Results are not cached.
+//! Each lookup has its own thread, so a name server that hangs delays neither file operations nor lookups of other
+//! names. Concurrent callers for the same name share one lookup, so there are never more threads than names. Results
+//! are not cached.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,11 +26,13 @@ fn lookups() -> MutexGuard<'static, Lookups> {
 /// Resolves `HOST:PORT`, where the host is a name or an IP address. The caller must apply its own timeout.
 ///
 /// # Errors
-/// The name does not resolve, or no thread can be started.
+/// Fails if the name does not resolve, or if no thread can be started.
 pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(numeric) = address.parse() {
         return Ok(vec![numeric]);
     }
+
+    // Join the lookup of this name, and start one if none is running.
     let (caller, result) = flume::bounded(1);
     {
         let mut lookups = lookups();
@@ -41,6 +44,7 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
         callers.retain(|caller| !caller.is_disconnected());
         callers.push(caller);
     }
+
     let resolved = result.recv_async().await.map_err(io::Error::other)?;
     resolved.map_err(io::Error::other)
 }
@@ -50,6 +54,7 @@ fn look_up(address: &str) {
         .to_socket_addrs()
         .map(Vec::from_iter)
         .map_err(Arc::new);
+
     let callers = lookups().remove(address).unwrap_or_default();
     for caller in callers {
         // A send fails only if the caller has timed out.

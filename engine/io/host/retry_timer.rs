@@ -1,8 +1,8 @@
-//! Waits on a timer for a socket whose polls complete at once although it is not ready.
+//! A timer for retrying a socket whose polls complete immediately although the socket is not ready.
 //!
-//! io_uring reports `POLLRDHUP` to every poll, whichever events were asked for. A poll for `POLLOUT`
-//! therefore completes at once if the peer has shut down its sending direction. Polling again
-//! would let one client spin the core.
+//! io_uring reports `POLLRDHUP` to every poll, regardless of the events that were requested. A poll for `POLLOUT`
+//! therefore completes immediately if the peer has shut down its sending direction. If the core simply polled again,
+//! one client could make it spin.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -43,7 +43,7 @@ impl RetryTimer {
         }
     }
 
-    /// Returns to the shortest delay. Call it when an attempt did not block.
+    /// Resets the delay to its minimum. Call this method when an attempt did not block.
     pub fn reset(&self) {
         self.0.take();
     }

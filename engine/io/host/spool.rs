@@ -1,4 +1,5 @@
-//! Anonymous temporary files, for data that is too large to keep in memory. They can be saved and opened again.
+//! Anonymous temporary files, for data that is too large to keep in memory. Such a file can also be saved under a name,
+//! and opened again later.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -12,14 +13,16 @@ use rustix::fs::{Advice, AtFlags, CWD, Mode, OFlags};
 
 use super::isolation::{Workers, change, query, workers_of};
 
-/// Writes are synced whenever they pass a multiple of this. One large sync would hold up those of the Raft log.
+/// The file is synced whenever a write crosses a multiple of this offset. One large sync at the end would delay the
+/// syncs of the Raft log.
 const SYNC_BYTES: u64 = 4 << 20;
 
 /// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug)]
 pub struct Spool(Arc<Unlinked>);
 
-/// A file that is closed on another thread. Freeing gigabytes takes seconds, during which a core would miss its pings.
+/// A file that is closed on another thread. Freeing gigabytes of disk space takes seconds, during which a core would
+/// miss its pings.
 struct Unlinked {
     file: Option<File>,
     workers: Arc<Workers>,
@@ -32,7 +35,7 @@ impl std::fmt::Debug for Unlinked {
 }
 
 impl Unlinked {
-    /// Syncs the file if the write of `len` bytes at `offset` has passed a multiple of [`SYNC_BYTES`].
+    /// Syncs the file if the write of `len` bytes at `offset` has crossed a multiple of [`SYNC_BYTES`].
     fn pace(&self, offset: u64, len: usize) -> io::Result<()> {
         if offset / SYNC_BYTES == (offset + len as u64) / SYNC_BYTES {
             return Ok(());
@@ -84,12 +87,14 @@ impl Spool {
         .await
     }
 
-    /// Syncs a new file, and gives it an unused name in the directory that it was created for. The caller syncs that
-    /// directory. The saved file may have zeros after its contents.
+    /// Syncs a new file, and links it at `path`. The path must be unused, and in the directory that the file was
+    /// created for. The caller must sync that directory. The saved file may have zeros after its contents.
     pub async fn save(&self, path: &Path) -> io::Result<()> {
         let file = self.0.clone();
         change(path, move |path| {
             file.sync_all()?;
+
+            // The file was synced first, so that the name never refers to incomplete contents.
             let source = format!("/proc/self/fd/{}", file.as_raw_fd());
             Ok(rustix::fs::linkat(
                 CWD,
@@ -112,7 +117,7 @@ impl Spool {
             .await
     }
 
-    /// Reads up to `len` bytes from `offset` on; fewer only at the end.
+    /// Reads `len` bytes at `offset`, or fewer if the file ends earlier.
     pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let file = self.0.clone();
         let fill = move || {

@@ -1,6 +1,7 @@
 //! A TCP stream with optional TLS, generic over the backend's socket type.
 //!
-//! The S3 port serves any client, also with TLS 1.2, through rustls's record layer. The cluster port uses [`super::tls`].
+//! The S3 port uses rustls's record layer, because it must serve any client, including those with TLS 1.2. The cluster
+//! port uses [`super::tls`].
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -35,7 +36,7 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Sized {
     /// Returns `Pending` while there is certainly nothing to read. `Ready` is only a hint.
     fn poll_readable(&self, cx: &Context<'_>) -> Poll<()>;
 
-    /// Returns `Pending` while a write would certainly block. Only a hint, like [`Socket::poll_readable`].
+    /// Returns `Pending` while a write would certainly block. `Ready` is only a hint, as for [`Socket::poll_readable`].
     fn poll_writable(&self, cx: &Context<'_>) -> Poll<()>;
 }
 
@@ -47,9 +48,9 @@ const FIRST_BYTES: usize = (12 << 10) + 64;
 
 /// Returns the part of `bytes` to encrypt first.
 ///
-/// rustls copies plaintext in pieces of 16 KiB to a destination 5 bytes past a page boundary. If the source is
-/// page-aligned, that takes fifteen times as long on Zen 3 and 4, where glibc before 2.40 copies with `rep movsb`
-/// (glibc bug 30994). After a shorter first piece, no later piece is page-aligned.
+/// rustls copies plaintext in pieces of 16 KiB to a destination that is 5 bytes past a page boundary. If the source is
+/// page-aligned, that copy takes fifteen times as long on Zen 3 and 4, where glibc before 2.40 copies with `rep movsb`
+/// (glibc bug 30994). Making the first piece shorter ensures that no later piece is page-aligned.
 fn first_part(bytes: &[u8]) -> &[u8] {
     let is_slow = bytes.len() > FIRST_BYTES && bytes.as_ptr().addr().is_multiple_of(ALIGNMENT);
     if is_slow {
@@ -59,9 +60,10 @@ fn first_part(bytes: &[u8]) -> &[u8] {
     }
 }
 
-/// The encrypted bytes that any TLS connection may buffer. Each system call sends at most this much.
+/// The number of encrypted bytes that any TLS connection may buffer. Each system call sends at most this much.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// The same for a connection with a large send buffer: four blocks and their records' overhead, which fit the L2 cache.
+/// The corresponding limit for a connection with a large send buffer. It holds four blocks and the overhead of their
+/// records, and fits in the L2 cache.
 const LARGE_SEND_BUFFER_BYTES: usize = 260 << 10;
 /// The number of large send buffers per core. A connection keeps one only while its socket is full.
 const LARGE_SEND_BUFFERS: usize = 16;
@@ -80,9 +82,9 @@ struct Buffered<S> {
     /// The range of `buffer` that has not been read yet.
     unread: Range<usize>,
     reads_ahead: bool,
-    /// The bytes of vectored writes that the socket has taken. rustls makes no other writes.
+    /// The number of bytes that the socket has accepted in vectored writes. rustls makes no other kind of write.
     sent_bytes: u64,
-    /// Held while TLS may buffer more than [`SEND_BUFFER_BYTES`].
+    /// The permit for a large send buffer, held while TLS may buffer more than [`SEND_BUFFER_BYTES`].
     large_buffer: Option<Permit>,
 }
 
@@ -92,6 +94,7 @@ impl<S: Socket> Buffered<S> {
         if self.buffer.is_empty() {
             self.buffer = vec![0; READ_AHEAD_BYTES].into();
         }
+
         let polled = Pin::new(&mut self.socket).poll_read(cx, &mut self.buffer);
         self.unread = match polled {
             Poll::Ready(Ok(count)) => 0..count,
@@ -125,6 +128,7 @@ impl<S: Socket> AsyncRead for Buffered<S> {
             }
             ready!(self.read_ahead(cx))?;
         }
+
         let count = self.unread.len().min(buf.len());
         buf[..count].copy_from_slice(&self.buffer[self.unread.clone()][..count]);
         self.unread.start += count;
@@ -183,15 +187,16 @@ enum Transport<S> {
 /// A TCP connection, with or without TLS.
 pub struct Stream<S> {
     inner: Transport<S>,
-    /// An error that followed successfully read bytes. The next read returns it, as TLS reports some errors only once.
+    /// An error that occurred after some bytes had been read successfully. It is kept for the next read, because TLS
+    /// reports some errors only once.
     late_error: Option<io::Error>,
 }
 
 impl<S: Socket> Stream<S> {
-    /// Binds a connected, non-blocking stream socket that another thread has created to this core.
+    /// Binds a connected, non-blocking stream socket to this core. The socket was created by another thread.
     ///
     /// # Errors
-    /// Only in the simulator, which has no descriptors.
+    /// Fails only in the simulator, which has no file descriptors.
     pub fn adopt(socket: OwnedFd) -> io::Result<Stream<S>> {
         Ok(Stream::plain(S::unpark(socket)))
     }
@@ -237,8 +242,7 @@ impl<S: Socket> Stream<S> {
         Ok(Stream::new(Transport::Cluster(socket, Box::new(session))))
     }
 
-    /// Performs the client side of a TLS handshake on the cluster port, with the server of this
-    /// name.
+    /// Performs the client side of a TLS handshake on the cluster port. `name` is the expected name of the server.
     pub async fn connect_tls(
         self,
         config: Arc<rustls::ClientConfig>,
@@ -262,7 +266,8 @@ impl<S: Socket> Stream<S> {
     /// Detaches a connection of the cluster port from this core, so that another core can take it over.
     ///
     /// # Errors
-    /// The stream is of another kind, or no descriptors are left. The connection is then closed.
+    /// Fails if the stream is not a connection of the cluster port, or if no file descriptors are left. The connection
+    /// is then closed.
     pub fn park(self) -> io::Result<Parked> {
         let Transport::Cluster(socket, session) = self.inner else {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -331,7 +336,8 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Polls whether there may be something to read, so that the caller can delay allocating a buffer. Only a hint.
+    /// Polls whether there may be something to read, so that the caller can delay allocating a buffer. `Ready` is only
+    /// a hint.
     pub fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let has_input = match &self.inner {
             Transport::Plain(plain) => !plain.unread.is_empty(),
@@ -341,6 +347,7 @@ impl<S: Socket> Stream<S> {
             }
             Transport::Cluster(_, session) => session.has_input(),
         };
+
         if has_input {
             Poll::Ready(())
         } else {
@@ -348,17 +355,17 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Polls whether a write may succeed without blocking. Only a hint.
+    /// Polls whether a write may succeed without blocking. `Ready` is only a hint.
     pub fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.socket().poll_writable(cx)
     }
 
-    /// Reads the available bytes, at most `buf.len()`; 0 at the end of the stream.
+    /// Reads the available bytes, at most `buf.len()`. Returns 0 at the end of the stream.
     pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         poll_fn(|cx| self.poll_read(cx, buf)).await
     }
 
-    /// Reads without keeping `buf` while it waits, so that an idle connection needs no memory.
+    /// Polls for a read. The caller need not keep `buf` while it waits, so an idle connection needs no memory.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         match &mut self.inner {
             Transport::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
@@ -370,7 +377,8 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Reads into `buf`, and into `overflow` if `buf` is filled and more bytes are at hand. Returns their total.
+    /// Reads into `buf`, and then into `overflow` if `buf` is full and more bytes are available. Returns the total
+    /// number of bytes read.
     pub fn poll_read_vectored(
         &mut self,
         cx: &mut Context<'_>,
@@ -384,7 +392,7 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Writes some of `bytes`; returns how many.
+    /// Writes some of `bytes`, and returns the number of bytes written.
     pub fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &mut self.inner {
             Transport::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
@@ -393,7 +401,7 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Writes some bytes of consecutive slices, none of which is empty; returns how many.
+    /// Writes some bytes from consecutive slices, none of which may be empty. Returns the number of bytes written.
     pub fn poll_write_vectored(
         &mut self,
         cx: &mut Context<'_>,
@@ -417,7 +425,8 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Returns the encrypted bytes that a connection of the S3 port has sent, which show the progress of a flush.
+    /// Returns the number of encrypted bytes that a connection of the S3 port has sent. It shows whether a flush is
+    /// making progress.
     pub fn encrypted_bytes_sent(&self) -> u64 {
         match &self.inner {
             Transport::Tls(stream) => stream.get_ref().0.sent_bytes,
@@ -448,7 +457,8 @@ impl<S: Socket> Stream<S> {
     }
 }
 
-/// Encrypts as much of `slices` as the send buffer takes, and begins to send it with one system call. Returns the bytes taken.
+/// Encrypts as much of `slices` as fits in the send buffer, and begins to send it with one system call. Returns the
+/// number of bytes consumed from `slices`.
 fn poll_write_records<S: Socket>(
     stream: &mut TlsStream<Buffered<S>>,
     cx: &mut Context<'_>,
@@ -458,6 +468,7 @@ fn poll_write_records<S: Socket>(
     if offered_bytes == 0 {
         return Poll::Ready(Ok(0));
     }
+
     loop {
         let (buffered, session) = stream.get_mut();
         if offered_bytes > SEND_BUFFER_BYTES && buffered.large_buffer.is_none() {
@@ -469,12 +480,15 @@ fn poll_write_records<S: Socket>(
             SEND_BUFFER_BYTES
         };
         session.set_buffer_limit(Some(limit));
+
         let count = encrypt(session, slices)?;
         let sent_before = buffered.sent_bytes;
         let flushed = poll_flush_records(stream, cx)?;
         if count > 0 {
             return Poll::Ready(Ok(count));
         }
+
+        // The send buffer was full. Try again if the flush has made room in it.
         let has_made_room = stream.get_ref().0.sent_bytes > sent_before;
         if !has_made_room {
             ready!(flushed);
@@ -483,19 +497,20 @@ fn poll_write_records<S: Socket>(
     }
 }
 
-/// Encrypts the start of `slices` into the send buffer. Returns the bytes that fit.
+/// Encrypts the start of `slices` into the send buffer. Returns the number of bytes that fit.
 fn encrypt(session: &mut rustls::ServerConnection, slices: &[IoSlice<'_>]) -> io::Result<usize> {
     let first = first_part(&slices[0]);
     if first.len() == slices[0].len() {
         return session.writer().write_vectored(slices);
     }
+
     let count = session.writer().write(first)?;
     let mut rest: SmallVec<IoSlice<'_>, 16> = slices.into();
     rest[0].advance(count);
     Ok(count + session.writer().write_vectored(&rest)?)
 }
 
-/// Sends the buffered records, and then gives up the large send buffer.
+/// Sends the buffered records, and then releases the large send buffer.
 fn poll_flush_records<S: Socket>(
     stream: &mut TlsStream<Buffered<S>>,
     cx: &mut Context<'_>,

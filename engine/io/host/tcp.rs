@@ -14,9 +14,9 @@ const BACKLOG: i32 = 1024;
 /// The flags of every socket.
 pub const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
-/// Approximate limit on the bytes that a connection leaves unsent in the kernel. Without it, the kernel buffers 2.5 MiB
-/// for a client that reads nothing: thousands of such clients would exhaust the kernel's TCP memory and slow down all
-/// connections. Bytes in flight to the client are not limited, so high latency does not reduce throughput.
+/// Approximate limit on the bytes that a connection leaves unsent in the kernel. Without a limit, the kernel buffers
+/// 2.5 MiB for a client that reads nothing. Thousands of such clients would exhaust the kernel's TCP memory and slow
+/// down all connections. Bytes in flight to the client are not limited, so high latency does not reduce throughput.
 pub const UNSENT_BYTES: libc::c_int = 128 << 10;
 
 /// Creates a non-blocking socket of the family of `address`.
@@ -35,9 +35,11 @@ pub fn listen_on(address: SocketAddr) -> io::Result<OwnedFd> {
     sockopt::set_socket_reuseaddr(&socket, true)?;
     sockopt::set_socket_reuseport(&socket, true)?;
     bind(&socket, &address)?;
+
     // Accepted sockets inherit both options.
     sockopt::set_tcp_nodelay(&socket, true)?;
     limit_unsent(&socket, UNSENT_BYTES)?;
+
     listen(&socket, BACKLOG)?;
     Ok(socket)
 }

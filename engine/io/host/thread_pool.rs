@@ -1,4 +1,5 @@
-//! A bounded pool of threads for blocking calls. Threads start when they are needed, and end after they have been idle.
+//! A bounded pool of threads for blocking calls. Threads start when they are needed, and exit after they have been idle
+//! for a while.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,12 +11,12 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::spawn_thread;
 
-/// A thread ends after it has had no call for this long.
+/// A thread exits after it has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Call = Box<dyn FnOnce() + Send>;
 
-/// Threads that take calls in FIFO order. The callers bound the queue.
+/// Threads that run calls in FIFO order. The queue has no limit of its own, so the callers must limit it.
 pub struct ThreadPool(Arc<PoolInner>);
 
 struct PoolInner {
@@ -29,7 +30,7 @@ struct PoolInner {
 struct PoolState {
     calls: VecDeque<Call>,
     threads: usize,
-    /// The threads that are not in a call.
+    /// The number of threads that are not running a call.
     idle: usize,
 }
 
@@ -44,10 +45,11 @@ impl ThreadPool {
         }))
     }
 
-    /// Runs `call` on one of the threads and waits for its result. Once polled, it runs even if the future is dropped.
+    /// Runs `call` on one of the threads and waits for its result. Once the future has been polled, `call` runs even if
+    /// the future is dropped.
     ///
     /// # Errors
-    /// Returns the error of `call`, or of starting the pool's first thread.
+    /// Fails if `call` fails, or if the pool's first thread cannot be started.
     pub async fn run<T: Send + 'static>(
         &self,
         call: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -60,11 +62,11 @@ impl ThreadPool {
         result.recv_async().await.map_err(|_| panicked())?
     }
 
-    /// Queues `call` now, and returns the future of its result. Dropping the future cancels it: a call that is still queued
-    /// never begins, and one that runs can find out through its argument.
+    /// Queues `call` immediately, and returns a future of its result. Dropping the future cancels the call. A call that
+    /// is still queued then never starts, and a running call can detect the cancellation by calling its argument.
     ///
     /// # Errors
-    /// The pool's first thread cannot be started, or the call has panicked.
+    /// Fails if the pool's first thread cannot be started, or if the call panics.
     pub fn run_cancellable<T, F>(&self, call: F) -> impl Future<Output = io::Result<T>> + use<T, F>
     where
         T: Send + 'static,
@@ -78,6 +80,7 @@ impl ThreadPool {
                 let _ = sender.send(call(&is_cancelled));
             }
         }));
+
         async move {
             submitted?;
             result.recv_async().await.map_err(|_| panicked())
@@ -104,6 +107,7 @@ impl ThreadPool {
                 Err(error) => tracing::warn!(pool = self.0.name, %error, "cannot add a thread"),
             }
         }
+
         state.calls.push_back(call);
         drop(state);
         self.0.queued.notify_one();
@@ -130,8 +134,9 @@ impl PoolInner {
                 state.threads -= 1;
                 return;
             };
+
             drop(state);
-            // A panic drops the call's sender, which tells the caller.
+            // A panic drops the call's sender, which is how the caller learns of it.
             let _ = catch_unwind(AssertUnwindSafe(call));
             state = self.lock();
             state.idle += 1;

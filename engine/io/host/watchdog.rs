@@ -11,7 +11,7 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A core is blocked if it is awake but starts no round of its event loop for this long.
 const BLOCKED_AFTER: Duration = Duration::from_secs(10);
-/// The process aborts after this long.
+/// The process aborts once a core has been blocked for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// The number of blocked cores of this process.
@@ -28,7 +28,7 @@ pub trait Heartbeat: Send + Sync + 'static {
     fn heartbeat(&self) -> (u64, bool);
 }
 
-/// The watchdog thread. It stops when this is dropped.
+/// The watchdog thread. It stops when this value is dropped.
 pub struct Watchdog {
     thread: Option<JoinHandle<()>>,
     stop: Arc<AtomicBool>,
@@ -59,7 +59,8 @@ impl Drop for Watchdog {
     }
 }
 
-/// The watchdog's record of one core. It counts checks rather than time, so a pause of the process is not a stall.
+/// The watchdog's record of one core. It counts checks rather than measuring time, so that a pause of the whole process
+/// does not count as a stall.
 #[derive(Default)]
 struct Progress {
     rounds: u64,
@@ -82,6 +83,7 @@ impl Progress {
 fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
     let mut progress: Vec<Progress> = cores.iter().map(|_| Progress::default()).collect();
     let mut reported = 0;
+
     while !stop.load(Ordering::Acquire) {
         park_timeout(CHECK_INTERVAL);
         for (number, (core, progress)) in cores.iter().zip(&mut progress).enumerate() {
@@ -90,6 +92,7 @@ fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
                 report_and_abort(number);
             }
         }
+
         let blocked = progress
             .iter()
             .filter(|core| core.stalled >= BLOCKED_AFTER)
@@ -98,6 +101,7 @@ fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
         BLOCKED_CORES.fetch_sub(reported, Ordering::Relaxed);
         reported = blocked;
     }
+
     BLOCKED_CORES.fetch_sub(reported, Ordering::Relaxed);
 }
 

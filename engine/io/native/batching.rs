@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use crate::io::host::requests_in_flight;
 
-/// Minimum number of requests in flight for a core to wait for a batch of events.
+/// A core waits for a batch of events only if at least this many requests are in flight.
 const REQUESTS_MIN: usize = 6;
-/// How long a core waits for a batch before a single event is enough.
+/// How long a core waits for a batch. After this time, a single event wakes it.
 const BATCH_TIMEOUT: Duration = Duration::from_micros(100);
 
 /// Maximum back-off after unsuccessful batch waits, in rounds.
@@ -33,10 +33,12 @@ impl EventBatcher {
         if requests < REQUESTS_MIN {
             return None;
         }
+
         if self.skipped.get() < self.skip.get() {
             self.skipped.set(self.skipped.get() + 1);
             return None;
         }
+
         Some((requests, BATCH_TIMEOUT))
     }
 

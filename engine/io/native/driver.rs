@@ -22,7 +22,7 @@ impl Driver {
     /// the driver.
     ///
     /// # Errors
-    /// Returns the errors of [`Ring::new`] and [`Epoll::new`].
+    /// Fails if [`Ring::new`] or [`Epoll::new`] fails.
     pub fn new(doorbell: &OwnedFd) -> io::Result<Driver> {
         if Backend::current() == Backend::Epoll {
             return Epoll::new(doorbell).map(Driver::Epoll);
@@ -31,7 +31,7 @@ impl Driver {
         Ok(Driver::Ring(Box::new(ring)))
     }
 
-    /// Returns the ring; `None` with epoll, where a thread pool reads the files.
+    /// Returns the ring, or `None` with epoll, in which case a thread pool reads the files.
     pub fn ring(&mut self) -> Option<&mut Ring> {
         match self {
             Driver::Ring(ring) => Some(ring),

@@ -20,11 +20,11 @@ use super::readiness::{Readiness, keep_waker};
 
 /// Maximum number of events that one call fetches.
 const EVENTS: usize = 512;
-/// Tags the doorbell: the eventfd with which other threads wake this thread.
+/// The event key of the doorbell, the eventfd with which other threads wake this thread.
 const DOORBELL: u64 = u64::MAX;
 /// `epoll_wait` rounds its timeout up to milliseconds, so shorter waits use `ppoll`.
 const PRECISE_BELOW: Duration = Duration::from_millis(2);
-/// The longest single wait: longer timeouts need `epoll_pwait2`, which old kernels and sandboxes lack.
+/// The longest single wait. Longer timeouts need `epoll_pwait2`, which old kernels and sandboxes do not provide.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 const HUNG_UP: EventFlags = EventFlags::RDHUP
@@ -35,7 +35,7 @@ const WRITABLE: EventFlags = EventFlags::OUT
     .union(EventFlags::HUP)
     .union(EventFlags::ERR);
 
-/// An epoll instance that belongs to the thread that made it.
+/// An epoll instance that belongs to the thread that created it.
 pub struct Epoll {
     fd: OwnedFd,
     /// The registered sockets, by the key in [`Readiness::reads`].
@@ -47,7 +47,7 @@ impl Epoll {
     /// Creates the instance. `doorbell` is an eventfd that outlives it.
     ///
     /// # Errors
-    /// The process has no free descriptor.
+    /// Fails if the process has no free file descriptor.
     pub fn new(doorbell: &OwnedFd) -> io::Result<Epoll> {
         let fd = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(
@@ -56,6 +56,7 @@ impl Epoll {
             EventData::new_u64(DOORBELL),
             EventFlags::IN | EventFlags::ET,
         )?;
+
         Ok(Epoll {
             fd,
             sockets: Slab::new(),
@@ -69,8 +70,8 @@ impl Epoll {
         self.register(socket, readiness, cx);
     }
 
-    /// Registers the task to be woken when the socket is writable or its connect completes. The socket must just have
-    /// been found unwritable.
+    /// Registers the task to be woken when the socket is writable or its connect completes. Call this method only right
+    /// after finding that the socket is not writable.
     pub fn watch_writes(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         keep_waker(&readiness.writer, cx);
         self.register(socket, readiness, cx);
@@ -81,6 +82,7 @@ impl Epoll {
         if readiness.reads.get().is_some() {
             return;
         }
+
         let entry = self.sockets.vacant_entry();
         let key = entry.key();
         let flags = READABLE | WRITABLE | EventFlags::ET;
@@ -90,12 +92,14 @@ impl Epoll {
                 readiness.reads.set(Some(key));
             }
             Err(error) => {
-                // No event would ever wake the task, so its next read or write has to end the connection.
+                // No event would ever wake the task, so shut the socket down. The task's next read or write then ends
+                // the connection.
                 let is_closed = shutdown(socket, Shutdown::Both).is_ok();
                 tracing::error!(
                     is_closed,
                     "cannot watch a connection: {error}; raise fs.epoll.max_user_watches"
                 );
+
                 readiness.readable.set(true);
                 readiness.hung_up.set(true);
                 cx.waker().wake_by_ref();
@@ -103,7 +107,8 @@ impl Epoll {
         }
     }
 
-    /// Stops watching a socket that is about to be closed. A duplicate of its descriptor would keep it registered.
+    /// Stops watching a socket that is about to be closed. Closing alone is not enough, because a duplicate of the
+    /// descriptor would keep the socket registered.
     pub fn deregister(&mut self, socket: &OwnedFd, readiness: &Readiness) {
         let Some(key) = readiness.reads.take() else {
             return;
@@ -123,11 +128,13 @@ impl Epoll {
             Ok(()) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
+
         for Event { flags, data, .. } in self.events.drain(..) {
             let key = usize::try_from(data.u64()).unwrap_or(usize::MAX);
             let Some(readiness) = self.sockets.get(key) else {
                 continue;
             };
+
             if flags.intersects(READABLE) {
                 readiness.readable.set(true);
                 if flags.intersects(HUNG_UP) {
@@ -135,6 +142,7 @@ impl Epoll {
                 }
                 readiness.take_reader(wakers);
             }
+
             if flags.intersects(WRITABLE) {
                 readiness.writes.set(None);
                 readiness.take_writer(wakers);
@@ -152,6 +160,7 @@ impl Epoll {
             }
             limit = Timespec::default();
         }
+
         epoll::wait(&self.fd, spare_capacity(&mut self.events), Some(&limit)).map(drop)
     }
 }

@@ -5,8 +5,9 @@
 //! call. An idle core blocks in that same call. To wake a task of a sleeping core, another thread writes to the core's
 //! doorbell, an eventfd that the ring polls.
 //!
-//! Each round begins with the urgent tasks, so they wait for at most one time slice, however many other tasks are ready.
-//! It ends with a short slice for [bulk work](bulk_turn), so a small request does not queue behind every large transfer.
+//! Each round begins with the urgent tasks, so they wait for at most one time slice, however many other tasks are
+//! ready. The round ends with a short slice for [bulk work](bulk_turn), so that a small request does not queue behind
+//! every large transfer.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -35,7 +36,8 @@ use crate::io::host::{now, recent_time};
 
 /// How long tasks run before the core polls for I/O events again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
-/// How long bulk work runs in each round. With [`SLICE`], it gives that work its share of a busy core.
+/// How long bulk work runs in each round. Its ratio to [`SLICE`] determines the share of a busy core that bulk work
+/// gets.
 const BULK_SLICE: Duration = Duration::from_micros(150);
 /// The clock is read once per this many polls of tasks.
 const POLLS_PER_CLOCK_READ: u32 = 16;
@@ -67,7 +69,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
 }
 
-/// The part of a core that other threads may touch.
+/// The part of a core's state that other threads may access.
 pub struct Remote {
     /// Tasks of this core that other threads have woken.
     woken: SegQueue<Runnable>,
@@ -80,15 +82,18 @@ pub struct Remote {
 impl Remote {
     /// Wakes the core if it sleeps.
     pub fn ring_doorbell(&self) {
-        // Pairs with the fence in `may_sleep`: either we see that the core sleeps, or it sees the queued task.
+        // Pairs with the fence in `may_sleep`: either this thread sees that the core sleeps, or the core sees the
+        // queued task.
         fence(Ordering::SeqCst);
         if self.asleep.swap(false, Ordering::SeqCst) {
-            // The counter is never read. It can't overflow in the life of a process, and each write is an event.
+            // The eventfd's counter is never read. It cannot overflow in the life of a process, and each write causes
+            // an event.
             let _ = rustix::io::write(&self.doorbell, &1_u64.to_ne_bytes());
         }
     }
 
-    /// Makes other threads ring the doorbell from now on, and then checks that they have left no work.
+    /// Announces that the core is about to sleep, so that other threads ring the doorbell from now on. Then returns
+    /// whether they have left no work, so that the core may sleep.
     pub fn may_sleep(&self, has_work: impl FnOnce() -> bool) -> bool {
         self.asleep.store(true, Ordering::SeqCst);
         // Pairs with the fence in `ring_doorbell`.
@@ -107,6 +112,8 @@ impl Remote {
                 core.enqueue(runnable);
             }
         });
+
+        // On any other thread, hand the task over to its core.
         if let Some(runnable) = runnable {
             self.woken.push(runnable);
             self.ring_doorbell();
@@ -159,7 +166,7 @@ pub struct Core {
     round_began: Cell<Instant>,
     /// The number of polls of tasks in this time slice.
     polls: Cell<u32>,
-    /// Whether the time slice was found to be over.
+    /// Whether the current time slice is known to be over.
     was_preempted: Cell<bool>,
     /// The tasks that wait in [`bulk_turn`].
     bulk_waiters: RefCell<VecDeque<Waker>>,
@@ -206,7 +213,7 @@ impl Core {
     /// Gives this thread a core, until the guard is dropped.
     ///
     /// # Panics
-    /// If the thread has a core already.
+    /// If the thread already has a core.
     pub fn enter(remote: Arc<Remote>, driver: Driver) -> ExitGuard {
         let core = Rc::new(Core {
             remote,
@@ -223,6 +230,7 @@ impl Core {
             bulk_slice_end: Cell::default(),
             wakers: Cell::default(),
         });
+
         assert!(
             CURRENT.replace(Some(core.clone())).is_none(),
             "this thread already has an executor"
@@ -237,6 +245,7 @@ impl Core {
             woken: AtomicBool::new(true),
         });
         let waker = Waker::from(main.clone());
+
         loop {
             self.begin_round();
             if main.woken.swap(false, Ordering::Acquire)
@@ -244,6 +253,7 @@ impl Core {
             {
                 return value;
             }
+
             self.run_ready();
             self.run_bulk();
             self.poll_io(|| main.woken.load(Ordering::Acquire) || self.has_bulk_work());
@@ -253,7 +263,7 @@ impl Core {
     /// Begins a round of the event loop, and its time slice.
     pub fn begin_round(&self) {
         self.remote.rounds.fetch_add(1, Ordering::Relaxed);
-        // The previous round has just read the clock for its timers.
+        // The previous round has just read the clock for its timers, so the clock need not be read again.
         self.round_began.set(recent_time());
         self.polls.set(0);
         self.was_preempted.set(false);
@@ -270,8 +280,8 @@ impl Core {
 
     /// Runs ready tasks until none is left or the time slice is over.
     fn run_ready(&self) {
-        // Urgent tasks that become ready meanwhile do not go first: they could starve the others,
-        // and would send smaller batches.
+        // Only the urgent tasks that are ready now go first. If those that become ready meanwhile did too, they could
+        // starve the other tasks, and would send smaller batches.
         let urgent = self.ready.borrow().urgent.len();
         for _ in 0..urgent {
             let Some(runnable) = self.ready.borrow_mut().urgent.pop_front() else {
@@ -279,6 +289,7 @@ impl Core {
             };
             runnable.run();
         }
+
         self.was_preempted.set(false);
         while let Some(runnable) = self.next_ready() {
             runnable.run();
@@ -288,9 +299,10 @@ impl Core {
         }
     }
 
-    /// Runs the tasks that wait for a turn of bulk work, until its slice is over.
+    /// Runs the tasks that wait for a turn of bulk work, until the slice for bulk work is over.
     fn run_bulk(&self) {
         while let Some(waker) = self.next_bulk_turn() {
+            // Waking the task appends it to the queue. Take it out again, to run it ahead of the other ready tasks.
             let position = self.ready.borrow().ordinary.len();
             waker.wake();
             let woken = self.ready.borrow_mut().ordinary.remove(position);
@@ -306,12 +318,13 @@ impl Core {
         !self.bulk_waiters.borrow().is_empty()
     }
 
-    /// Returns the next task that waits in [`bulk_turn`], unless the slice for bulk work is over. The first call begins
-    /// that slice.
+    /// Returns the waker of the next task that waits in [`bulk_turn`], unless the slice for bulk work is over. The
+    /// first call in a round begins that slice.
     pub fn next_bulk_turn(&self) -> Option<Waker> {
         if !self.has_bulk_work() {
             return None;
         }
+
         match self.bulk_slice_end.get() {
             None => self.bulk_slice_end.set(Some(now() + BULK_SLICE)),
             Some(end) if now() >= end => return None,
@@ -354,6 +367,7 @@ impl Core {
         } else {
             self.poll_events();
         }
+
         while let Some(runnable) = self.remote.woken.pop() {
             self.enqueue(runnable);
         }
@@ -364,7 +378,7 @@ impl Core {
         self.timers.borrow().next().map(|at| at - now())
     }
 
-    /// Wakes the tasks whose events have come and whose timers are due.
+    /// Wakes the tasks whose events have arrived or whose timers are due.
     pub fn poll_events(&self) {
         self.wake_tasks(Driver::poll_events);
     }
@@ -385,9 +399,10 @@ impl Core {
         let fetched = fetch(&mut self.driver.borrow_mut(), &mut wakers);
         self.remote.asleep.store(false, Ordering::Relaxed);
         if let Err(error) = fetched {
-            // Without events a core can do nothing, not even shut down in order.
+            // Without events, a core can do nothing, not even shut down cleanly.
             panic!("waiting for I/O events failed: {error}");
         }
+
         self.timers.borrow_mut().expire(now(), &mut wakers);
         for waker in wakers.drain(..) {
             waker.wake();
@@ -398,6 +413,7 @@ impl Core {
     /// Cancels every task, dropping its future on the thread that owns it.
     fn cancel_tasks(&self) {
         while !self.tasks.borrow().is_empty() {
+            // Wake every task, so that it joins a ready queue. Dropping its runnable then drops its future.
             let wakers: Vec<Waker> = self
                 .tasks
                 .borrow()
@@ -407,6 +423,7 @@ impl Core {
             for waker in wakers {
                 waker.wake();
             }
+
             while let Some(runnable) = self.next_ready().or_else(|| self.remote.woken.pop()) {
                 drop(runnable);
             }
@@ -426,14 +443,16 @@ impl Core {
             let _entry = entry;
             future.await
         };
+
         let remote = self.remote.clone();
         let builder = async_task::Builder::new().metadata(priority);
-        // SAFETY: the future is made, run and dropped on this thread only: a runnable is run by the executor of the
-        // thread that spawned it, or dropped there by `cancel_tasks`, which leaves no unfinished task; future and
-        // output are 'static; the schedule function is Send, Sync and 'static.
+        // SAFETY: the future is created, run and dropped only on this thread. A runnable is either run by the executor
+        // of the thread that spawned it, or dropped on that thread by `cancel_tasks`, which leaves no unfinished task.
+        // The future and its output are 'static, and the schedule function is Send, Sync and 'static.
         let (runnable, task) = unsafe {
             builder.spawn_unchecked(move |_| future, move |runnable| remote.schedule(runnable))
         };
+
         slot.insert(runnable.waker());
         drop(tasks);
         runnable.schedule();
@@ -492,8 +511,8 @@ pub async fn yield_if_needed() {
     }
 }
 
-/// Waits until this core has time for bulk work, which runs after the other tasks of a round. Call it before each step of
-/// a large transfer.
+/// Waits until this core has time for bulk work, which runs after the other tasks of a round. Call this function before
+/// each step of a large transfer.
 pub async fn bulk_turn() {
     let mut has_waited = false;
     poll_fn(|cx| {
@@ -501,6 +520,7 @@ pub async fn bulk_turn() {
         if has_waited || slice_end.is_some_and(|end| now() < end) {
             return Poll::Ready(());
         }
+
         has_waited = true;
         with(|core| core.bulk_waiters.borrow_mut().push_back(cx.waker().clone()));
         Poll::Pending

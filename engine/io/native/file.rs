@@ -1,7 +1,8 @@
-//! Files with direct I/O. Falls back where the file system lacks direct I/O, preallocation or hole punching.
+//! Files with direct I/O. Fallbacks are used if the file system does not support direct I/O, preallocation or hole
+//! punching.
 //!
-//! A core never waits for a drive in the kernel. Reads go to the workers of the core's ring, and so do writes and syncs where
-//! [`write_path`] allows it. All else runs on the drive's own threads.
+//! A core's thread never blocks in the kernel waiting for a drive. Reads go to the kernel workers of the core's ring.
+//! Writes and syncs go there too if [`write_path`] allows it. All other operations run on the drive's own threads.
 //!
 //! If a future is dropped, its operation either never starts or runs to completion.
 
@@ -32,27 +33,28 @@ pub struct File {
     descriptor: Arc<Descriptor>,
 }
 
-/// The next step for an operator whose file system lacks a feature.
+/// The advice for an operator whose file system is missing a feature.
 const USE_A_LOCAL_DISK: &str = "put the data directory on ext4 or XFS";
 
-/// The size of the writes that stand in for `fallocate`.
+/// The size of the writes of zeros that replace `fallocate` where it is not supported.
 const ZERO_FILL_BYTES: usize = 1 << 20;
-/// The most reads that one core has in flight on one drive.
+/// The maximum number of reads that one core has in flight on one drive.
 const READS_PER_DRIVE: usize = 32;
-/// The same for each kind of write on the ring. Each operation that hangs can hold a worker of the kernel.
+/// The corresponding maximum for each kind of write on the ring. Each operation that hangs can occupy a kernel worker.
 const WRITES_PER_DRIVE: usize = 8;
-/// A larger write is a bulk write, bytes.
+/// A write of more than this many bytes is a bulk write.
 const SMALL_WRITE_BYTES: usize = 256 << 10;
 
 /// One core's record of its file operations.
 #[derive(Default)]
 pub struct FileOperations {
-    /// Each call of this core holds a clone until its thread has finished it.
+    /// Each blocking call from this core holds a clone of this `Arc` until its thread has finished the call.
     on_threads: Arc<()>,
     slots: RefCell<Vec<(Weak<Workers>, DriveSlots)>>,
 }
 
-/// The bounds on one core's operations on one drive. Each kind has its own, so that it does not queue behind the others.
+/// The limits on one core's operations on one drive. Each kind of operation has its own limit, so that it does not
+/// queue behind the other kinds.
 struct DriveSlots {
     reads: Semaphore,
     /// For commits and syncs.
@@ -82,7 +84,8 @@ impl DriveSlots {
 }
 
 impl FileOperations {
-    /// Returns the bound for an operation of `len` bytes on a drive. It keeps its slot until the kernel has finished it.
+    /// Returns the semaphore that limits an operation of `len` bytes on a drive. The operation must keep its slot until
+    /// the kernel has finished it.
     fn slots_for(&self, workers: &Arc<Workers>, operation: Operation, len: usize) -> Semaphore {
         let mut all = self.slots.borrow_mut();
         if let Some((_, slots)) = all
@@ -91,6 +94,8 @@ impl FileOperations {
         {
             return slots.of(operation, len).clone();
         }
+
+        // This is the core's first operation on the drive. Also forget the drives that are gone.
         all.retain(|(workers, _)| workers.strong_count() > 0);
         let slots = DriveSlots::new();
         let found = slots.of(operation, len).clone();
@@ -100,7 +105,7 @@ impl FileOperations {
 }
 
 impl Drop for FileOperations {
-    /// Waits for the calls that were abandoned, as a ring does: no write outlives its core.
+    /// Waits for the calls that were abandoned, as a ring does, so that no write outlives its core.
     fn drop(&mut self) {
         while Arc::get_mut(&mut self.on_threads).is_none() {
             std::thread::sleep(Duration::from_millis(1));
@@ -108,7 +113,7 @@ impl Drop for FileOperations {
     }
 }
 
-/// Opens a file, with direct I/O if the file system has it. Blocking.
+/// Opens a file, with direct I/O if the file system supports it. This call blocks.
 fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
     let flags = flags | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
@@ -124,7 +129,8 @@ fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
     }
 }
 
-/// Opens a file for reading and writing, or an existing one only for reading if writing is refused. Blocking.
+/// Opens a file for reading and writing. If the file exists and the file system does not allow writing, opens it only
+/// for reading. This call blocks.
 fn open_descriptor(path: &Path, flags: OFlags, workers: Arc<Workers>) -> io::Result<Descriptor> {
     match open(path, flags | OFlags::RDWR) {
         Err(Errno::ROFS | Errno::PERM) if !flags.contains(OFlags::CREATE) => {
@@ -138,6 +144,7 @@ fn open_descriptor(path: &Path, flags: OFlags, workers: Arc<Workers>) -> io::Res
             if flags.contains(OFlags::CREATE) {
                 copy_on_write::disable(&fd, path);
             }
+
             let write_path = write_path::choose(&fd)?;
             workers.note_write_path(write_path);
             Ok(Descriptor::new(fd, workers, write_path))
@@ -159,7 +166,8 @@ async fn call_on<T: Send + 'static>(
         let result = retry_on_intr(|| call(&descriptor, &mut buf))?;
         Ok((result, buf))
     };
-    // Boxed, so that its state does not enlarge every caller.
+
+    // The future is boxed, so that its state does not enlarge the future of every caller.
     Box::pin(pool.run(call)).await
 }
 
@@ -190,6 +198,7 @@ impl File {
         let creates = flags.contains(OFlags::CREATE);
         let owner = workers.clone();
         let call = move || open_descriptor(&path, flags, owner);
+
         let pool = if creates {
             &workers.changes
         } else {
@@ -210,9 +219,11 @@ impl File {
         Self::open_with(path, OFlags::empty()).await
     }
 
-    /// Like [`File::open`], for the only writer of a file that must be overwritten even if the disk is full. A file
-    /// that has copy-on-write, as after `cp` or from version 0.4, is first replaced by a copy that has not, if the
-    /// disk has room.
+    /// Like [`File::open`], for a file that must be overwritable even if the disk is full. The caller must be the
+    /// file's only writer.
+    ///
+    /// A file may have copy-on-write, for example if it was made by `cp` or by version 0.4. If the disk has room, such
+    /// a file is first replaced by a copy without copy-on-write.
     pub async fn open_to_overwrite(path: &Path) -> io::Result<Self> {
         let file = Self::open(path).await?;
         let has_copy_on_write = file.call(&file.workers().reads, |file| {
@@ -226,13 +237,13 @@ impl File {
             return Ok(file);
         };
 
-        // The rename is a call of its own, so that it does not happen if the caller has stopped waiting for the copy.
+        // The rename is a separate call, so that it does not happen if the caller has stopped waiting for the copy.
         rename(&copy, path).await?;
         sync_dir(path.parent().unwrap_or(Path::new("."))).await?;
         Self::open(path).await
     }
 
-    /// Creates a file, or truncates an existing one. On btrfs too, overwriting it will need no free space.
+    /// Creates a file, or truncates an existing one. Overwriting the file will need no free space, even on btrfs.
     pub async fn create(path: &Path) -> io::Result<Self> {
         Self::open_with(path, OFlags::CREATE | OFlags::TRUNC).await
     }
@@ -257,7 +268,7 @@ impl File {
         })
     }
 
-    /// Makes a write or a sync, and returns its buffer. A short write is an error.
+    /// Performs a write or a sync, and returns its buffer. A short write is an error.
     async fn change(&self, operation: Operation, buf: Buf) -> io::Result<Buf> {
         let file = &self.descriptor;
         let (count, buf) = if file.write_path == WritePath::Ring && has_ring() {
@@ -273,20 +284,24 @@ impl File {
             let call = move |file: &Descriptor, buf: &mut [u8]| operation.run_blocking(file, buf);
             call_on(pool, file, buf, call).await?
         };
+
         if count != buf.len() {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
         }
         Ok(buf)
     }
 
-    /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
+    /// Reads up to `len` bytes at `pos`. Both must be multiples of the alignment. Returns fewer bytes at the end of the
+    /// file.
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         length_of(len)?;
+
         let read = Operation::Read { pos };
         let slot = self.slots_for(read, len).acquire(1).await;
         let mut buf = Buf::with_capacity(len);
         buf.set_len(len);
+
         let (count, mut buf) = if has_ring() {
             run_on_ring(read, &self.descriptor, buf, slot).await?
         } else {
@@ -296,24 +311,25 @@ impl File {
         Ok(buf)
     }
 
-    /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
+    /// Writes the whole of `buf` at `pos`, and returns the buffer. Its length must be a multiple of the alignment.
     pub fn write_at(&self, buf: Buf, pos: u64) -> impl Future<Output = io::Result<Buf>> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
         self.change(Operation::Write { pos }, buf)
     }
 
-    /// Like [`File::write_at`], and makes these bytes durable. Earlier writes need [`File::sync_data`].
+    /// Like [`File::write_at`], but also makes these bytes durable. Earlier writes become durable only with
+    /// [`File::sync_data`].
     pub async fn write_synced(&self, buf: Buf, pos: u64) -> io::Result<()> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
         self.change(Operation::Commit { pos }, buf).await.map(drop)
     }
 
-    /// Makes everything written durable (data and the size needed to read it back).
+    /// Makes all completed writes durable, together with the file size that is needed to read them back.
     pub async fn sync_data(&self) -> io::Result<()> {
         self.change(Operation::Sync, Buf::empty()).await.map(drop)
     }
 
-    /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
+    /// Calls `fallocate`. If the file system does not support `mode`, enables `fallback` and returns false.
     async fn fallocate(
         &self,
         mode: FallocateFlags,
@@ -335,8 +351,8 @@ impl File {
         }
     }
 
-    /// Reserves space for `len` bytes from `pos` on, both multiples of the alignment, and extends the file if necessary. The
-    /// range must hold no data: without `fallocate`, it is filled with zeros.
+    /// Reserves space for `len` bytes at `pos`, and extends the file if necessary. Both must be multiples of the
+    /// alignment. The range must hold no data, because it is filled with zeros if `fallocate` is not supported.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
         let is_allocated = self
             .fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation)
@@ -344,6 +360,8 @@ impl File {
         if is_allocated {
             return Ok(());
         }
+
+        // Without `fallocate`, reserve the space by writing zeros.
         let mut zeros = Buf::with_capacity(ZERO_FILL_BYTES);
         zeros.set_len(ZERO_FILL_BYTES);
         zeros.fill(0);
@@ -361,7 +379,7 @@ impl File {
         Ok(())
     }
 
-    /// Returns the space of a range to the file system. Where that is not possible, it does nothing but enable
+    /// Returns the space of a range to the file system. If the file system does not support that, only enables
     /// [`Fallback::NoHolePunching`].
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
         let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -370,13 +388,14 @@ impl File {
             .map(drop)
     }
 
-    /// Returns what can be done with the file's unused ranges.
+    /// Returns how the space of the file's unused ranges can be reused or freed.
     pub async fn space_reuse(&self) -> io::Result<SpaceReuse> {
         self.call(&self.workers().reads, |file| {
             let file = file.get();
             if !copy_on_write::is_on_btrfs(file)? {
                 return Ok(SpaceReuse::Any);
             }
+
             let stat = rustix::fs::fstat(file)?;
             let has_holes = i128::from(stat.st_blocks) * 512 < i128::from(stat.st_size);
             let is_in_place = !copy_on_write::is_enabled(file)?;
@@ -405,7 +424,7 @@ impl File {
         u64::try_from(stat.st_size).map_err(io::Error::other)
     }
 
-    /// Whether `path` leads to this file. It does not once the file was removed, renamed or replaced.
+    /// Whether `path` refers to this file. That is no longer so once the file has been removed, renamed or replaced.
     pub async fn is_at(&self, path: &Path) -> io::Result<bool> {
         let path = path.to_owned();
         let compare = move |file: &Descriptor| {

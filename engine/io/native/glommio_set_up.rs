@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 /// glommio cannot run without a preemption timer, so it gets one that never fires.
 const PREEMPT_TIMER: Duration = Duration::from_secs(100 * 365 * 86_400);
-/// The size of the buffer, which is the least that glommio accepts.
+/// The size of the registered buffer. It is the minimum that glommio accepts.
 const IO_MEMORY_BYTES: usize = 64 << 10;
 /// Submission entries of each of glommio's three rings, which carry only its own timers.
 const RING_DEPTH: usize = 32;
@@ -24,17 +24,18 @@ const IORING_UNREGISTER_BUFFERS: libc::c_uint = 1;
 /// Creates an executor for this thread.
 ///
 /// # Errors
-/// io_uring is unavailable, or the limit on locked memory, open files or threads is too low.
+/// Fails if io_uring is unavailable, or if the limit on locked memory, open files or threads is too low.
 pub fn new_executor() -> io::Result<LocalExecutor> {
     // glommio panics if another thread unregisters a buffer while it is still registering that buffer.
     static SETTING_UP: Mutex<()> = Mutex::new(());
     let _only_thread = SETTING_UP.lock();
 
-    // glommio also panics if it cannot start its thread, so find that out first.
+    // glommio also panics if it cannot start its thread, so first check that a thread can be started.
     let probe = std::thread::Builder::new().spawn(|| {})?;
     probe.join().expect("the thread does nothing");
 
-    // glommio's thread inherits the name of this one, and would look like a second core in `top`.
+    // Rename this thread temporarily. glommio's thread inherits the name, and would otherwise look like a second core
+    // in `top`.
     let own_name = rustix::thread::name()?;
     rustix::thread::set_name(c"glommio-unused")?;
     let made = LocalExecutorBuilder::new(Placement::Unbound)
@@ -51,8 +52,8 @@ pub fn new_executor() -> io::Result<LocalExecutor> {
     Ok(executor)
 }
 
-/// Releases the registered buffers of every ring of this process, because glommio does not say which rings are its
-/// own. Hamster's rings have no such buffers, and glommio needs them only for its file I/O.
+/// Releases the registered buffers of every ring of this process, because glommio does not reveal which rings are its
+/// own. Hamster's rings have no registered buffers, and glommio needs them only for its file I/O.
 fn unregister_buffers() -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let entry = entry?;
@@ -61,8 +62,8 @@ fn unregister_buffers() -> io::Result<()> {
         let descriptor = entry.file_name().to_string_lossy().parse::<RawFd>();
 
         if is_ring && let Ok(descriptor) = descriptor {
-            // The call fails for a ring without buffers, which is what most rings are.
-            // SAFETY: the operation takes no memory, and the kernel refuses a descriptor that is no longer a ring.
+            // Ignore the result: the call fails for a ring without buffers, and most rings have none.
+            // SAFETY: the operation accesses no memory, and the kernel rejects a descriptor that is no longer a ring.
             unsafe {
                 libc::syscall(
                     libc::SYS_io_uring_register,

@@ -1,4 +1,5 @@
-//! The I/O backend for Linux: one executor per core. It is glommio where that can start, and otherwise our own.
+//! The I/O backend for Linux, with one executor per core. The executor is glommio if glommio can start, and otherwise
+//! our own.
 //!
 //! Each module imports only modules listed before it:
 //! - [`timer`]: the timer queue; [`batching`]: event batching on a busy core.

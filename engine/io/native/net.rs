@@ -28,15 +28,15 @@ use crate::io::host::stream;
 use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
 use crate::io::{Permit, Semaphore};
 
-/// Replaces [`UNSENT_BYTES`] for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
-/// The core is woken less often, which saves a tenth of the CPU.
+/// Replaces [`UNSENT_BYTES`] for a *bulk client*: a client that has accepted [`BULK_AFTER_BYTES`] of one response. The
+/// value is as much as the kernel allows. The core is then woken less often, which saves a tenth of the CPU time.
 const UNSENT_BYTES_BULK: libc::c_int = 4 << 20;
 const BULK_AFTER_BYTES: u64 = 2 << 20;
-/// Maximum number of bulk clients of one core, since any of them may stop reading.
+/// Maximum number of bulk clients of one core. It is limited because any of them may stop reading.
 const BULK_SOCKETS_MAX: usize = 16;
 
 thread_local! {
-    /// One permit for each socket of this core with the higher limit.
+    /// One permit for each socket of this core that has the limit of a bulk client.
     static BULK_SOCKETS: Semaphore = Semaphore::new(BULK_SOCKETS_MAX);
 }
 
@@ -72,6 +72,7 @@ impl Socket {
                 self.watch_reads(cx);
                 return Poll::Pending;
             }
+
             match attempt(&self.fd) {
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => self.readiness.readable.set(false),
@@ -93,13 +94,14 @@ impl Socket {
         {
             self.readiness.drained();
         }
+
         if polled.is_ready() {
             self.end_response();
         }
         polled
     }
 
-    /// Notes that the client has sent something again, which ends its time as a bulk client.
+    /// Records that the client has sent something again, so that it no longer counts as a bulk client.
     fn end_response(&self) {
         let sent = self.sent.take();
         if sent > BULK_AFTER_BYTES && self.bulk.take().is_some() {
@@ -127,7 +129,7 @@ impl Socket {
         });
     }
 
-    /// Runs `attempt` to send something, and again when there is room for it.
+    /// Runs `attempt` to send something. If the socket is full, registers the task to be woken when there is room.
     fn poll_send(
         &self,
         cx: &Context<'_>,
@@ -153,6 +155,7 @@ impl Socket {
         let before = self.sent.get();
         let after = before + count;
         self.sent.set(after);
+
         if before <= BULK_AFTER_BYTES
             && after > BULK_AFTER_BYTES
             && let Some(permit) = BULK_SOCKETS.with(|sockets| sockets.try_acquire(1))
@@ -169,7 +172,7 @@ impl stream::Socket for Socket {
     }
 
     fn park(self) -> io::Result<OwnedFd> {
-        // Duplicated, because `drop` still has to deregister the original descriptor.
+        // Duplicate the descriptor, because `drop` still has to deregister the original.
         self.fd.try_clone()
     }
 
@@ -291,7 +294,7 @@ impl Listener {
     }
 }
 
-/// A connection that no core reads or writes yet. It may be sent to another core. Dropping it closes it.
+/// A connection that is not yet bound to a core, and so may be sent to another core. Dropping it closes the connection.
 pub struct Accepted(OwnedFd);
 
 impl Accepted {
@@ -309,6 +312,7 @@ impl Stream {
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
         let socket = Socket::new(tcp::open(address)?);
         sockopt::set_tcp_nodelay(&socket.fd, true)?;
+
         match connect(&socket.fd, &address) {
             Err(Errno::INPROGRESS) => {
                 let mut begun = false;
@@ -320,11 +324,13 @@ impl Stream {
                     Poll::Pending
                 })
                 .await;
+
                 let connected = sockopt::socket_error(&socket.fd)?;
                 connected?;
             }
             result => result?,
         }
+
         Ok(Stream::plain(socket))
     }
 }

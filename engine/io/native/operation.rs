@@ -1,7 +1,7 @@
 //! The reads, writes and syncs of files, as entries of the core's ring and as blocking calls.
 //!
-//! io_uring first tries an operation in the submitting thread, where ext4 can wait for its journal.
-//! Operations therefore go straight to the ring's workers.
+//! By default, io_uring first tries an operation in the submitting thread, where ext4 can block waiting for its
+//! journal. Operations are therefore sent straight to the ring's kernel workers.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -35,7 +35,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Makes this operation on the calling thread. Returns the number of bytes transferred.
+    /// Performs this operation on the calling thread. Returns the number of bytes transferred.
     pub fn run_blocking(self, file: &Descriptor, buf: &mut [u8]) -> rustix::io::Result<usize> {
         match self {
             Operation::Read { pos } => rustix::io::pread(file.get(), buf, pos),
@@ -53,6 +53,7 @@ impl Operation {
         let fd = types::Fd(file.get().as_raw_fd());
         let start = buf.as_raw_ptr();
         let len = length_of(buf.len())?;
+
         let entry = match self {
             Operation::Read { pos } => opcode::Read::new(fd, start, len).offset(pos).build(),
             Operation::Write { pos } => opcode::Write::new(fd, start, len).offset(pos).build(),
@@ -83,8 +84,8 @@ pub fn length_of(len: usize) -> io::Result<u32> {
     })
 }
 
-/// Makes an operation through this core's ring, and repeats it if it was interrupted. The ring keeps `slot` until the kernel
-/// has finished, even if the future is dropped. Returns the number of bytes transferred, and the buffer.
+/// Performs an operation through this core's ring, and repeats it if it was interrupted. The ring keeps `slot` until
+/// the kernel has finished, even if the future is dropped. Returns the number of bytes transferred, and the buffer.
 pub async fn run_on_ring(
     operation: Operation,
     file: &Arc<Descriptor>,
@@ -96,12 +97,14 @@ pub async fn run_on_ring(
         buf,
         slot,
     };
+
     loop {
         let entry = operation.entry(file, &resources.buf)?;
         let (result, back) = Submitted(with_ring(|ring| ring.begin(entry, resources))).await;
         if let Ok(count) = usize::try_from(result) {
             return Ok((count, back.buf));
         }
+
         if !matches!(-result, libc::EINTR | libc::EAGAIN) {
             return Err(io::Error::from_raw_os_error(-result));
         }
@@ -114,7 +117,7 @@ fn with_ring<R>(body: impl FnOnce(&mut Ring) -> R) -> Option<R> {
     executor::with(|core| core.driver.borrow_mut().ring().map(body))
 }
 
-/// An operation in flight. Dropping this lets the operation run to completion.
+/// An operation in flight. If this value is dropped, the operation still runs to completion.
 struct Submitted(Option<usize>);
 
 impl Future for Submitted {
@@ -123,6 +126,7 @@ impl Future for Submitted {
         let Some(key) = self.0 else {
             unreachable!("polled after completion")
         };
+
         let polled = with_ring(|ring| ring.poll_operation(key, cx)).unwrap_or(Poll::Pending);
         if polled.is_ready() {
             self.0 = None;

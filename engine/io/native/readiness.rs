@@ -24,14 +24,14 @@ impl Readiness {
         self.readable.set(self.hung_up.get());
     }
 
-    /// Moves the task that waits to read, if there is one, to the tasks to wake.
+    /// Adds the task that waits to read, if any, to `wakers`.
     pub fn take_reader(&self, wakers: &mut Vec<Waker>) {
         if let Some(waker) = self.reader.take() {
             wakers.push(waker);
         }
     }
 
-    /// Moves the task that waits to write, if there is one, to the tasks to wake.
+    /// Adds the task that waits to write, if any, to `wakers`.
     pub fn take_writer(&self, wakers: &mut Vec<Waker>) {
         if let Some(waker) = self.writer.take() {
             wakers.push(waker);

@@ -1,7 +1,7 @@
 //! One io_uring and the operations in flight on it.
 //!
-//! Guarantees: memory that the kernel reads or writes stays alive and in place until the kernel is done with it, even
-//! if the task stops waiting; a completion wakes the task that waits for it.
+//! Memory that the kernel reads or writes stays alive and in place until the kernel is done with it, even if the task
+//! stops waiting. A completion wakes the task that waits for it.
 //!
 //! Each socket is watched by a multishot poll (one submission for the life of a connection). The kernel's workers
 //! read and write files. Kernel task work runs only inside `enter` (DEFER_TASKRUN), so events do not interrupt
@@ -23,16 +23,17 @@ use crate::buf::Buf;
 use crate::io::Permit;
 use crate::io::host::descriptor::Descriptor;
 
-/// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
+/// The number of entries in the submission queue. The completion queue has four times as many, and the kernel keeps any
+/// completions that overflow it.
 const ENTRIES: u32 = 512;
-/// The limit on the ring's kernel workers, which start on demand. Each drive's operations are bounded instead, because one
-/// drive could use up any limit that all share.
+/// The limit on the ring's kernel workers, which start on demand. It is very high, because one drive could use up any
+/// limit that all drives share. The operations of each drive are limited instead.
 const KERNEL_WORKERS_MAX: u32 = 1 << 14;
 /// Tags a completion that has no waiter.
 const IGNORED: u64 = u64::MAX;
 /// Tags the poll of the doorbell: the eventfd with which other threads wake this thread.
 const DOORBELL: u64 = u64::MAX - 1;
-/// How often [`retry_set_up`] tries again.
+/// The number of times that [`retry_set_up`] tries again.
 const SETUP_RETRIES: u32 = 6;
 const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_secs(2));
 
@@ -62,7 +63,7 @@ enum InFlight {
 }
 
 enum OperationState {
-    /// Submitted. The waker belongs to the task that waits, once it has polled.
+    /// Submitted. The waker is that of the waiting task, and is set once the task has polled.
     Waiting(Option<Waker>),
     /// Submitted, but the task has stopped waiting.
     Abandoned,
@@ -70,7 +71,7 @@ enum OperationState {
     Done(i32),
 }
 
-/// A ring that belongs to the thread that made it.
+/// A ring that belongs to the thread that created it.
 pub struct Ring {
     ring: IoUring,
     entries: Slab<InFlight>,
@@ -82,12 +83,12 @@ pub struct Ring {
     doorbell_polled: bool,
     /// Tasks whose events were fetched during a submission. The next [`Ring::poll_events`] returns their wakers.
     fetched: Vec<Waker>,
-    /// Behaves like kernels 5.15 to 5.18, which refuse submissions while completions wait to be fetched.
+    /// Makes the ring behave as in kernels 5.15 to 5.18, which reject submissions while completions wait to be fetched.
     #[cfg(test)]
     refuses_while_unfetched: bool,
 }
 
-/// Whether an error of [`Ring::new`] means that the kernel lacks io_uring, or that a sandbox forbids it.
+/// Whether an error of [`Ring::new`] means that the kernel does not support io_uring, or that a sandbox forbids it.
 pub fn is_unavailable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -95,8 +96,8 @@ pub fn is_unavailable(error: &io::Error) -> bool {
     )
 }
 
-/// Repeats the set-up of a ring while it fails with ENOMEM. The kernel frees the locked memory of a process that has just
-/// ended only later.
+/// Retries the set-up of a ring while it fails with ENOMEM. When a process exits, the kernel frees its locked memory
+/// only after a delay.
 pub fn retry_set_up<T>(set_up: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for retry in 1..=SETUP_RETRIES {
         match set_up() {
@@ -113,7 +114,7 @@ impl Ring {
     /// Sets up a ring. `doorbell` is an eventfd that outlives it.
     ///
     /// # Errors
-    /// The kernel forbids io_uring, is too old, or lets the user lock too little memory.
+    /// Fails if the kernel forbids io_uring, is too old, or lets the user lock too little memory.
     pub fn new(doorbell: RawFd) -> io::Result<Ring> {
         let mut modern = IoUring::builder();
         modern
@@ -121,28 +122,31 @@ impl Ring {
             .setup_taskrun_flag()
             .setup_defer_taskrun();
         let ring = match build(&mut modern) {
-            // Before Linux 6.1.
+            // Kernels before Linux 6.1 do not support these flags.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 build(&mut IoUring::builder())?
             }
             ring => ring?,
         };
+
         let params = ring.params();
         if !params.is_feature_ext_arg() || !params.is_feature_nodrop() {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let min_wait = params.is_feature_min_timeout();
+
         if let Err(error) = ring
             .submitter()
             .register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0])
         {
-            // Before Linux 5.15.
+            // Kernels before Linux 5.15 do not support this call.
             tracing::warn!(
                 %error,
                 "cannot raise the number of io_uring's workers, so a hung drive can hold up the \
                  reads of others; use --io epoll"
             );
         }
+
         Ok(Ring {
             ring,
             entries: Slab::new(),
@@ -170,14 +174,16 @@ impl Ring {
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 return;
             }
+
             // The submission queue is full, so submit it. The kernel returns EBUSY while the completion queue
-            // overflows, so fetch the completions; their tasks are woken after this round.
+            // overflows. In that case, fetch the completions. Their tasks are woken after this round.
             let submitted = self.submit();
             if submitted.is_err() {
                 if let Err(error) = ignore_transient(submitted) {
                     // Without its ring, a core can do nothing, not even shut down.
                     panic!("io_uring_enter failed: {error}");
                 }
+
                 let mut fetched = std::mem::take(&mut self.fetched);
                 self.reap(&mut fetched);
                 self.fetched = fetched;
@@ -202,6 +208,7 @@ impl Ring {
             *waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
         match self.entries.remove(key) {
             InFlight::Operation(resources, OperationState::Done(result)) => {
                 Poll::Ready((result, resources))
@@ -245,8 +252,8 @@ impl Ring {
         }
     }
 
-    /// Cancels the polls of a socket that is about to be closed, because they would keep it open. Removing them does
-    /// not work: the kernel refuses to remove a poll with an unreported event.
+    /// Cancels the polls of a socket that is about to be closed, because they would keep the socket open. Removing the
+    /// polls instead does not work: the kernel refuses to remove a poll that has an unreported event.
     pub fn deregister(&mut self, readiness: &Readiness) {
         let keys = [readiness.reads.get(), readiness.writes.get()];
         for key in keys.into_iter().flatten() {
@@ -264,6 +271,7 @@ impl Ring {
         if needed {
             ignore_transient(self.submit())?;
         }
+
         self.reap(wakers);
         Ok(())
     }
@@ -281,11 +289,13 @@ impl Ring {
         if !self.fetched.is_empty() {
             return self.poll_events(wakers);
         }
+
         let mut args = types::SubmitArgs::new();
         let spec = types::Timespec::from(timeout.unwrap_or_default());
         if timeout.is_some() {
             args = args.timespec(&spec);
         }
+
         let mut want = 1;
         if self.min_wait
             && let Some((count, duration)) = batch
@@ -293,11 +303,14 @@ impl Ring {
             want = count;
             args = args.min_wait_usec(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX));
         }
+
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
-        // Otherwise the kernel reports an idle core as waiting for the disk, because its polls are in flight. Since Linux 6.15.
+        // Without this flag (available since Linux 6.15), the kernel reports an idle core as waiting for the disk,
+        // because the core's polls are in flight.
         if self.in_flight == 0 && self.ring.params().is_feature_no_iowait() {
             flags |= EnterFlags::NO_IOWAIT;
         }
+
         let queued = self.ring.submission().len() as u32;
         let submitter = self.ring.submitter();
         // SAFETY: `args` is what `EXT_ARG` expects, and `push` keeps the memory of the queued entries alive.
@@ -350,6 +363,7 @@ fn complete(
     let Some(entry) = entries.get_mut(key) else {
         return;
     };
+
     match entry {
         InFlight::Operation(_, state) => {
             *in_flight -= 1;
@@ -409,7 +423,7 @@ impl Drop for Ring {
         let mut wakers = Vec::new();
         while self.in_flight > 0 && self.wait(None, None, &mut wakers).is_ok() {}
         if self.in_flight > 0 {
-            // The kernel may still write to their memory.
+            // Leak the entries, because the kernel may still write to their memory.
             std::mem::forget(std::mem::take(&mut self.entries));
         }
     }

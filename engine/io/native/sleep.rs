@@ -27,10 +27,11 @@ pub fn sleep(duration: Duration) -> Sleep {
 impl Future for Sleep {
     type Output = ();
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // The core reads the clock before it wakes a timer.
+        // The recent time is enough, because the core reads the clock before it wakes a timer.
         if recent_time() >= self.at {
             return Poll::Ready(());
         }
+
         let id = executor::with(|core| core.timers.borrow_mut().set(self.at, self.id, cx.waker()));
         self.id = Some(id);
         Poll::Pending
@@ -40,7 +41,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            // The waker may be its task's last one: drop it once the timers are no longer borrowed.
+            // The waker may be its task's last one, so drop it only after the timers are no longer borrowed.
             let waker = executor::try_with(|core| core.timers.borrow_mut().remove(id));
             drop(waker);
         }

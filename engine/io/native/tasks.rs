@@ -15,7 +15,8 @@ use crate::io::{Backend, Fallback};
 /// be more executors than the machine has CPUs.
 ///
 /// # Errors
-/// A thread cannot be started, no descriptor is free, or the [required](Backend::require) backend cannot be set up.
+/// Fails if a thread cannot be started, if no file descriptor is free, or if the [required](Backend::require) backend
+/// cannot be set up.
 pub fn run_executors<G, F>(cores: usize, main: G) -> io::Result<Executors>
 where
     G: Fn(usize) -> F + Clone + Send + 'static,
@@ -39,7 +40,7 @@ where
 /// Runs one future to completion on its own executor on this thread. For tests and tools.
 ///
 /// # Errors
-/// The same as those of [`run_executors`].
+/// Fails in the same cases as [`run_executors`].
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     loop {
         let backend = Backend::current();
@@ -57,7 +58,8 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     }
 }
 
-/// Makes the process use the backend after `failed`. Returns `error` if there is none, or if it would fail as well.
+/// Makes the process use the next backend after `failed`. Returns `error` if there is no next backend, or if that
+/// backend would fail as well.
 fn fall_back(failed: Backend, error: io::Error) -> io::Result<()> {
     if Backend::is_required() {
         return Err(error);
@@ -100,7 +102,8 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Starts a task on this core, once the caller yields. It runs to completion whether or not the handle is kept.
+/// Starts a task on this core. The task begins once the caller yields, and runs to completion whether or not the handle
+/// is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     spawn_task(Box::pin(future), Priority::Ordinary)
 }
@@ -110,7 +113,8 @@ pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> Jo
     spawn_task(Box::pin(future), Priority::Urgent)
 }
 
-/// Takes a trait object, so that the code of a task is compiled once for each type of output, and not for each future.
+/// Starts a task. The future is a trait object, so that the task's code is compiled once for each output type, and not
+/// once for each future.
 fn spawn_task<T: 'static>(
     future: Pin<Box<dyn Future<Output = T>>>,
     priority: Priority,

@@ -1,8 +1,8 @@
 //! The timer queue of one core, ordered by deadline. The earliest deadline is the executor's timeout when it waits for
 //! I/O.
 //!
-//! Most timers are timeouts that never fire. So a cancelled timer stays in the heap until it is the earliest, or until
-//! such timers outnumber the others.
+//! Most timers are timeouts that never fire. To make cancelling cheap, a cancelled timer stays in the heap until it is
+//! the earliest timer, or until the cancelled timers outnumber the active ones.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,7 +12,7 @@ use slab::Slab;
 
 use crate::io::Instant;
 
-/// The cancelled timers may outnumber the others by this many.
+/// The cancelled timers may outnumber the active ones by this many.
 const CANCELLED_SURPLUS_MAX: usize = 64;
 
 /// Identifies a timer. Timers with the same deadline fire in the order of their ids.
@@ -26,7 +26,7 @@ pub struct TimerId {
 /// The wakers of sleeping tasks.
 #[derive(Default)]
 pub struct Timers {
-    /// The earliest one is never cancelled.
+    /// The deadlines of active and cancelled timers. The earliest deadline always belongs to an active timer.
     deadlines: BinaryHeap<Reverse<(Instant, TimerId)>>,
     /// The serial number and the waker of each timer that is set.
     waiting: Slab<(u64, Waker)>,
@@ -47,7 +47,7 @@ impl Timers {
         self.deadlines.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Sets a timer, or replaces the waker of `existing` if that is still set.
+    /// Sets a timer. If the timer `existing` is still set, only replaces its waker.
     pub fn set(&mut self, at: Instant, existing: Option<TimerId>, waker: &Waker) -> TimerId {
         if let Some(id) = existing
             && id.is_in(&self.waiting)
@@ -55,6 +55,7 @@ impl Timers {
             self.waiting[id.slot].1.clone_from(waker);
             return id;
         }
+
         self.last_serial += 1;
         let serial = self.last_serial;
         let slot = self.waiting.insert((serial, waker.clone()));
@@ -68,11 +69,14 @@ impl Timers {
         if !id.is_in(&self.waiting) {
             return None;
         }
+
         let (_, waker) = self.waiting.remove(id.slot);
         if self.deadlines.len() > 2 * self.waiting.len() + CANCELLED_SURPLUS_MAX {
             self.deadlines
                 .retain(|Reverse((_, id))| id.is_in(&self.waiting));
         }
+
+        // Restore the invariant that the earliest deadline belongs to an active timer.
         while let Some(Reverse((_, earliest))) = self.deadlines.peek()
             && !earliest.is_in(&self.waiting)
         {

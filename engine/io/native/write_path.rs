@@ -1,12 +1,14 @@
 //! Decides whether a file is written through the ring, and keeps such writes from racing with a later process.
 //!
-//! io_uring's workers run the writes of most files one at a time for each hash of the inode, so a write that hangs would
-//! hold up those of other drives. Since Linux 6.4, direct writes to ext4 and XFS are exempt.
+//! For most files, io_uring's workers run only one write at a time for each hash of the inode. A write that hangs could
+//! therefore block writes to other drives. Since Linux 6.4, direct writes to ext4 and XFS are exempt from this rule, so
+//! only those go through the ring.
 //!
-//! Unlike a write of a thread, a write on a ring can still be in flight after its process was killed and its locks were
-//! released. It could overwrite what the next process has written. But it keeps its open file description alive, and with
-//! it the description's locks. So a process locks one byte of each file that it may write in this way, and opens no file
-//! while another byte is locked.
+//! Unlike a write on a thread, a write on a ring can still be in flight after its process has been killed and the
+//! process's locks have been released. Such a write could overwrite data that the next process has written. However,
+//! the write keeps its open file description alive, and with it the locks of that description. Each process therefore
+//! locks one random byte of each file that it may write through a ring. When it opens a file, it waits until no other
+//! byte of the file is locked.
 
 use std::io;
 use std::ops::Range;
@@ -19,26 +21,28 @@ use rustix::fs::OFlags;
 
 use crate::io::{Backend, WritePath, now, random_u64};
 
-/// The first version of Linux, major and minor, whose workers run direct writes in parallel.
+/// The first version of Linux (major and minor) in which io_uring's workers run direct writes in parallel.
 const KERNEL_MIN: (u32, u32) = (6, 4);
-/// The end of the offsets that are locked.
+/// The exclusive upper bound of the offsets that may be locked.
 const OFFSETS_END: i64 = 1 << 62;
 /// The pause between two checks for the locks of an earlier process.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest wait for those locks.
+/// The longest wait for the locks of an earlier process.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The offset of the byte that this process locks. Other offsets exist on both sides of it.
+/// The offset of the byte that this process locks. The ranges below and above it, which are checked for other locks,
+/// are never empty.
 static OWN_OFFSET: LazyLock<i64> = LazyLock::new(|| 1 + (random_u64() >> 3).cast_signed());
 static IS_KERNEL_SUITABLE: LazyLock<bool> =
     LazyLock::new(|| is_suitable_kernel(&rustix::system::uname().release().to_string_lossy()));
 
-/// Returns the write path of a file that was just opened for writing. Blocking.
+/// Returns the write path of a file that was just opened for writing. This call blocks.
 pub fn choose(file: &OwnedFd) -> io::Result<WritePath> {
     let is_direct = rustix::fs::fcntl_getfl(file)?.contains(OFlags::DIRECT);
     if !is_direct || Backend::current() == Backend::Epoll || !has_parallel_writes(file)? {
         return Ok(WritePath::Threads);
     }
+
     lock_byte(file, *OWN_OFFSET)?;
     Ok(WritePath::Ring)
 }
@@ -57,7 +61,7 @@ fn has_parallel_writes(file: &OwnedFd) -> io::Result<bool> {
     Ok(*IS_KERNEL_SUITABLE && suitable.contains(&file_system))
 }
 
-/// Takes a release such as `6.8.0-45-generic`.
+/// Whether a kernel release, such as `6.8.0-45-generic`, is at least [`KERNEL_MIN`].
 fn is_suitable_kernel(release: &str) -> bool {
     let mut numbers = release
         .split(|character: char| !character.is_ascii_digit())
@@ -95,7 +99,7 @@ fn is_locked(file: &OwnedFd, bytes: Range<i64>) -> io::Result<bool> {
     Ok(libc::c_int::from(conflict.l_type) != libc::F_UNLCK)
 }
 
-/// Makes a call for the locks of open file descriptions (Linux, fcntl(2)), which rustix lacks.
+/// Calls `fcntl` with a command for open file description locks (Linux, fcntl(2)), which rustix does not support.
 fn fcntl_lock(
     file: &OwnedFd,
     command: libc::c_int,
@@ -109,6 +113,7 @@ fn fcntl_lock(
         l_len: bytes.end - bytes.start,
         l_pid: 0,
     };
+
     // SAFETY: the descriptor is open, and the commands for locks read and write one `flock`.
     if unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } == 0 {
         Ok(lock)

@@ -1,7 +1,7 @@
 //! Drives rustls's unbuffered handshake over a socket, and turns its result into a [`Session`].
 //!
-//! Records are read one at a time, so that everything after the handshake stays in the socket. The configurations must allow only
-//! TLS 1.3, and enable secret extraction. The caller sets the deadline.
+//! Records are read one at a time, so that all data after the handshake stays in the socket. The rustls configuration
+//! must allow only TLS 1.3, and must enable secret extraction. The caller applies the timeout.
 
 use std::io;
 use std::ops::Deref;
@@ -22,7 +22,7 @@ use crate::buf::Buf;
 /// Maximum number of bytes that the peer may send during a handshake.
 const HANDSHAKE_BYTES: usize = 64 << 10;
 
-/// Performs the client side of a handshake with the server of this name.
+/// Performs the client side of a handshake. `name` is the expected name of the server.
 pub async fn connect(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
     config: Arc<ClientConfig>,
@@ -41,7 +41,7 @@ pub async fn accept(
     run(connection, socket).await
 }
 
-/// The methods that rustls has for both sides, but in no common trait.
+/// The methods that rustls provides for both clients and servers, but not in a common trait.
 trait Side: Deref<Target: Deref<Target = CommonState>> {
     type Data;
     const SCHEDULE: fn(KernelConnection<Self::Data>) -> KeySchedule;
@@ -85,6 +85,7 @@ async fn run<C: Side>(
     let mut input = Vec::new();
     let mut output = Vec::new();
     let mut received = 0;
+
     loop {
         match step(&mut connection, &mut input, &mut output) {
             Ok(true) => continue,
@@ -94,21 +95,25 @@ async fn run<C: Side>(
                 while connection.wants_write()
                     && step(&mut connection, &mut input, &mut output).is_ok()
                 {}
-                // The alert only tells the peer why, so a failure to send it must not hide the error.
+                // The alert only tells the peer the reason, so a failure to send it must not hide the original error.
                 socket.write_all(&output).await.ok();
                 return Err(invalid(error));
             }
         }
+
         socket.write_all(&std::mem::take(&mut output)).await?;
         if !connection.is_handshaking() {
             break;
         }
+
         let mut header = [0; HEADER_BYTES];
         socket.read_exact(&mut header).await?;
-        // Refuse other protocols at once, instead of waiting for a length that their bytes happen to spell.
+        // Reject other protocols immediately. Otherwise their bytes would be taken for a record length, and the
+        // handshake would wait for that much data.
         if !(20..=23).contains(&header[0]) {
             return Err(invalid(rustls::InvalidMessage::InvalidContentType.into()));
         }
+
         let start = input.len();
         let length = record_bytes(&header).map_err(invalid)?;
         received += length;
@@ -117,23 +122,27 @@ async fn run<C: Side>(
                 rustls::InvalidMessage::HandshakePayloadTooLarge.into(),
             ));
         }
+
         input.extend(header);
         input.resize(start + length, 0);
         socket
             .read_exact(&mut input[start + HEADER_BYTES..])
             .await?;
     }
+
     if !input.is_empty() || connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
         return Err(invalid(
             rustls::PeerMisbehaved::KeyEpochWithPendingFragment.into(),
         ));
     }
+
     let peer_certificate = connection
         .peer_certificates()
         .and_then(<[_]>::first)
         .cloned();
     let protocol = connection.alpn_protocol().map(<[u8]>::to_vec);
     let (ExtractedSecrets { tx, rx }, schedule) = connection.finish().map_err(invalid)?;
+
     let incoming = Incoming {
         keys: Keys::new(rx)?,
         buf: Buf::empty(),
@@ -149,6 +158,7 @@ async fn run<C: Side>(
         owes_update: false,
         is_closed: false,
     };
+
     Ok(Session {
         peer_certificate,
         protocol,
@@ -184,6 +194,7 @@ fn step(
         ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) => false,
         _ => return Err(rustls::Error::HandshakeNotComplete),
     };
+
     input.drain(..discard);
     Ok(has_progressed)
 }

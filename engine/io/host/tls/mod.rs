@@ -1,11 +1,16 @@
 //! TLS 1.3 on the cluster port, with records encrypted and decrypted in place in pooled buffers.
 //!
-//! rustls performs the [handshake] and derives all keys. It then hands over the record layer (RFC 8446, section 5), as it does
-//! for kernel TLS. Its own record layer copies each received byte three times and reads 4 KiB at a time, and its unbuffered
-//! API copies twice in each direction. Here each byte is copied once per direction, and one system call moves many records.
+//! rustls performs the [handshake] and derives all keys. It then hands over the record layer (RFC 8446, section 5), as
+//! it does for kernel TLS. rustls's own record layer copies each received byte three times and reads 4 KiB at a time,
+//! and its unbuffered API copies twice in each direction. This module copies each byte once per direction, and
+//! transfers many records with one system call.
 //!
-//! Guarantees: a nonce is never reused, and the key changes long before the cipher's limit; after an error nothing more is
-//! decrypted; an idle connection holds no buffer. Written bytes may stay buffered until a flush.
+//! Guarantees:
+//! - A nonce is never reused, and the key changes long before the cipher's limit.
+//! - After an error, nothing more is decrypted.
+//! - An idle connection holds no buffer.
+//!
+//! Written bytes may stay buffered until a flush.
 
 pub mod handshake;
 mod record;
@@ -27,12 +32,13 @@ use rustls::server::ServerConnectionData;
 
 use crate::buf::Buf;
 
-/// Size of the receive buffer and of the send buffer, bytes. Both fit the L2 cache.
+/// Size of the receive buffer and of the send buffer, in bytes. Both fit in the L2 cache.
 const BUFFER_BYTES: usize = 260 << 10;
-/// Where records begin in the send buffer. A copy from a page boundary to a few bytes past one is fifteen times slower on Zen 3
-/// and 4 (glibc bug 30994).
+/// The offset at which records begin in the send buffer. It avoids copying from a page boundary to a few bytes past a
+/// page boundary, which is fifteen times slower on Zen 3 and 4 (glibc bug 30994).
 const SEND_OFFSET: usize = 128;
-/// Records that are sent with one key: half the limit of AES-GCM (RFC 8446, section 5.5). Fewer in the builds that tests use.
+/// The number of records that are sent with one key: half the limit of AES-GCM (RFC 8446, section 5.5). The debug
+/// builds that tests use change the key much sooner.
 const RECORDS_PER_KEY: u64 = if cfg!(debug_assertions) {
     1 << 9
 } else {
@@ -96,7 +102,7 @@ struct Incoming {
 
 struct Outgoing {
     keys: Keys,
-    /// Encrypted records, of which `sent` bytes are written to the socket.
+    /// Encrypted records. The bytes before offset `sent` need not be written to the socket any more.
     buf: Buf,
     sent: usize,
     /// Whether the peer has requested a key update.
@@ -116,11 +122,11 @@ impl Session {
         !plaintext.is_empty() || !ciphertext.is_empty() || end.is_some()
     }
 
-    /// Reads decrypted bytes; 0 after the peer's `close_notify`.
+    /// Reads decrypted bytes. Returns 0 after the peer's `close_notify`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] with a [`rustls::Error`] for an invalid record or an alert;
-    /// [`io::ErrorKind::UnexpectedEof`] if the connection ends without `close_notify`; the errors of the socket.
+    /// Returns [`io::ErrorKind::InvalidData`] with a [`rustls::Error`] for an invalid record or an alert, and
+    /// [`io::ErrorKind::UnexpectedEof`] if the connection ends without `close_notify`. Also fails if the socket fails.
     pub fn poll_read(
         &mut self,
         socket: &mut (impl AsyncRead + Unpin),
@@ -128,6 +134,8 @@ impl Session {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let polled = self.poll_records(socket, cx, into);
+
+        // Release the buffer once it is empty, so that an idle connection needs no memory.
         let incoming = &mut self.incoming;
         if incoming.plaintext.is_empty() && incoming.ciphertext.is_empty() {
             incoming.buf = Buf::empty();
@@ -155,12 +163,15 @@ impl Session {
             into[filled..][..count].copy_from_slice(&buf[plaintext.start..][..count]);
             plaintext.start += count;
             filled += count;
+
+            // Return the bytes that were read before reporting the end of the stream or an error.
             if filled == into.len() || (filled > 0 && end.is_some()) {
                 return Poll::Ready(Ok(filled));
             }
             if let Some(end) = end {
                 return Poll::Ready(end.clone().map(|()| 0).map_err(invalid));
             }
+
             match self.decrypt_next() {
                 Ok(true) => {}
                 Ok(false) if filled > 0 => return Poll::Ready(Ok(filled)),
@@ -186,6 +197,7 @@ impl Session {
         let start = ciphertext.start + HEADER_BYTES;
         let content = start..start + record.content_bytes;
         ciphertext.start += record.total_bytes;
+
         *empty_records = if record.kind == APPLICATION_DATA && !content.is_empty() {
             0
         } else {
@@ -194,6 +206,7 @@ impl Session {
         if *empty_records > EMPTY_RECORDS_MAX {
             return Err(rustls::PeerMisbehaved::TooManyEmptyFragments.into());
         }
+
         match (record.kind, &buf[content.clone()]) {
             (APPLICATION_DATA, _) => *plaintext = content,
             (ALERT, [_, 0]) => *end = Some(Ok(())),
@@ -207,7 +220,8 @@ impl Session {
                     .next_receiving()
                     .map_err(|error| rustls::Error::General(error.to_string()))?;
             }
-            // Earlier versions send tickets, all in one record. Sessions are never resumed.
+            // Earlier releases send session tickets, all in one record. Ignore them, because sessions are never
+            // resumed.
             (HANDSHAKE, [NEW_SESSION_TICKET, ..])
                 if matches!(self.schedule, KeySchedule::Client(_)) => {}
             _ => return Err(rustls::InvalidMessage::InvalidContentType.into()),
@@ -215,10 +229,11 @@ impl Session {
         Ok(true)
     }
 
-    /// Encrypts some of `bytes` into the send buffer, which is first written to the socket if it is full. Returns how many.
+    /// Encrypts some of `bytes` into the send buffer, and returns the number of bytes consumed. If the send buffer is
+    /// full, it is first written to the socket.
     ///
     /// # Errors
-    /// The errors of the socket; [`io::ErrorKind::BrokenPipe`] after [`Session::poll_close`].
+    /// Fails if the socket fails. Returns [`io::ErrorKind::BrokenPipe`] after [`Session::poll_close`].
     pub fn poll_write(
         &mut self,
         socket: &mut (impl AsyncWrite + Unpin),
@@ -228,6 +243,7 @@ impl Session {
         if self.outgoing.is_closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+
         let mut written = 0;
         for piece in bytes.chunks(PLAINTEXT_BYTES) {
             // Leave room for a key update before the record.
@@ -238,6 +254,8 @@ impl Session {
                 }
                 ready!(self.poll_flush(socket, cx))?;
             }
+
+            // The key update is the last record that is encrypted with the old key.
             let outgoing = &mut self.outgoing;
             if outgoing.owes_update || outgoing.keys.records() >= RECORDS_PER_KEY {
                 let next = self.schedule.next_sending()?;
@@ -245,13 +263,14 @@ impl Session {
                 outgoing.keys = next;
                 outgoing.owes_update = false;
             }
+
             outgoing.push(APPLICATION_DATA, piece)?;
             written += piece.len();
         }
         Poll::Ready(Ok(written))
     }
 
-    /// Buffers an authentic record of any content type, as a hostile peer can.
+    /// Buffers an authentic record of any content type, as a hostile peer could send it.
     #[cfg(fuzzing)]
     pub fn push_record(&mut self, kind: u8, content: &[u8]) -> io::Result<()> {
         self.outgoing.push(kind, content)
@@ -276,6 +295,7 @@ impl Session {
                 count => *sent += count,
             }
         }
+
         *buf = Buf::empty();
         *sent = 0;
         Poll::Ready(Ok(()))
@@ -292,13 +312,14 @@ impl Session {
             self.outgoing.push(ALERT, &CLOSE_NOTIFY)?;
             self.outgoing.is_closed = true;
         }
+
         ready!(self.poll_flush(socket, cx))?;
         Pin::new(socket).poll_close(cx)
     }
 }
 
 impl Incoming {
-    /// Receives more bytes behind the incomplete record. All plaintext must have been read.
+    /// Receives more bytes, and appends them to the incomplete record. All plaintext must have been read.
     fn poll_receive(
         &mut self,
         socket: &mut (impl AsyncRead + Unpin),
@@ -308,9 +329,12 @@ impl Incoming {
             self.buf = Buf::with_capacity(BUFFER_BYTES);
             self.buf.set_len(BUFFER_BYTES);
         }
+
+        // Move the incomplete record to the start of the buffer, to make room.
         self.buf.copy_within(self.ciphertext.clone(), 0);
         self.plaintext = 0..0;
         self.ciphertext = 0..self.ciphertext.len();
+
         match ready!(Pin::new(socket).poll_read(cx, &mut self.buf[self.ciphertext.end..]))? {
             0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             count => self.ciphertext.end += count,

@@ -1,4 +1,5 @@
-//! Protection of TLS 1.3 records in one direction (RFC 8446, sections 5.2 to 5.4). No I/O.
+//! Encryption and decryption of the TLS 1.3 records of one direction (RFC 8446, sections 5.2 to 5.4). This module does
+//! no I/O.
 //!
 //! ```text
 //! 23 | 3 | 3 | length u16, big-endian | encrypted: content, content type, zeros | tag 16 B
@@ -13,13 +14,13 @@ use rustls::ConnectionTrafficSecrets as Secrets;
 
 use crate::buf::Buf;
 
-/// Length of a record's header, bytes.
+/// Length of a record's header, in bytes.
 pub const HEADER_BYTES: usize = 5;
-/// Longest content of a record, bytes.
+/// Maximum length of a record's content, in bytes.
 pub const PLAINTEXT_BYTES: usize = 1 << 14;
 /// Bytes that a sent record adds to its content: header, content type and tag.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
-/// Longest record after its header, bytes.
+/// Maximum length of a record without its header, in bytes.
 const CIPHERTEXT_BYTES: usize = PLAINTEXT_BYTES + 256;
 const TAG_BYTES: usize = 16;
 
@@ -38,7 +39,7 @@ pub fn invalid(error: rustls::Error) -> io::Error {
 /// Returns the length of the record with this header, including the header.
 ///
 /// # Errors
-/// The record is too long.
+/// Fails if the record is too long.
 pub fn record_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, rustls::Error> {
     match usize::from(u16::from_be_bytes([header[3], header[4]])) {
         length @ ..=CIPHERTEXT_BYTES => Ok(HEADER_BYTES + length),
@@ -73,6 +74,7 @@ impl Keys {
             Secrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
             _ => return Err(unsupported()),
         };
+
         let key =
             LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unsupported())?);
         Ok(Keys {
@@ -82,7 +84,7 @@ impl Keys {
         })
     }
 
-    /// The number of records that this key has protected.
+    /// Returns the number of records that this key has protected.
     pub fn records(&self) -> u64 {
         self.sequence
     }
@@ -105,6 +107,7 @@ impl Keys {
         out.extend_from_slice(&header);
         out.extend_from_slice(content);
         out.extend_from_slice(&[kind]);
+
         let nonce = self.next_nonce();
         let Ok(tag) = self.key.seal_in_place_separate_tag(
             nonce,
@@ -118,10 +121,10 @@ impl Keys {
         Ok(())
     }
 
-    /// Decrypts the record at the start of `bytes` in place; `None` while it is incomplete.
+    /// Decrypts the record at the start of `bytes` in place. Returns `None` if the record is still incomplete.
     ///
     /// # Errors
-    /// The record is too long, is not authentic, or has no content type.
+    /// Fails if the record is too long, is not authentic, or has no content type.
     pub fn decrypt(&mut self, bytes: &mut [u8]) -> Result<Option<Decrypted>, rustls::Error> {
         let Some(header) = bytes.first_chunk().copied() else {
             return Ok(None);
@@ -130,11 +133,14 @@ impl Keys {
         let Some(ciphertext) = bytes.get_mut(HEADER_BYTES..length) else {
             return Ok(None);
         };
+
         let nonce = self.next_nonce();
         let inner = self
             .key
             .open_in_place(nonce, Aad::from(header), ciphertext)
             .map_err(|_| rustls::Error::DecryptError)?;
+
+        // The content type is the last byte before the zero padding.
         match inner.iter().rposition(|byte| *byte != 0) {
             Some(content @ ..=PLAINTEXT_BYTES) => Ok(Some(Decrypted {
                 kind: inner[content],
