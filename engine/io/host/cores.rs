@@ -118,7 +118,7 @@ impl WaitingCore {
 
         match set_up_result.recv() {
             Ok(result) => result.map(|()| waiting),
-            Err(RecvError) => Err(io::Error::other("a core's thread exited during start-up")),
+            Err(RecvError) => Err(io::Error::other("a core's thread exited during startup")),
         }
     }
 

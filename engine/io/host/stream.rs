@@ -258,7 +258,7 @@ impl<S: Socket> Stream<S> {
             Transport::Plain(buffered) => Ok(buffered),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "already encrypted",
+                "cannot start TLS: the connection is already encrypted",
             )),
         }
     }

@@ -90,7 +90,7 @@ impl ThreadPool {
     /// Drops `value` on one of the threads.
     pub fn drop_in_background<T: Send + 'static>(&self, value: T) {
         if let Err(error) = self.submit(Box::new(move || drop(value))) {
-            tracing::warn!(%error, "cannot start a thread, so a core has closed a file itself");
+            tracing::warn!(%error, "cannot start a thread to close a file, so the core closed it");
         }
     }
 

@@ -343,7 +343,7 @@ impl File {
         match allocate.await {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
                 fallback.enable(&format!(
-                    "the file system does not support it: {USE_A_LOCAL_DISK}"
+                    "the file system does not support this mode of fallocate: {USE_A_LOCAL_DISK}"
                 ));
                 Ok(false)
             }
