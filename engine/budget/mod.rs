@@ -229,8 +229,7 @@ impl Budget {
             };
 
             let waiter = self.0.waiters.borrow_mut().remove(&ticket);
-            let Waiter { mut permit, sender } =
-                waiter.unwrap_or_else(|| unreachable!("a ticket has its waiter"));
+            let Waiter { mut permit, sender } = waiter.expect("a ticket has its waiter");
             permit.grant();
             sender.send(permit);
         }
@@ -465,7 +464,7 @@ impl BudgetHolder {
 
         self.check_space(bytes)?;
         let space = self.try_acquire(Class::Space, bytes);
-        Ok(space.unwrap_or_else(|| unreachable!("space has no waiters and was just checked")))
+        Ok(space.expect("space has no waiters and was just checked"))
     }
 
     /// Acquires `bytes`, and waits for them if necessary.

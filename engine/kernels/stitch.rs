@@ -31,10 +31,7 @@ impl Body<'_> {
     /// Removes the next `length` bytes, which must lie in one piece. Returns them with the digests to which they must
     /// be added.
     fn take(&mut self, length: usize) -> (&mut Md5, &mut Sha256, &[u8]) {
-        let (index, piece) = self
-            .pieces
-            .pop()
-            .unwrap_or_else(|| unreachable!("the body has bytes left"));
+        let (index, piece) = self.pieces.pop().expect("the body has bytes left");
         let (bytes, rest) = piece.split_at(length);
         if !rest.is_empty() {
             self.pieces.push((index, rest));

@@ -66,7 +66,7 @@ impl Descriptor {
     pub fn get(&self) -> &OwnedFd {
         self.fd
             .as_ref()
-            .unwrap_or_else(|| unreachable!("the descriptor is taken only on drop"))
+            .expect("the descriptor is taken only on drop")
     }
 }
 

@@ -48,9 +48,7 @@ impl Deref for Unlinked {
     type Target = File;
 
     fn deref(&self) -> &File {
-        self.file
-            .as_ref()
-            .unwrap_or_else(|| unreachable!("the file is taken only on drop"))
+        self.file.as_ref().expect("the file is taken only on drop")
     }
 }
 
