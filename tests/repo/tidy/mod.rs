@@ -8,6 +8,7 @@ mod structure;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+/// Comments and blank lines do not count, so that the limit never discourages them.
 const FILE_LINES_MAX: usize = 800;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
 const ENGINE_FOR_RAFT: [&str; 15] = [
@@ -222,9 +223,14 @@ fn uses(source: &Source, word: &str, rule: &str) -> Vec<String> {
 }
 
 fn long_file(source: &Source) -> Vec<String> {
-    let lines = source.text.lines().count();
-    let found = (lines > FILE_LINES_MAX)
-        .then(|| format!("{}: {lines} lines, more than {FILE_LINES_MAX}", source.path));
+    let has_code = |line: &&str| !line.trim().is_empty();
+    let lines = source.code.lines().filter(has_code).count();
+    let found = (lines > FILE_LINES_MAX).then(|| {
+        format!(
+            "{}: {lines} lines of code, more than {FILE_LINES_MAX}",
+            source.path
+        )
+    });
     found.into_iter().collect()
 }
 
@@ -517,7 +523,7 @@ mod detectors {
 
     #[test]
     fn detect_long_files() {
-        assert_eq!(count(long_file, "a.rs", &"x\n".repeat(800)), 0);
+        assert_eq!(count(long_file, "a.rs", &"// why\nx\n\n".repeat(800)), 0);
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(801)), 1);
     }
 
