@@ -10,7 +10,7 @@ import time
 from support.clients.access import new_key, statement
 from support.clients.changes import root, versioned
 from support.faults.network import NetworkLab, NetworkMember
-from support.nodes.lab import Member, start_together
+from support.nodes.lab import MIB, Member, start_together
 from support.nodes.server import temp_dir
 
 from .disks import Disk
@@ -28,6 +28,10 @@ EXPIRING = "expiring/"
 ZONES = ("a", "b", "c")
 SYSTEM_DISK_MIB = 1536
 DRIVE_MIB = 1536
+# What each disk needs per stored object: for its shard, for the metadata, its checkpoints, backups and mirrors.
+DISK_BYTES_PER_OBJECT = 4096
+# A job that passes all objects, such as a repair or a scrub, may take this much longer for each.
+JOB_SECONDS_PER_OBJECT = 0.001
 # The caches are small, so that their filling hides less of a leak.
 DEFAULT_MEMORY = "192MiB"
 # The test's own address on the bridge.
@@ -71,8 +75,10 @@ class Node(NetworkMember):
 
     def __init__(self, number, first, cluster):
         self.cluster = cluster
-        self.system_disk = Disk(SYSTEM_DISK_MIB)
-        self.disks = [Disk(DRIVE_MIB, cluster.drives_ignore_flushes) for _ in range(cluster.drives)]
+        self.system_disk = Disk(SYSTEM_DISK_MIB + cluster.extra_disk_mib)
+        self.disks = [
+            Disk(DRIVE_MIB + cluster.extra_disk_mib, cluster.drives_ignore_flushes) for _ in range(cluster.drives)
+        ]
         self.clock = cluster.folder / f"clock{number}"
         # Until when its wall clock was ahead by more than a retention lasts, on the monotonic clock.
         self.clock_ahead_until = 0
@@ -93,6 +99,7 @@ class Node(NetworkMember):
             zone=ZONES[(number - 1) % len(ZONES)],
             extra_env=fake_clock,
         )
+        self.command_seconds += cluster.extra_job_seconds
         self.drives = [disk.point for disk in self.disks]
         self.log_path = cluster.evidence / f"{self.name}.log"
         # When its last fault began and ended, on the monotonic clock.
@@ -155,14 +162,18 @@ def power_on(nodes):
 
 
 class Cluster(NetworkLab):
-    """Logs and histories go to the directory `evidence`. `keys` has the caller that may use each bucket."""
+    """Logs and histories go to the directory `evidence`. `keys` has the caller that may use each bucket.
 
-    def __init__(self, evidence, cores, drives, memory=DEFAULT_MEMORY, drives_ignore_flushes=False):
+    The disks and the time limits grow with the number of `objects` that the test is going to store."""
+
+    def __init__(self, evidence, cores, drives, memory=DEFAULT_MEMORY, objects=0, drives_ignore_flushes=False):
         super().__init__()
         self.evidence = evidence
         self.cores = cores
         self.drives = drives
         self.memory = memory
+        self.extra_disk_mib = objects * DISK_BYTES_PER_OBJECT // MIB
+        self.extra_job_seconds = objects * JOB_SECONDS_PER_OBJECT
         self.drives_ignore_flushes = drives_ignore_flushes
         self.folder = temp_dir("torture")
         self.master_key = self.create_master_key()

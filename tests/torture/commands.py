@@ -40,7 +40,7 @@ def insist(node, *words):
         return code == 0
 
     try:
-        until(succeeds, 180)
+        until(succeeds, node.command_seconds)
     except AssertionError:
         raise Violation(f"`hamster {' '.join(map(str, words))}` keeps failing at {node.name}: {said[-1]}") from None
     return said[-1]

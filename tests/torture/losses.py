@@ -47,7 +47,7 @@ def first_promise(node):
         tolerates = node.status()["data"]["tolerates"]
         return any(tolerates[kind] for kind in KINDS) and tolerates
 
-    return until(promise, PROMISE_SECONDS, f"{node.name} to tolerate a failure again")
+    return until(promise, PROMISE_SECONDS + node.cluster.extra_job_seconds, f"{node.name} to tolerate a failure again")
 
 
 def choose(cluster, rng, spared):

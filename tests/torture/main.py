@@ -9,6 +9,9 @@ versions, which are replicated to a second site. Lifecycle rules expire some. Ea
 3. The cluster must heal, the replica must equal its source, and the history of some contested keys must be strictly linearizable
    (registers.py).
 
+Before the first round, a further bucket is filled with --objects objects (archive.py). Each round reads some of them,
+deletes some, rewinds the deletion and checks the quota. At the end, every one is read.
+
 A single node gets the faults of its machine and its disks. It must go on serving only through those of its drives.
 
 After a warm-up the first node is never restarted, so that a leak shows (resources.py). The seed chooses the faults and the commands,
@@ -34,6 +37,7 @@ from support.nodes.builds import use_build
 from support.nodes.lab import MIB, until
 from support.nodes.server import target_dir
 from torture import commands, faults, losses, resources
+from torture.archive import Archive
 from torture.client import Connections, Load, Violation
 from torture.cluster import DEFAULT_MEMORY, EXPIRING, PLAIN, VAULT, Cluster
 from torture.ledger import PlainLedger, VaultLedger
@@ -42,6 +46,7 @@ from torture.views import Views
 
 CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400
+HISTORY_WINDOW = "1m"
 # For a write, its read and its deletion, with all retries. One write that is caught by an election can take 35 seconds.
 SERVE_SECONDS = 45
 # Within this time a node has noticed that it cannot reach the leader.
@@ -76,6 +81,8 @@ class Torture:
         self.load = Load([*self.ledgers, *self.registers.clients, *self.registers.late_readers], CLIENT_PAUSE_SECONDS)
         self.data_set = DataSet(self.witness)
         self.views = Views(cluster)
+        self.archive = Archive(cluster, options.objects)
+        self.heal_seconds = HEAL_SECONDS + cluster.extra_job_seconds
         self.is_single = len(cluster.nodes) == 1
         usual = faults.OF_A_SINGLE_NODE if self.is_single else faults.OF_A_CLUSTER
         self.faults = Deck(options.faults or usual, self.rng)
@@ -92,9 +99,15 @@ class Torture:
         return (time.monotonic() - self.began) / self.seconds
 
     def run(self, rotates_master_key):
+        self.set_up_history_and_quotas()
         self.data_set.add(self.witness, "unencrypted")
         self.witness.does("encrypt")
         self.data_set.add(self.witness, "encrypted")
+        self.say(f"store {self.archive.objects} objects")
+        self.archive.fill()
+        self.say("the clock of the run starts now")
+        self.began = time.monotonic()
+
         self.run_round(faults.power_cut_of_all, spared=None)
         if rotates_master_key:
             self.say("rotate the master key, with two rolling restarts")
@@ -110,8 +123,17 @@ class Torture:
         if self.is_single:
             # This comes last, because the node then keeps its orphans for a day, which would look like a leak.
             self.run_round(faults.lost_system_disk, spared=None)
+
+        self.say(f"read {self.archive.objects} objects")
+        self.archive.verify_all()
         self.data_set.finish(self.witness)
         self.report(resources.check_flat(self.samples))
+
+    def set_up_history_and_quotas(self):
+        """The window is short, so that history keeps expiring. The quotas never refuse a write, but count each."""
+        self.witness.does("history", PLAIN, "--window", HISTORY_WINDOW)
+        for ledger in self.ledgers:
+            self.witness.does("quota", f"{ledger.bucket}/{ledger.prefix}", "--bytes", "100GiB")
 
     def run_round(self, fault, spared):
         """`spared` is a node whose process must not end."""
@@ -233,6 +255,7 @@ class Torture:
                 self.for_each_ledger(lambda ledger: ledger.verify(survivors))
                 self.data_set.check(self.rng.choice(survivors))
                 self.views.verify(survivors)
+                self.archive.verify_sample(survivors)
                 running.enter_context(self.load.running())
                 time.sleep(2)
 
@@ -254,7 +277,25 @@ class Torture:
         )
         self.check_replica()
         self.views.add()
-        cluster.healed(HEAL_SECONDS)
+        self.archive.damage_and_rewind()
+        self.archive.check_quota()
+        self.check_usage()
+        cluster.healed(self.heal_seconds)
+
+    def check_usage(self):
+        """The usage that a folder's quota counts must equal the folder's listing. No client may be running."""
+        s3 = root(self.witness)
+        for ledger in self.ledgers:
+            if ledger.bucket != PLAIN:
+                continue
+
+            def is_exact(prefix=ledger.prefix):
+                listed = s3.list_objects_v2(Bucket=PLAIN, Prefix=prefix)["KeyCount"]
+                uploads = s3.list_multipart_uploads(Bucket=PLAIN, Prefix=prefix).get("Uploads", [])
+                return self.witness.report("quota", f"{PLAIN}/{prefix}")["objects"] == listed + len(uploads)
+
+            # An unanswered write may still take effect between the listing and the report.
+            until(is_exact, SERVE_SECONDS, f"the usage of {ledger.prefix} to equal its listing")
 
     def check_replica(self):
         replica = self.cluster.replica
@@ -306,7 +347,8 @@ def parse_options():
     parser.add_argument("--cores", type=int, default=2, help="of each node")
     parser.add_argument("--drives", type=int, choices=range(2, 9), default=2, help="of each node")
     parser.add_argument("--memory", default=DEFAULT_MEMORY, help="the budget of each node")
-    parser.add_argument("--minutes", type=float, default=30)
+    parser.add_argument("--minutes", type=float, default=30, help="without the time to store and to read --objects")
+    parser.add_argument("--objects", type=int, default=2000, help="stored before the first fault; at least 2")
     parser.add_argument(
         "--warm-up", type=float, default=0.35, help="the fraction of the run in which every node may be restarted"
     )
@@ -317,6 +359,8 @@ def parse_options():
     options = parser.parse_args()
     if not 0 <= options.warm_up < 1:
         parser.error(f"--warm-up {options.warm_up:g} is not a fraction of the run: give at least 0 and less than 1")
+    if options.objects < 2:
+        parser.error(f"--objects {options.objects} is too few for an object and its copy: give at least 2")
     if options.nodes == 1 and options.drives < 4:
         parser.error("a single node needs --drives 4 or more, to write while one is faulty")
     return options
@@ -360,7 +404,8 @@ def main():
     evidence.mkdir(parents=True)
     enter_mount_namespace()
     with own_network():
-        torture(Cluster(evidence, options.cores, options.drives, options.memory), checker, options)
+        cluster = Cluster(evidence, options.cores, options.drives, options.memory, options.objects)
+        torture(cluster, checker, options)
 
 
 if __name__ == "__main__":

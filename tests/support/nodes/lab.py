@@ -63,6 +63,9 @@ def start_together(nodes):
 class Member(Server):
     """A node in a `Lab`. `extra_env` is added to its environment at its next start, and each of `drives` is a `--drive`."""
 
+    # The time limit of `run_command`.
+    command_seconds = 180
+
     def __init__(self, extra_env=(), cores=2, drives=2, zone=None, machine=None, **settings):
         super().__init__(cores=cores, **settings)
         self.extra_env, self.drives = dict(extra_env), []
@@ -121,7 +124,12 @@ class Member(Server):
         """Runs a CLI subcommand on this node's data directory. Returns (exit code, output)."""
         command = [self.cli_binary, name, "--data-dir", self.data_dir, *flags]
         done = subprocess.run(
-            command, env=self.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180
+            command,
+            env=self.env(),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=self.command_seconds,
         )
         return done.returncode, done.stdout + done.stderr
 
