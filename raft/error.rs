@@ -11,7 +11,7 @@ pub enum Error {
     /// A bucket name or object key can't be part of a row key: it is empty, too long, or contains a NUL.
     #[error("invalid name: {0}")]
     InvalidName(&'static str),
-    /// A view has left its bucket's window, or the window was removed.
+    /// The time of a requested view is no longer in its bucket's window, or the window was removed.
     #[error("the time is no longer in the bucket's window")]
     NoView,
     /// A command is longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
@@ -25,7 +25,8 @@ pub enum Error {
     /// The metadata is temporarily unavailable. The call had no effect and can be retried.
     #[error("metadata is temporarily unavailable ({0}): try again")]
     Unavailable(&'static str),
-    /// The outcome of the command is unknown. It takes effect before every later command and read, or never.
+    /// The outcome of the command is unknown. The command either takes effect before every later command and read, or
+    /// never takes effect.
     #[error("the command's outcome is not known yet: try again")]
     OutcomeUnknown,
     /// The command was applied or cancelled, but this node caught up from a snapshot and so missed its outcome.
@@ -74,13 +75,14 @@ pub enum Error {
          upgrade (see `hamster status`)"
     )]
     UpgradeIncomplete(u32),
-    /// The files of the metadata store cannot be read or written. A rebuild cures that.
+    /// The files of the metadata store cannot be read or written. Rebuilding the store fixes this.
     #[error("the metadata store is damaged ({0})")]
     StoreDamaged(String),
     /// The disk of the metadata store has no room for more files.
     #[error("the disk of the data directory is full: free some space")]
     StoreFull,
-    /// The command would add metadata while too many nodes have no room for that. It had no effect.
+    /// The command would add metadata, but too many nodes have no disk space for more metadata. The command had no
+    /// effect.
     #[error(
         "the disks of the data directories are full, so only deletions and revocations are accepted: delete versions, \
          uploads or history, or enlarge the disks"
@@ -92,14 +94,15 @@ pub enum Error {
     /// The log and the checkpoints of this data directory do not suffice to rebuild the store.
     #[error("{0}: {RESTORE_ADVICE}")]
     Lost(String),
-    /// The mirrors on the drives are needed, and are encrypted with the master key that has this fingerprint.
+    /// The node needs the metadata mirrors on its drives, but does not have the master key that encrypts them. The
+    /// value is that key's fingerprint.
     #[error(
         "the copies of the metadata on the drives are encrypted with the master key {0:016x}, which \
          was not given: repeat the command with that key in --master-key-file, --master-key-command \
          or --master-passphrase-file, and during a rotation give the other key in --new-master-key-file"
     )]
     MissingMasterKey(u64),
-    /// The data directory lacks state that this node once had, or contradicts the cluster.
+    /// The data directory is missing state that this node once had, or contradicts the cluster.
     #[error("{STALE_DIRECTORY}: {0}. Put this node's current directory back, or {STALE_ADVICE}")]
     Stale(String),
     /// Stored or received bytes are corrupt, or were written by a later version.
@@ -123,8 +126,8 @@ pub const NEWER_GENERATION: &str = "the cluster has reached generation";
 /// The cause in the error about a node that has only its shards left.
 pub const METADATA_MISSING: &str = "the log and the metadata store are missing";
 
-/// The operator's next step when part of a node's data is lost. Restoring only that part would leave it older than the
-/// rest.
+/// The operator's next step when part of a node's data is lost. It does not suggest restoring only that part, because
+/// the restored part would be older than the rest.
 pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a join token, or `hamster \
     recover` if the other members no longer form a quorum";
 /// The operator's next step for a stale member whose current directory is lost.
@@ -140,7 +143,8 @@ impl Error {
         }
     }
 
-    /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
+    /// Returns the error for a data directory that is missing state that this node once had, or contradicts the
+    /// cluster.
     pub(crate) fn stale(cause: impl fmt::Display) -> Error {
         Error::Stale(cause.to_string())
     }

@@ -1,7 +1,7 @@
-//! Decides which commands a cluster admits while the disks of its metadata are full.
+//! Decides which commands a cluster admits while the disks that hold its metadata are full.
 //!
-//! Those are the commands that remove data, the revocations, and the cluster's own housekeeping. A command with a new blob
-//! is not examined here, because such a cluster places no blob.
+//! Such a cluster admits commands that remove data or revoke access, and its own housekeeping. Commands that add a blob
+//! need no check here, because the cluster has already refused to place the blob.
 
 use super::Metadata;
 use crate::Result;
@@ -15,8 +15,8 @@ use crate::state::record::{CallerKind, StoredSetting, Versioning};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Admission {
     Always,
-    /// The command adds a little, or rewrites a row as often as it is repeated. But it may be needed to lock a client out, or to
-    /// clean up after one.
+    /// The command adds a little metadata, or rewrites a row each time it is repeated, so ordinary clients may not send
+    /// it. An administrator may need it to lock a client out, or to clean up after a client.
     ForAdministrators,
     Never,
 }
@@ -39,6 +39,7 @@ impl Metadata {
         })
     }
 
+    /// Whether a deletion would add a delete marker instead of removing a version.
     async fn adds_marker(&self, delete: &DeleteVersion) -> Result<bool> {
         let is_import = Precondition::import_of(delete.precondition.as_ref()).is_some();
         if !is_import && !matches!(delete.selector, Some(Selector::Current(_))) {
@@ -49,7 +50,8 @@ impl Metadata {
         Ok(bucket.is_some_and(|bucket| bucket.versioning() != Versioning::Unversioned))
     }
 
-    /// The root credential and the operators on a node have no keys in their authority.
+    /// Whether a command comes from an administrator. The root credentials and an operator on a node both count,
+    /// because their authority lists no keys.
     fn is_administrator(&self, authority: &Authority) -> bool {
         let caller = authority.caller.as_deref();
         let is_anonymous = caller.is_some_and(|caller| caller.kind() == CallerKind::Anonymous);
@@ -62,7 +64,7 @@ impl Metadata {
     }
 }
 
-/// The match lists every kind, so that a new command has to be classified.
+/// Classifies a command. The match lists every kind, so that a new command does not compile until it is classified.
 fn admission_of(command: &CommandKind) -> Admission {
     use CommandKind as Kind;
 
@@ -166,7 +168,8 @@ fn admission_of_setting(setting: &Setting) -> Admission {
     }
 }
 
-/// Disabling, rotating or narrowing a key is a revocation too.
+/// Admits every change of an access key except its creation. Disabling, rotating or narrowing a key also revokes
+/// access.
 fn admission_of_key(change: &ChangeKey) -> Admission {
     if change.old.is_none() && change.new.is_some() {
         Admission::Never

@@ -1,10 +1,10 @@
-//! Gives each audited command its record, writes the records to the event log, and lists the stored ones.
+//! Creates the audit record of each audited command, writes records to the event log, and lists the stored records.
 //!
-//! Every command of a client or an operator passes `Metadata::submit`, which calls [`Metadata::begin_audit`]. A route that
-//! names no [`Actor`] is therefore still audited, in the name of the cluster.
+//! Every command of a client or an operator passes through `Metadata::submit`, which calls [`Metadata::begin_audit`]. A
+//! command that is submitted without an [`Actor`] is therefore still audited, and is attributed to the cluster.
 //!
-//! Each node logs a record when it has applied it. Until the cluster has reached [`AUDIT_GENERATION`], apply stores no records,
-//! and the proposer logs the change instead.
+//! Each node logs a record after applying it. Until the cluster has reached [`AUDIT_GENERATION`], apply stores no
+//! records, and the proposing node logs the change instead.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +17,8 @@ use crate::state::record::Record;
 use crate::state::{key, read};
 use crate::{Error, Result};
 
-/// The `tracing` target of the audit log. The field `key` of an event names the [account](Actor::account) that has caused it.
+/// The `tracing` target of the audit log. An event's `key` field holds the [account](Actor::account) that caused the
+/// event.
 pub const AUDIT: &str = "hamster::audit";
 /// The name of the events that record a change. They have no rate limit, unless they have the field `routine`.
 pub const CHANGE: &str = "change";
@@ -25,13 +26,13 @@ pub const CHANGE: &str = "change";
 /// `reason`.
 pub const REFUSAL: &str = "refusal";
 
-/// One read ends once its records have this size, bytes.
+/// A read of the audit log stops once its records reach this size, in bytes.
 const PAGE_BYTES: usize = 128 << 10;
 
 /// Consecutive records of the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct AuditRecords {
-    /// The records, oldest first. There may be none although more follow.
+    /// The records, oldest first. The list may be empty even though more records follow.
     pub records: Vec<AuditRecord>,
     /// The id from which the next read continues; `None` at the end.
     pub next_id: Option<u64>,
@@ -44,7 +45,8 @@ pub(super) struct PendingAudit {
     record: AuditRecord,
     /// Whether the command carries the record, so that apply stores and logs it.
     is_carried: bool,
-    /// The outcome for the proposer's own line; `None` if the command has not taken effect.
+    /// The result that the proposing node logs if the command does not carry the record; `None` if the command had no
+    /// effect.
     result: Option<&'static str>,
 }
 
@@ -58,7 +60,8 @@ impl PendingAudit {
     pub(super) fn finish(&mut self, outcome: &Result<Outcome>) {
         self.result = match outcome {
             Ok(outcome) if outcome.is_change() => Some("ok"),
-            // The caller tries again after the first two, and some clients create their bucket before each upload.
+            // These are not worth logging. The caller retries after `Stale` and `FenceCleared`, and some clients try to
+            // create their bucket before each upload.
             Ok(Outcome::Stale(_) | Outcome::FenceCleared | Outcome::BucketAlreadyExists { .. })
             | Err(Error::Unavailable(_)) => None,
             Ok(refusal) => {
@@ -78,7 +81,7 @@ impl PendingAudit {
     }
 }
 
-/// The command may take effect even if its caller has stopped waiting, so the line is written in that case too.
+/// Logs the change on drop, because the command may take effect even if its caller has stopped waiting.
 impl Drop for PendingAudit {
     fn drop(&mut self) {
         if !self.is_carried
@@ -111,7 +114,8 @@ pub(super) fn log_change(record: &AuditRecord, result: &str) {
 }
 
 impl Metadata {
-    /// Describes a command that this node is about to propose. Returns `None` if the command is not audited.
+    /// Creates the audit record of a command that this node is about to propose. Returns `None` if the command is not
+    /// audited.
     pub(super) fn begin_audit(
         &self,
         command: &CommandKind,
@@ -136,9 +140,6 @@ impl Metadata {
     }
 
     /// Returns the next records of the audit log whose ids are at least `from_id`, after a read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
     pub async fn audit_records(&self, from_id: u64) -> Result<AuditRecords> {
         let start = key::audit_record(from_id);
         let end = key::audit_record(u64::MAX);
@@ -158,6 +159,7 @@ impl Metadata {
                 page.records.push(AuditRecord::from_row(value)?);
                 Ok(ControlFlow::Continue(()))
             })?;
+
             if let Some(row) = resume {
                 page.next_id = Some(key::audit_id(&row)?);
             }

@@ -27,7 +27,7 @@ impl Metadata {
     /// Commits a command that references a stored blob, as [`Metadata::commit_cancellable`] does.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`]. If the command was not proposed, the blob is deleted.
+    /// Fails as [`Metadata::commit`] does. If the command was not proposed, the blob is deleted.
     pub async fn commit_durable(
         &self,
         blob: Durable,
@@ -37,7 +37,9 @@ impl Metadata {
         if !blob.is_tracked() {
             return await_commit(blob, self.commit_cancellable(kind, cancellation)).await;
         }
-        // Until the outcome is known, other nodes keep their shards, even if the caller stops waiting.
+
+        // Wait for the outcome in a separate task, which holds the blob even if the caller stops waiting. Other nodes
+        // then keep their shards until the outcome is known.
         let lifetime = Lifetime::begin(cancellation);
         let time_limit = lifetime.give_up_at() - now();
         let metadata = self.clone();
@@ -46,13 +48,15 @@ impl Metadata {
             let outcome = metadata.propose_until_resolved(kind, lifetime);
             sender.send(await_commit(blob, outcome).await);
         });
+
         if let Ok(outcome) = timeout(time_limit, &mut outcome).await {
             return outcome.unwrap_or(Err(Error::OutcomeUnknown));
         }
+
         let shard_store = self.0.shards.clone();
         spawn(async move {
-            // Apply does not release the blob of a stale command, and the caller no longer waits
-            // to delete it, so its shards are orphans.
+            // The caller has timed out. If the command turns out to be stale, neither apply nor the caller deletes its
+            // blob, so the shards become orphans.
             if let Ok(Ok(Outcome::Stale(_))) = outcome.await {
                 for drive in shard_store.drives() {
                     drive.disk().note_orphans();
@@ -66,7 +70,7 @@ impl Metadata {
     /// and the blob and the command have the same home core, both steps run on that core.
     ///
     /// # Errors
-    /// Either step fails. If the command was not proposed, the blob is deleted.
+    /// Fails if either step fails. If the command was not proposed, the blob is deleted.
     pub async fn store_and_commit(
         &self,
         placement: Placement,
@@ -76,21 +80,24 @@ impl Metadata {
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         let writer = self.0.writers.enter();
+
         let Some(drive) = placement
             .only_drive()
             .filter(|drive| drive.core_of(blob.header.partition) == home)
         else {
             let durable = placement.store(blob).await.map_err(Error::Bytes)?;
-            // The commit counts the writer from here on.
+            // From here on, the commit registers its own writer.
             drop(writer);
             kind.set_drives(durable.drives());
             return self.commit_durable(durable, kind, cancellation).await;
         };
+
         if home == self.0.core {
             return self
                 .store_and_commit_here(drive.id(), blob, kind, cancellation)
                 .await;
         }
+
         match self
             .call(
                 home,
@@ -117,12 +124,14 @@ impl Metadata {
             .as_ref()
             .and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
         let (drive, home) = drive_and_home.ok_or(Error::Unavailable("the drive is missing"))?;
+
         let _segment_writer = home.writer();
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
         stored
             .inspect_err(|_| drive.disk().note_orphans())
             .flatten()
             .map_err(Error::Bytes)?;
+
         let outcome = self.propose(kind, Lifetime::begin(cancellation)).await;
         if is_not_proposed(&outcome) {
             let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
@@ -142,7 +151,7 @@ impl Metadata {
     /// caller must have passed the read barrier.
     ///
     /// # Errors
-    /// As for [`Metadata::resolve`].
+    /// Fails as [`Metadata::resolve`] does.
     pub async fn resolve_located(
         &self,
         bucket: &str,
@@ -154,6 +163,7 @@ impl Metadata {
             let version = self.resolve_here(bucket, key, &selector).await?;
             return Ok(self.with_location(version));
         }
+
         let request = CoreRequest::ResolveLocated {
             name: CacheKey::new(bucket, key),
             selector,
@@ -185,6 +195,7 @@ impl Metadata {
         if !is_whole || local_shards.next().is_some() {
             return None;
         }
+
         let drive = self
             .0
             .shards
@@ -205,6 +216,7 @@ async fn await_commit(
     // From here on a record may reference the blob, even if the caller stops waiting.
     blob.keep();
     let outcome = outcome.await;
+
     if is_not_proposed(&outcome) {
         blob.discard().await;
     } else if outcome == Err(Error::OutcomeUnknown) {

@@ -1,5 +1,5 @@
-//! Reads of buckets and of their usage, and the scans of the jobs that work bucket by bucket. The scans run on the thread of the
-//! background jobs and pass no read barrier.
+//! Reads buckets and their usage, and provides the scans for jobs that work bucket by bucket. These scans run on the
+//! reader thread for background jobs, and do not pass the read barrier.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -31,11 +31,8 @@ pub struct BucketState {
 }
 
 impl Metadata {
-    /// Returns a bucket, which each core caches. A cached absence is not trusted and is read from the store again:
-    /// another core may already have seen the bucket's creation and let a client write to it.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Returns a bucket, after a read barrier. Each core caches buckets, but does not trust a cached absence and reads
+    /// the store again: another core may already have seen the bucket's creation and let a client write to it.
     pub async fn bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         self.read_barrier().await?;
         self.local_bucket(name).await
@@ -43,9 +40,6 @@ impl Metadata {
 
     /// Like [`Metadata::bucket`], but skips the read barrier on a cache hit, so it may return a bucket that another
     /// node has just deleted. This suits writers, because apply then refuses their command.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn known_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         match self.cached_bucket(name) {
             None => self.bucket(name).await,
@@ -53,10 +47,7 @@ impl Metadata {
         }
     }
 
-    /// Returns the name of the first bucket that begins with `prefix` and is wanted, after a read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
+    /// Returns the first bucket name that begins with `prefix` and satisfies `is_wanted`, after a read barrier.
     pub async fn find_bucket(
         &self,
         prefix: &str,
@@ -88,15 +79,12 @@ impl Metadata {
         self.scan_store(chunk).await
     }
 
-    /// Returns a bucket if this core has it in its cache. Reads nothing.
+    /// Returns a bucket if it is in this core's cache. Never reads the store.
     pub fn cached_bucket(&self, name: &str) -> Option<Arc<BucketRecord>> {
         self.0.buckets.borrow_mut().get(name.as_bytes()).flatten()
     }
 
     /// Returns a bucket from this node's applied state, without a read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn local_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         if let Some(cached_record) = self.cached_bucket(name) {
             return Ok(Some(cached_record));
@@ -104,6 +92,7 @@ impl Metadata {
         if crate::state::key::check_bucket(name).is_err() {
             return Ok(None);
         }
+
         let pending = PendingRead::begin(&self.0.buckets, name.as_bytes());
         let owned_name = name.to_owned();
         let (index, record) = self
@@ -115,9 +104,6 @@ impl Metadata {
     /// Returns the bucket names that have a quota but no counted usage, such as names without a
     /// bucket. Scans from `after` (exclusive) to `last` (inclusive), and stops at `max` names.
     /// Passes no read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn uncounted_quotas(
         &self,
         after: &str,
@@ -126,6 +112,7 @@ impl Metadata {
     ) -> Result<Vec<(String, UsageRecord)>> {
         let end = last.map_or_else(|| key::prefix_end(key::USAGES), after_usage_row);
         let mut next = Some(after_usage_row(after));
+
         let mut quotas = Vec::new();
         while let Some(start) = next {
             let end = end.clone();
@@ -135,6 +122,7 @@ impl Metadata {
             quotas.extend(rows);
             next = if quotas.len() < max { resume } else { None };
         }
+
         quotas.truncate(max);
         Ok(quotas)
     }
@@ -144,7 +132,8 @@ impl Metadata {
         self.0.buckets_version.get()
     }
 
-    /// Calls `chunk` with the same view until it returns a value.
+    /// Runs a scan for a background job in chunks. Calls `chunk` repeatedly, always with the same snapshot of the
+    /// store, until it returns a value.
     pub(super) async fn scan_for_job<T: Send + 'static>(
         &self,
         mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
@@ -158,6 +147,7 @@ impl Metadata {
                 .readers
                 .background_in(held_snapshot, run_chunk)
                 .await?;
+
             match output {
                 Some(output) => return Ok(output),
                 None => {
@@ -169,13 +159,11 @@ impl Metadata {
     }
 
     /// Returns the next page of buckets after the name `after`; empty if no buckets are left.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn bucket_states(&self, after: &str) -> Result<Vec<BucketState>> {
         let mut position = (after.to_owned(), Cursor::default());
-        // Jobs poll this, so it uses the point readers and does not wait behind other jobs' scans.
-        // A chunk costs as much as a ListBuckets chunk.
+
+        // Jobs poll this function, so it runs on the threads for point reads, where it does not wait behind other jobs'
+        // scans. A chunk costs as much as a chunk of ListBuckets.
         loop {
             let chunk = move |view: &View<'_>| {
                 let (marker, cursor) = &mut position;
@@ -189,6 +177,7 @@ impl Metadata {
                     .collect();
                 Ok((Some(states?), position))
             };
+
             let (_, output) = self.read_local(chunk).await?;
             match output {
                 (Some(page), _) => return Ok(page),
@@ -198,9 +187,6 @@ impl Metadata {
     }
 
     /// Like [`Metadata::list_versions`], for a job.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn scan_versions(
         &self,
         query: ListQuery,
@@ -214,9 +200,6 @@ impl Metadata {
     }
 
     /// Like [`Metadata::list_uploads`], for a job.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn scan_uploads(
         &self,
         query: ListQuery,
@@ -230,7 +213,7 @@ impl Metadata {
     }
 }
 
-/// Some names with their usage records, and the row at which the scan continues.
+/// Bucket names with their usage records, and the row at which the scan continues.
 type QuotaChunk = (Vec<(String, UsageRecord)>, Option<Vec<u8>>);
 
 fn scan_uncounted_quotas(view: &View<'_>, start: &[u8], end: &[u8]) -> Result<QuotaChunk> {
@@ -253,7 +236,7 @@ fn after_usage_row(bucket: &str) -> Vec<u8> {
     [key::usage(bucket), vec![0]].concat()
 }
 
-/// Returns the record in a `b/` row, and its bytes of memory.
+/// Returns the record in a `b/` row, and its size in memory, in bytes.
 fn decode_bucket(value: &[u8]) -> Result<(BucketRecord, usize)> {
     let record = BucketRecord::from_row(value)?;
     let bytes = record.memory_bytes();

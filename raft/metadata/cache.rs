@@ -19,7 +19,7 @@ struct CacheEntry<V> {
     value: Option<Arc<V>>,
     /// The log index at which the value is known to be valid.
     index: u64,
-    /// The entry counts only during this epoch.
+    /// The entry is valid only during this epoch. See [`Cache::begin_epoch`].
     epoch: u64,
 }
 
@@ -52,7 +52,7 @@ pub struct Cache<V> {
     entries: LruCache<CacheEntry<V>>,
     in_flight: HashMap<Rc<[u8]>, InFlightRead<V>, FixedState>,
     weigh: fn(&V) -> usize,
-    /// The number of snapshots that were installed.
+    /// The number of Raft snapshots that have been installed.
     epoch: u64,
     /// Log index of the last installed snapshot. Older values are not cached, because no update would correct them.
     epoch_index: u64,
@@ -103,6 +103,7 @@ impl<V> Cache<V> {
         if index < self.epoch_index {
             return;
         }
+
         let bytes = value.as_ref().map_or(0, |value| (self.weigh)(value));
         let epoch = self.epoch;
         let entry = CacheEntry {
@@ -119,8 +120,9 @@ impl<V> Cache<V> {
         });
     }
 
-    /// Invalidates all entries after a snapshot up to log index `index` was installed, because a snapshot produces no updates.
-    /// They are freed as new entries evict them, since freeing millions at once would stall the core.
+    /// Invalidates all entries after a Raft snapshot up to log index `index` was installed, because installing a
+    /// snapshot produces no updates. The old entries are freed only as new entries evict them, because freeing millions
+    /// of entries in one step would stall the core.
     pub fn begin_epoch(&mut self, index: u64) {
         self.epoch += 1;
         self.epoch_index = index;
@@ -136,18 +138,19 @@ impl<V> Cache<V> {
         self.store(key, value, index, OnSameIndex::Replace);
     }
 
-    /// Forgets a key's value, because it changed at log index `index`. A read in flight may still return the old value, since
-    /// it began before the change was acknowledged, but does not cache it.
+    /// Forgets a key's value, because it changed at log index `index`. A read in flight may still return the old value,
+    /// since the read began before the change was acknowledged, but the old value is not cached.
     pub fn invalidate(&mut self, key: &[u8], index: u64) {
         if let Some(reading) = self.in_flight.get_mut(key) {
             reading.invalid_before = index;
         }
-        // Keep a newer value: it includes the change, and its index rejects the older updates
-        // that are still to come.
+
+        // Keep a newer value. It already includes the change, and its index makes the cache reject older updates that
+        // have yet to arrive.
         self.entries.remove_if(key, |cached| cached.index <= index);
     }
 
-    /// Registers a store read of a key, and returns the key for the end of the read.
+    /// Registers a store read of a key. Returns a shared copy of the key, to be passed to `end_read`.
     fn begin_read(&mut self, key: &[u8]) -> Rc<[u8]> {
         let key = Rc::<[u8]>::from(key);
         let reading = self.in_flight.entry(key.clone()).or_insert(InFlightRead {
@@ -176,15 +179,18 @@ impl<V> Cache<V> {
         } else {
             entry.remove().update
         };
+
         let (index, value) = read_result?;
         if let Some((update_index, value)) = update
             && update_index >= index
-            // The update may precede an invalidation in the same batch, which the read includes.
+            // The same batch may have invalidated the key after this update. The value that was read includes that
+            // later change, so it wins.
             && !(update_index == invalid_before && index == invalid_before)
         {
             engine::reach!("update-won-over-a-read");
             return value;
         }
+
         if index >= invalid_before {
             self.store(key, value.clone(), index, OnSameIndex::Keep);
         }
@@ -218,7 +224,7 @@ impl<'a, V> PendingRead<'a, V> {
         }
     }
 
-    /// Takes the value that the store had at log index `index`, and returns the key's current value.
+    /// Ends the read with the value that the store had at log index `index`, and returns the key's current value.
     pub fn finish(mut self, index: u64, value: Option<Arc<V>>) -> Option<Arc<V>> {
         self.is_finished = true;
         let read_result = Some((index, value));

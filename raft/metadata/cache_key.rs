@@ -1,8 +1,8 @@
-//! The name of an object as the row cache knows it: the bucket, a NUL, and the key.
+//! The key of an object in the row cache: the bucket name, a NUL, and the object key.
 
 use smallvec::SmallVec;
 
-/// A name of up to 128 bytes needs no allocation, so it is cheap to send to another core.
+/// A cache key. Keys of up to 128 bytes need no allocation, so they are cheap to send to another core.
 pub(crate) struct CacheKey {
     bytes: SmallVec<u8, 128>,
     bucket_bytes: usize,

@@ -1,5 +1,5 @@
-//! Reads of targets, change logs and consumers. Unless stated otherwise they pass no read barrier: a node's rows hold only
-//! committed changes, so a reader that lags behind merely sees them later.
+//! Reads targets, change logs and consumers. Unless stated otherwise, these reads do not pass the read barrier. A
+//! node's rows hold only committed changes, so a node that lags behind merely sees the changes later.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -33,23 +33,23 @@ pub struct LogState {
     pub consumers: Vec<ConsumerState>,
 }
 
-/// A consumer, and what awaits it in the log.
+/// A consumer, with a summary of the events that it has yet to handle.
 #[derive(Clone, Debug)]
 pub struct ConsumerState {
     /// The consumer.
     pub record: ConsumerRecord,
-    /// The events after its cursor that the log has.
+    /// The number of events after the consumer's cursor that are still in the log.
     pub backlog: u64,
-    /// The events after its cursor that the log has lost.
+    /// The number of events after the consumer's cursor that have already been trimmed from the log.
     pub overrun: u64,
     /// The time of the first event of the backlog, milliseconds since 1970.
     pub oldest_event_ms: Option<u64>,
-    /// One of the versions whose copy has failed, or of the notifications that were refused.
+    /// An example of a failure: a version that could not be replicated, or a notification that the target rejected.
     pub first_failure: Option<DeferredRecord>,
 }
 
 impl ConsumerState {
-    /// Returns the time of the oldest change that the target lacks, milliseconds since 1970.
+    /// Returns the time of the oldest change that has not reached the target, in milliseconds since 1970.
     pub fn oldest_pending_ms(&self) -> Option<u64> {
         let ConsumerRecord {
             progress,
@@ -63,13 +63,14 @@ impl ConsumerState {
         } else {
             None
         };
+
         [self.oldest_event_ms, scan_ms, deferred_ms]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// Returns the outage of the consumer's target, unless the consumer has ended and needs the target no more.
+    /// Returns the outage of the consumer's target, unless the consumer has ended and no longer needs the target.
     pub fn outage(&self) -> Option<&TargetOutage> {
         if self.record.has_ended() && self.record.held() == 0 {
             return None;
@@ -77,18 +78,20 @@ impl ConsumerState {
         self.record.progress.outage.as_ref()
     }
 
-    /// Returns the number of changes that the consumer has yet to handle, without failed copies.
+    /// Returns the number of changes that the consumer has yet to handle, not counting versions whose replication has
+    /// failed.
     pub fn pending(&self) -> u64 {
         self.backlog + self.record.waiting + self.record.held()
     }
 
-    /// Returns the key of an object that the replica has lost, unless an operator has accepted that.
+    /// Returns the key of an object that the replica has lost, unless an operator has acknowledged the loss.
     pub fn lost_key(&self) -> Option<&str> {
         let loss = self.record.progress.loss.as_ref()?;
         loss.acknowledged_ms.is_none().then_some(&loss.key)
     }
 
-    /// Returns the number of changes that may never reach the target. Replication finds all but deleted versions by listing.
+    /// Returns the number of changes that may never reach the target. Trimmed events do not count for a replication
+    /// rule that ignores removals, because replication finds all versions that still exist by listing the bucket.
     pub fn missed(&self) -> u64 {
         let rule = self.record.rule.as_ref();
         if rule.is_some_and(|rule| !rule.follows_removals()) {
@@ -105,7 +108,7 @@ pub struct EventPage {
     pub log: Option<ChangeLog>,
     /// The cluster's epoch.
     pub epoch: u32,
-    /// The events, with their sequence numbers. If events were trimmed, they begin later than was asked.
+    /// The events, with their sequence numbers. If events were trimmed, the list begins later than requested.
     pub events: Vec<(u64, EventRecord)>,
 }
 
@@ -126,6 +129,7 @@ fn event_page(view: &View<'_>, bucket: &str, after: u64, max: usize) -> Result<E
         let through = log.last.min(after.saturating_add(max as u64));
         events = read::events(view, bucket, after, through)?;
     }
+
     let epoch = crate::state::read::settings(view)?.epoch;
     Ok(EventPage { log, epoch, events })
 }
@@ -136,18 +140,22 @@ fn log_state(view: &View<'_>, bucket: String, log: ChangeLog) -> Result<LogState
         let Some(record) = read::consumer(view, *id)? else {
             continue;
         };
+
         let goal = record.goal(log.last);
         let position = record.progress.cursor.max(log.trimmed);
         let backlog = goal.saturating_sub(position);
+
         let mut oldest_event_ms = None;
         if backlog > 0 {
             oldest_event_ms = Some(read::event(view, &bucket, position + 1)?.at_ms);
         }
+
         let mut first_failure = None;
         if record.failed > 0 {
             let (mut failures, _) = read::deferred(view, *id, DeferredState::Failed, None, 1)?;
             first_failure = failures.pop();
         }
+
         consumers.push(ConsumerState {
             overrun: goal.min(log.trimmed).saturating_sub(record.progress.cursor),
             record,
@@ -156,6 +164,7 @@ fn log_state(view: &View<'_>, bucket: String, log: ChangeLog) -> Result<LogState
             first_failure,
         });
     }
+
     Ok(LogState {
         bucket,
         log,
@@ -164,21 +173,20 @@ fn log_state(view: &View<'_>, bucket: String, log: ChangeLog) -> Result<LogState
 }
 
 impl Metadata {
-    /// Returns a signal for the changes of a bucket's log. Take it before reading the log, so that none is missed.
+    /// Returns a signal that fires when a bucket's log changes. Subscribe before reading the log, so that no change is
+    /// missed.
     pub fn log_signal(&self, bucket: &str) -> LogSignal {
         self.0.progress.log_signals.subscribe(bucket)
     }
 
     /// Returns all change logs with their consumers, by bucket.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn change_logs(&self) -> Result<Vec<LogState>> {
         let mut logs = Vec::new();
         let mut start = key::CHANGE_LOGS.to_vec();
         let end = key::prefix_end(key::CHANGE_LOGS);
+
         self.scan_for_job(move |view| {
-            // Each log costs further reads.
+            // Use a small budget, because each log needs further reads for its consumers.
             let mut budget = ScanBudget {
                 rows_left: JOB_BATCH,
             };
@@ -187,6 +195,7 @@ impl Metadata {
                 logs.push(log_state(view, bucket, ChangeLog::from_row(value)?)?);
                 Ok(ControlFlow::Continue(()))
             })?;
+
             let Some(next) = resume else {
                 return Ok(Some(std::mem::take(&mut logs)));
             };
@@ -197,9 +206,6 @@ impl Metadata {
     }
 
     /// Returns one bucket's change log with its consumers, after a read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
     pub async fn change_log(&self, bucket: &str) -> Result<Option<LogState>> {
         let bucket = bucket.to_owned();
         let read = move |view: &View<'_>| match read::change_log(view, &bucket)? {
@@ -211,19 +217,13 @@ impl Metadata {
     }
 
     /// Returns at most `max` events after a sequence number, for a watcher.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn watched_events(&self, bucket: &str, after: u64, max: usize) -> Result<EventPage> {
         let bucket = bucket.to_owned();
         let read = move |view: &View<'_>| event_page(view, &bucket, after, max).map(Some);
         self.0.readers.scan(read).await
     }
 
-    /// Returns a consumer with at most `max` events after a sequence number; `None` if it was removed.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Returns a consumer with at most `max` events after a sequence number; `None` if the consumer was removed.
     pub async fn consumer_events(
         &self,
         id: u64,
@@ -240,11 +240,8 @@ impl Metadata {
         self.0.readers.background(read).await
     }
 
-    /// Returns a replication's consumer, and the version of a key with this id, or else its newest version that the rule covers.
-    /// Passes the read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
+    /// Returns a replication consumer together with one version of `key`, after a read barrier. The version is the one
+    /// with `version_id` if that is given, and otherwise the newest version that the consumer's rule covers.
     pub async fn consumer_version(
         &self,
         id: u64,
@@ -252,11 +249,13 @@ impl Metadata {
         version_id: Option<Bytes16>,
     ) -> Result<Option<(ConsumerRecord, Option<VersionRecord>)>> {
         self.read_barrier().await?;
+
         let key = key.to_owned();
         let read = move |view: &View<'_>| {
             let Some(consumer) = read::consumer(view, id)? else {
                 return Ok(None);
             };
+
             let name = Name::new(&consumer.bucket, &key)?;
             let row = match (version_id, &consumer.rule) {
                 (Some(version_id), _) => read::version_by_id(view, name, version_id)?,
@@ -271,10 +270,7 @@ impl Metadata {
         self.0.readers.background(read).await
     }
 
-    /// Returns for each key the row of its newest version that a rule covers. Passes the read barrier.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
+    /// Returns, for each key, the row of the newest version that `rule` covers, after a read barrier.
     pub async fn newest_covered(
         &self,
         bucket: &str,
@@ -282,6 +278,7 @@ impl Metadata {
         keys: &[String],
     ) -> Result<Vec<Option<VersionRecord>>> {
         self.read_barrier().await?;
+
         let bucket = bucket.to_owned();
         let rule = rule.clone();
         let keys = keys.to_vec();
@@ -295,7 +292,7 @@ impl Metadata {
         self.0.readers.background(read).await
     }
 
-    /// Returns what `summarise` makes of each version of a key, oldest first.
+    /// Returns the result of `summarise` for each version of a key, oldest first.
     ///
     /// # Errors
     /// The bucket name or key is invalid, or the store can't be read.
@@ -308,11 +305,13 @@ impl Metadata {
         let mut start = Name::new(bucket, key)?.newest();
         let end = key::prefix_end(&start);
         let mut versions = Vec::new();
+
         self.scan_for_job(move |view| {
             let resume = ScanBudget::default().scan(view, &start, &end, &mut |_, value| {
                 versions.push(summarise(&VersionRecord::from_row(value)?));
                 Ok(ControlFlow::Continue(()))
             })?;
+
             let Some(next) = resume else {
                 versions.reverse();
                 return Ok(Some(std::mem::take(&mut versions)));
@@ -323,10 +322,8 @@ impl Metadata {
         .await
     }
 
-    /// Returns whether a version has reached its replicas; `None` if no rule covers it. The answer may be a second old.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Returns whether a version has reached its replicas; `None` if no rule covers the version. The answer may be up
+    /// to a second old.
     pub async fn replication_status(
         &self,
         bucket: &Arc<BucketRecord>,
@@ -343,6 +340,7 @@ impl Metadata {
         if self.0.replicated.has(bucket, version.sequence) {
             return Ok(Some(ReplicationStatus::Completed));
         }
+
         let record = bucket.clone();
         let key = key.to_owned();
         let version = version.clone();
@@ -351,14 +349,15 @@ impl Metadata {
             Ok((status, read::replicated_through(view, &record)?))
         };
         let (_, (status, through)) = self.0.readers.read(read).await?;
+
         if let Some(through) = through {
             self.0.replicated.insert(bucket, through);
         }
         Ok(status)
     }
 
-    /// Returns a value that tells a bucket from every other, in any cluster. It changes when the cluster is recovered, because
-    /// the bucket may then have lost versions.
+    /// Returns a value that distinguishes a bucket from all other buckets, including those of other clusters. The value
+    /// changes when the cluster is recovered, because the bucket may have lost versions in the recovery.
     pub fn bucket_identity(&self, bucket: &BucketRecord) -> Bytes16 {
         let founder = self.members().first().map(|member| member.record.node_id);
         let digest: [u8; 16] = Md5::new()
@@ -372,12 +371,13 @@ impl Metadata {
     }
 }
 
-/// Remembers how far buckets are completely replicated, so that most reads of their objects need no read of the store.
+/// Caches the sequence number up to which each bucket is fully replicated, so that most requests for a version's
+/// replication status need not read the store.
 #[derive(Default)]
 pub(super) struct ReplicatedCache(RefCell<BTreeMap<String, ReplicatedThrough>>);
 
 struct ReplicatedThrough {
-    /// The record whose rules were considered.
+    /// The bucket record whose rules `sequence` was computed for.
     bucket: Arc<BucketRecord>,
     sequence: u64,
     read_at: Instant,
@@ -385,7 +385,7 @@ struct ReplicatedThrough {
 
 impl ReplicatedCache {
     const BUCKETS_MAX: usize = 64;
-    /// A verification may find that a version is missing after all.
+    /// Entries expire, because a later verification may find that a version is missing from the replica after all.
     const TTL: Duration = Duration::from_secs(1);
 
     fn has(&self, bucket: &Arc<BucketRecord>, sequence: u64) -> bool {
@@ -401,6 +401,7 @@ impl ReplicatedCache {
         if entries.len() >= Self::BUCKETS_MAX {
             entries.clear();
         }
+
         let entry = ReplicatedThrough {
             bucket: bucket.clone(),
             sequence,

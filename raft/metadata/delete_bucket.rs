@@ -23,11 +23,11 @@ const ATTEMPTS: usize = 4;
 const MAX_UPLOADS: usize = 256;
 
 impl Metadata {
-    /// Deletes a bucket that has no versions, with its open uploads. Each of the commands is made under `authority`, and
-    /// the audit log attributes the deletion to `actor`.
+    /// Deletes a bucket that has no versions, together with its open uploads. Every command is submitted under
+    /// `authority`, and the audit log attributes the deletion to `actor`.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`], or the store can't be read.
+    /// Fails as [`Metadata::commit`] does, or if the store cannot be read.
     pub async fn delete_bucket(
         &self,
         name: &str,
@@ -58,14 +58,16 @@ impl Metadata {
             Outcome::Done => {}
             refused => return Ok(refused),
         }
+
         // Concurrent deletes share the fence that was set first.
         let Some(bucket) = self.bucket(name).await? else {
             return Ok(Outcome::NoSuchBucket);
         };
-        // Apply would refuse too, but only after some uploads were aborted.
+        // Apply would also refuse to delete the bucket, but by then some uploads might have been aborted.
         if bucket.keeps_history() {
             return Ok(Outcome::HistoryRefused(HistoryRefusal::HasHistory));
         }
+
         let query = |max| ListQuery {
             bucket: name.to_owned(),
             max,
@@ -74,10 +76,12 @@ impl Metadata {
         if !self.list_versions(query(1), None).await?.entries.is_empty() {
             return Ok(Outcome::BucketNotEmpty);
         }
+
         let fence = bucket.delete_fence;
         if fence.is_none() {
             return Ok(Outcome::FenceCleared);
         }
+
         let mut marker = String::new();
         let mut after = None;
         loop {
@@ -99,6 +103,7 @@ impl Metadata {
                 Listed::CommonPrefix(_) => None,
             });
             let uploads: Vec<AbortUpload> = uploads.collect();
+
             if page.next.is_none() {
                 let delete = DeleteBucket {
                     name: name.to_owned(),
@@ -112,15 +117,17 @@ impl Metadata {
                     )
                     .await?
                 {
-                    // The uploads have more parts than one command may delete. Apply has read
-                    // 20,000 rows to find that out, which a client must not be able to trigger
-                    // repeatedly. Abort the uploads one by one, and try again.
+                    // The uploads have more parts than one command may delete. Apply had to read 20,000 rows to find
+                    // that out, and a client must not be able to cause that repeatedly. So abort the uploads one by
+                    // one, and then try again.
                     Outcome::BucketNotEmpty => {}
                     outcome => return Ok(outcome),
                 }
             }
+
             for upload in uploads {
-                // The request was admitted once, but each abort may delete 10,000 parts.
+                // The request passed the throttle only once, but each abort may delete 10,000 parts. So check the
+                // access key's debt before every abort.
                 if let Some(key) = authority.keys.first()
                     && let Some(delay) = self.debts().delay(Debtor::named(Some(&key.name)), now())
                 {
@@ -134,6 +141,7 @@ impl Metadata {
                 {
                     return Ok(Outcome::FenceCleared);
                 }
+
                 let aborted = self
                     .commit(CommandKind::AbortUpload(upload).under(authority.clone()))
                     .await?;
@@ -141,6 +149,7 @@ impl Metadata {
                     return Ok(aborted);
                 }
             }
+
             (marker, after) = page.next.unwrap_or_default();
         }
     }

@@ -1,4 +1,7 @@
-//! Reads the views of a bucket, and scans its history for the jobs. Times are seconds since 1970.
+//! Reads a bucket's history, which provides point-in-time recovery, and scans it for the background jobs.
+//!
+//! A *view* shows the bucket at one second within its *window*. A second is *sealed* once the history's clock has
+//! reached it, after which its view no longer changes. Times are seconds since 1970.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
@@ -22,17 +25,18 @@ use crate::state::record::{
     DroppedSpan, HistoryRecord, Record, RetainedBlob, RewindRecord, VersionRecord,
 };
 
-/// A reader waits for a second that begins within this time, milliseconds, because its clock may be a little ahead.
+/// If a requested second begins within this many milliseconds, the reader waits for it, because the client's clock may
+/// be a little ahead.
 const CLOCK_SKEW_MS: u64 = 2000;
-/// How often a reader tries to seal a second that has begun by this node's clock.
+/// The number of times that a reader tries to seal a second that has already begun according to this node's clock.
 const SEAL_ATTEMPTS: u64 = 8;
 
 /// The seconds that have a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// The first.
+    /// The first second.
     pub from_s: u64,
-    /// The last.
+    /// The last second.
     pub to_s: u64,
 }
 
@@ -43,9 +47,10 @@ pub enum ViewRefusal {
     NoWindow,
     /// The second is not in this window.
     Outside(Window),
-    /// An operator has dropped this span, which has the second.
+    /// The second is in this span, which an operator has dropped.
     Dropped(DroppedSpan),
-    /// The history's clock is still ahead after a wrong time, so the view may lack changes. They are dated up to this second.
+    /// The history's clock is still ahead because the system time was once wrong, so the view may be missing changes.
+    /// Those changes carry dates up to this second.
     Misdated(u64),
 }
 
@@ -54,7 +59,7 @@ pub enum ViewRefusal {
 pub struct HistoryState {
     /// The length of the window, seconds; 0 if the bucket has none.
     pub window_s: u64,
-    /// `None` if the bucket has no window, and no rows are left of one.
+    /// The history's record; `None` if the bucket has no window and no rows of an earlier window are left.
     pub record: Option<HistoryRecord>,
     /// The latest rewind.
     pub rewind: Option<RewindRecord>,
@@ -63,7 +68,8 @@ pub struct HistoryState {
 }
 
 impl HistoryState {
-    /// Returns the window by this node's clock. It reaches back to the views that rewinds hold.
+    /// Returns the window according to this node's clock. The window extends back far enough to include the views that
+    /// rewinds hold.
     pub fn window(&self) -> Option<Window> {
         if self.window_s == 0 {
             return None;
@@ -78,13 +84,14 @@ impl HistoryState {
         })
     }
 
-    /// Returns the second before which views are gone unless a rewind holds them, by this node's clock.
+    /// Returns the second before which views have expired, according to this node's clock. A rewind may still hold an
+    /// older view.
     pub fn expired_before_s(&self) -> u64 {
         (unix_ms() / 1000).saturating_sub(self.window_s)
     }
 }
 
-/// Chooses among the changes in a bucket's history.
+/// Selects changes in a bucket's history.
 #[derive(Clone, Debug)]
 pub struct ChangeFilter {
     /// The bucket.
@@ -93,18 +100,15 @@ pub struct ChangeFilter {
     pub prefix: String,
     /// Whether `prefix` is a whole key.
     pub is_whole_key: bool,
-    /// The seconds.
+    /// The range of seconds in which the changes were made.
     pub seconds: RangeInclusive<u64>,
 }
 
-/// Some keys of `h/` and `x/` rows, and the row at which their scan continues.
+/// A batch of keys of `h/` and `x/` rows, and the row at which the scan continues.
 pub type HistoryRows = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 impl Metadata {
     /// Returns a bucket's history as this node has applied it, without a read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn local_history(&self, bucket: &str) -> Result<HistoryState> {
         let bucket = bucket.to_owned();
         let (_, state) = self
@@ -123,10 +127,8 @@ impl Metadata {
         Ok(state)
     }
 
-    /// Returns the buckets whose latest rewind is running or holds a view, with that rewind, as this node has applied the log.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Returns the buckets whose latest rewind is running or holds a view, each with that rewind. Does not pass the
+    /// read barrier.
     pub async fn unfinished_rewinds(&self) -> Result<Vec<(String, RewindRecord)>> {
         let scan = |rows: &View<'_>| {
             let mut rewinds = Vec::new();
@@ -144,21 +146,26 @@ impl Metadata {
         self.0.readers.background(scan).await
     }
 
-    /// Checks that a second is in a bucket's window, and seals it if no change has done so. The caller has passed the read barrier.
+    /// Checks that a second is in a bucket's window, and seals the second if no change has already sealed it. The
+    /// caller must have passed the read barrier.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`], or the store can't be read.
+    /// Fails as [`Metadata::commit`] does, or if the store cannot be read.
     pub async fn open_view(&self, bucket: &str, second: u64) -> Result<Result<(), ViewRefusal>> {
         let wait_ms = second.saturating_mul(1000).saturating_sub(unix_ms());
         if (1..=CLOCK_SKEW_MS).contains(&wait_ms) {
             sleep(Duration::from_millis(wait_ms + 1)).await;
         }
+
         let mut attempts = 0;
         loop {
             let state = self.local_history(bucket).await?;
             let (Some(mut window), Some(record)) = (state.window(), state.record) else {
                 return Ok(Err(ViewRefusal::NoWindow));
             };
+
+            // After the last attempt, report the window according to the history's clock, so that the second falls
+            // outside it.
             if attempts == SEAL_ATTEMPTS {
                 window.to_s = record.clock_s;
             }
@@ -171,24 +178,27 @@ impl Metadata {
             if record.is_stale(second, unix_ms() / 1000) {
                 return Ok(Err(ViewRefusal::Misdated(record.clock_s)));
             }
+
             if record.has_view(second) || self.seal_history(bucket, second).await? {
                 return Ok(Ok(()));
             }
+
             // The cluster's clock is behind this node's.
             attempts += 1;
             sleep(Duration::from_millis(CLOCK_SKEW_MS / SEAL_ATTEMPTS)).await;
         }
     }
 
-    /// Seals a second whose view has all changes so far, and returns it; `None` if the bucket has no window. That takes up to three
-    /// seconds. The caller has passed the read barrier.
+    /// Seals a second whose view includes all changes so far, and returns that second; `None` if the bucket has no
+    /// window. Sealing takes up to three seconds. The caller must have passed the read barrier.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`], or the store can't be read.
+    /// Fails as [`Metadata::commit`] does, or if the store cannot be read.
     pub async fn seal_next_second(&self, bucket: &str) -> Result<Option<u64>> {
         let Some(before) = self.local_history(bucket).await?.record else {
             return Ok(None);
         };
+
         for _ in 0..2 * SEAL_ATTEMPTS {
             if self.seal_history(bucket, before.clock_s + 1).await? {
                 let record = self.local_history(bucket).await?.record;
@@ -199,13 +209,14 @@ impl Metadata {
         Ok(None)
     }
 
-    /// Advances the clock of a bucket's history. Returns whether it has reached a second.
+    /// Advances the clock of a bucket's history. Returns whether the clock has reached `second`.
     async fn seal_history(&self, bucket: &str, second: u64) -> Result<bool> {
         engine::reach!("history-sealed");
         let seal = SealHistory {
             bucket: bucket.to_owned(),
         };
         self.commit(CommandKind::SealHistory(seal)).await?;
+
         let record = self.local_history(bucket).await?.record;
         Ok(record.is_some_and(|record| record.clock_s >= second))
     }
@@ -213,7 +224,7 @@ impl Metadata {
     /// Returns a key's object in a view, after a read barrier.
     ///
     /// # Errors
-    /// [`crate::Error::NoView`]; the key is invalid, no leader responds, or the store can't be read.
+    /// Returns [`crate::Error::NoView`] if the second has no view. Also fails if the key is invalid.
     pub async fn resolve_in_view(
         &self,
         bucket: &str,
@@ -228,10 +239,11 @@ impl Metadata {
         Ok(object.map(Arc::new))
     }
 
-    /// Like [`Metadata::list_objects`] in a view, or with `has_records` like [`Metadata::list_objects_with_records`].
+    /// Like [`Metadata::list_objects`], but lists a view. With `has_records`, it is like
+    /// [`Metadata::list_objects_with_records`].
     ///
     /// # Errors
-    /// [`crate::Error::NoView`]; no leader responds, or the store can't be read.
+    /// Returns [`crate::Error::NoView`] if the second has no view.
     pub async fn list_view(
         &self,
         query: ListQuery,
@@ -250,11 +262,11 @@ impl Metadata {
         .await
     }
 
-    /// Compares the next keys of `rewind` with its view, as this node has applied the log. Also returns the next
-    /// [`RewindRecord::after`], unless no key is left.
+    /// Compares the next batch of keys of `rewind` with the rewind's view, without a read barrier. Also returns the
+    /// next value of [`RewindRecord::after`], or `None` if no key is left.
     ///
     /// # Errors
-    /// [`crate::Error::NoView`], or the store can't be read.
+    /// Returns [`crate::Error::NoView`] if the view no longer exists.
     pub async fn differences(
         &self,
         bucket: &str,
@@ -270,10 +282,10 @@ impl Metadata {
             .await
     }
 
-    /// Compares one key with the view of `rewind`, as this node has applied the log.
+    /// Compares one key with the view of `rewind`, without a read barrier.
     ///
     /// # Errors
-    /// [`crate::Error::NoView`], or the store can't be read.
+    /// Returns [`crate::Error::NoView`] if the view no longer exists.
     pub async fn difference(
         &self,
         bucket: &str,
@@ -291,11 +303,11 @@ impl Metadata {
         self.0.readers.background(compare).await
     }
 
-    /// Reads the next changes in a bucket's history, by key and then by time, from the row `start` on. Also returns the next
-    /// `start`, unless the scan has ended. An empty `start` stands for the beginning.
+    /// Reads the next changes in a bucket's history, ordered by key and then by time, beginning at the row `start`. An
+    /// empty `start` means the first row. Also returns the next `start`, or `None` if the scan is complete.
     ///
     /// # Errors
-    /// The bucket's name is invalid, or the store can't be read.
+    /// Fails if the bucket's name is invalid.
     pub async fn changes_in_history(
         &self,
         filter: ChangeFilter,
@@ -330,11 +342,8 @@ impl Metadata {
         self.0.readers.background(scan).await
     }
 
-    /// Reads the next rows of a bucket's history from `start` on, and returns those whose second is wanted. The second of a
-    /// retained blob is that of its version's last undo record.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Reads the next rows of a bucket's history, beginning at `start`, and returns those whose second satisfies
+    /// `is_wanted`. A retained blob has the second of its version's last undo record.
     pub async fn history_of_seconds(
         &self,
         bucket: &str,
@@ -352,10 +361,7 @@ impl Metadata {
         .await
     }
 
-    /// Reads the next rows of a key's history from `start` on, and returns those that a purge erases.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Reads the next rows of a key's history, beginning at `start`, and returns the rows that a purge must erase.
     pub async fn history_of_key(
         &self,
         name: Name<'_>,
@@ -372,14 +378,14 @@ impl Metadata {
         .await
     }
 
-    /// Scans the rows with the first prefix, and then those with the second.
+    /// Scans one batch of rows, first those with the prefix `undo_records` and then those with the prefix `blobs`.
     async fn history_rows(
         &self,
         [undo_records, blobs]: [Vec<u8>; 2],
         start: Option<Vec<u8>>,
         is_wanted: impl Fn(&[u8], &[u8]) -> Result<bool> + Send + 'static,
     ) -> Result<HistoryRows> {
-        // A cursor that a caller has sent may be that of another bucket or key.
+        // The cursor comes from the caller, and may belong to another bucket or key. Ignore it in that case.
         let start =
             start.filter(|start| start.starts_with(&undo_records) || start.starts_with(&blobs));
         let start = start.unwrap_or_else(|| undo_records.clone());
@@ -388,6 +394,7 @@ impl Metadata {
         } else {
             (key::prefix_end(&blobs), None)
         };
+
         let readers = &self.0.readers;
         readers
             .background(move |rows| {

@@ -33,7 +33,7 @@ impl Metadata {
     /// Proposes a command whose home is this core, and waits for its outcome.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`].
+    /// Fails as [`Metadata::commit`] does.
     ///
     /// # Panics
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
@@ -83,6 +83,7 @@ impl Metadata {
             self.0.core,
             "commands are committed on their home core"
         );
+
         // The caller's core may have seen the new generation before this core has.
         if kind.generation() > self.generation().max(self.0.progress.generation()) {
             engine::reach!("command-awaits-the-upgrade");
@@ -102,6 +103,7 @@ impl Metadata {
             .acquire_within(1, deadline - now())
             .await
             .ok_or(QUEUE_FULL)?;
+
         let number = self.0.next_command.get();
         let mut audit = self.begin_audit(&kind, actor);
         let mut command = Command::new(self.origin().id(number), kind);
@@ -109,12 +111,14 @@ impl Metadata {
         let command_id = command.command_id;
         let command = EncodedCommand::new(command)?;
         self.0.next_command.set(number + 1);
+
         let (sender, outcome) = oneshot();
         let pending = PendingCommand {
             outcome: sender,
             give_up_at,
         };
         self.0.pending.borrow_mut().insert(command_id, pending);
+
         let submission = Submission {
             command,
             core: self.0.core,
@@ -130,6 +134,7 @@ impl Metadata {
                 });
             }
         }
+
         let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown));
         if let Some(audit) = &mut audit {
             audit.finish(&outcome);
@@ -138,9 +143,11 @@ impl Metadata {
         if outcome == Outcome::Cancelled {
             return Err(NOT_COMMITTED);
         }
+
         if affects_all_cores {
-            // Each core serves buckets, keys and encryption settings from its own cache, so wait for all cores. Wait after a
-            // refusal too: a bucket that already exists may have been created a moment ago.
+            // Each core serves buckets, access keys and encryption settings from its own cache, so wait until all cores
+            // have seen the change. Wait even if the command was refused: a bucket that already exists may have been
+            // created only a moment ago.
             Box::pin(self.wait_for_cores())
                 .await
                 .map_err(|_| self.give_up())?;
@@ -167,7 +174,7 @@ impl Metadata {
     /// barrier.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
     pub async fn resolve_here(
         &self,
         bucket: &str,
@@ -175,11 +182,14 @@ impl Metadata {
         selector: &Selector,
     ) -> Result<Option<Arc<VersionRecord>>> {
         let name = Name::new(bucket, key)?;
+
         if let Selector::Current(_) = selector {
             if let Some(current) = self.current(name).await? {
                 return Ok(Some(current));
             }
-            // No current object. If the bucket ever kept versions, a delete marker may hide some.
+
+            // The key has no current object. If the bucket has ever kept versions, the newest version may be a delete
+            // marker.
             let keeps_versions = self
                 .local_bucket(bucket)
                 .await?
@@ -192,6 +202,7 @@ impl Metadata {
         {
             return Ok(Some(cached_version));
         }
+
         let bucket = bucket.to_owned();
         let key = key.to_owned();
         let selector = selector.clone();
@@ -208,6 +219,7 @@ impl Metadata {
         if let Some(cached_version) = self.0.rows.borrow_mut().get(cache_key.as_bytes()) {
             return Ok(cached_version);
         }
+
         let pending = PendingRead::begin(&self.0.rows, cache_key.as_bytes());
         let owned_bucket = bucket.to_owned();
         let owned_key = key.to_owned();
@@ -284,8 +296,10 @@ impl Metadata {
                 Change::Upload { .. } => {}
             }
         }
+
         self.0.seen_index.set(index);
         self.0.progress.set_seen(self.0.core, index);
+
         // Deliver outcomes last: a caller that receives an outcome must find the change in the cache.
         let mut pending = self.0.pending.borrow_mut();
         for (id, outcome) in applied.outcomes {
@@ -303,17 +317,18 @@ impl Metadata {
         self.0.reclaim.refill();
         self.0.seen_index.set(index);
         self.0.progress.set_seen(self.0.core, index);
+
         if !self.0.pending.borrow().is_empty() {
             spawn(self.clone().fail_lost_commands());
         }
     }
 
-    /// Fails the pending commands that an installed snapshot covers with [`Error::OutcomeLost`]: other nodes executed
-    /// or cancelled them, so no outcome will arrive.
+    /// Fails the pending commands that an installed snapshot covers with [`Error::OutcomeLost`]. Other nodes executed
+    /// or cancelled those commands, so no outcome will arrive.
     async fn fail_lost_commands(self) {
         let node = self.0.incarnation.node;
         let incarnation = loop {
-            // Once this returns, the outcomes of all commands executed on this node have been delivered.
+            // Once this read returns, the outcomes of all commands that this node executed itself have been delivered.
             match self
                 .read_store(move |view| read::incarnation(view, node))
                 .await
@@ -328,6 +343,7 @@ impl Metadata {
                 }
             }
         };
+
         let lost: Vec<PendingCommand> = self
             .0
             .pending
@@ -344,7 +360,7 @@ impl Metadata {
         }
     }
 
-    /// Periodically fails the pending commands whose callers have waited long enough.
+    /// Periodically fails the pending commands that have passed their `give_up_at` time.
     pub(super) async fn expire_pending(self) {
         loop {
             sleep(Duration::from_secs(1)).await;
@@ -356,6 +372,7 @@ impl Metadata {
                 });
                 expired.map(|(_, pending)| pending).collect()
             };
+
             for pending in expired {
                 pending.outcome.send(Err(self.give_up()));
             }

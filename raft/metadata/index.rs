@@ -1,5 +1,6 @@
-//! The reads of background jobs: the placement index, and all blob records. They run on a thread of their own, in bounded
-//! chunks, so that they never queue in front of a client's read. None has a read barrier unless it says so.
+//! Reads the placement index and the blob records for background jobs. These reads run on a thread of their own, in
+//! bounded chunks, so that they never queue in front of a client's read. They do not pass the read barrier unless
+//! stated otherwise.
 
 use std::ops::ControlFlow;
 
@@ -20,8 +21,8 @@ use crate::state::read;
 use crate::state::record::{BlobRecord, PartRecord, Record, RetainedBlob, VersionRecord};
 use crate::{Error, Result};
 
-/// An entry of the index with its blob's record, or with an [`Error::Corrupt`] if that record is
-/// missing or invalid. Such an entry says nothing about the others.
+/// An index entry with its blob's record, or with an [`Error::Corrupt`] if that record is missing or invalid. A corrupt
+/// entry does not affect the other entries of its batch.
 type ResolvedEntry = (IndexEntry, Result<ReferencedBlob>);
 
 /// A position in a scan of a node's shards in the placement index.
@@ -29,7 +30,7 @@ pub struct IndexCursor {
     node: u16,
     /// The next row; `None` at the end.
     next: Option<Vec<u8>>,
-    /// The view in which the current partition was begun.
+    /// The snapshot of the store in which the scan of the current partition began.
     view: Option<Snapshot>,
 }
 
@@ -49,30 +50,32 @@ fn has_shard_on(group: &Group, node: u16) -> bool {
 }
 
 impl Metadata {
-    /// The counts of the placement groups, as far as this node has applied the log.
+    /// Returns the counts of the placement groups, as of the last entry that this node has applied.
     pub fn census(&self) -> &SharedCensus {
         &self.0.progress.census
     }
 
-    /// Reads the next entries of a scan; `None` at its end. Each partition is read from one view, so the scan sees every blob
-    /// that exists throughout, even if it moves to another group.
+    /// Reads the next entries of a scan; `None` at its end. Each partition is read from a single snapshot of the store,
+    /// so the scan sees every blob that exists throughout the scan, even if the blob moves to another group.
     ///
     /// # Errors
-    /// The store can't be read. The scan cannot be continued then.
+    /// Fails if the store cannot be read. The scan cannot be continued after an error.
     pub async fn next_entries(&self, cursor: &mut IndexCursor) -> Result<Option<Vec<IndexEntry>>> {
         let node = cursor.node;
         let held_view = cursor.view.take();
         let Some(start) = cursor.next.clone() else {
             return Ok(None);
         };
+
         let index_end = key::index_of_partition(PARTITIONS);
-        // A held view serves only the rest of its partition.
+        // A snapshot that was held from the previous call is used only for the rest of its partition.
         let end = if held_view.is_some() {
             key::index_of_partition(key::partition_in_index(&start) + 1)
         } else {
             index_end.clone()
         };
         let next_partition = (end != index_end).then(|| end.clone());
+
         let chunk = move |view: &View<'_>| {
             index::entries(view, (&start, &end), ScanBudget::default(), |group| {
                 has_shard_on(group, node)
@@ -84,11 +87,8 @@ impl Metadata {
         Ok(Some(entries))
     }
 
-    /// Reads some entries of the blobs that have a shard on `drive`, from the row `start` on.
-    /// Also returns the next `start`, unless the index has ended. A blob that moves between two calls may be missed.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Reads a batch of the entries whose blobs have a shard on `drive`, beginning at the row `start`. Also returns the
+    /// next `start`, or `None` at the end of the index. A blob that moves between two calls may be missed.
     pub async fn entries_on(
         &self,
         drive: DriveId,
@@ -107,9 +107,6 @@ impl Metadata {
     }
 
     /// Like [`Metadata::blobs_of`], without the blobs' records.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn entries_of(
         &self,
         group: &Group,
@@ -120,11 +117,8 @@ impl Metadata {
         self.0.readers.background(chunk).await
     }
 
-    /// Reads some entries of a group with their blobs' records, from the row `start` on, or from the beginning if that is
-    /// `None`. Also returns the next `start`, unless the group has ended.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Reads a batch of a group's entries with their blobs' records, beginning at the row `start`, or at the first row
+    /// if `start` is `None`. Also returns the next `start`, or `None` at the end of the group.
     pub async fn blobs_of(
         &self,
         group: &Group,
@@ -138,10 +132,8 @@ impl Metadata {
         self.0.readers.background(chunk).await
     }
 
-    /// Finds the entries and the records of several blobs, in order. It leaves out those that no version or part references.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Finds the entries and the records of several blobs, in order. Blobs that no version or part references are left
+    /// out.
     pub async fn find_blobs(&self, blobs: Vec<(Partition, DataId)>) -> Result<Vec<ResolvedEntry>> {
         let find = move |view: &View<'_>| {
             let mut entries = Vec::new();
@@ -156,7 +148,7 @@ impl Metadata {
     /// Finds the record of a blob; `None` if no version or part references it.
     ///
     /// # Errors
-    /// The store can't be read. [`Error::Corrupt`] if the index has the blob, but its record is missing.
+    /// Returns [`Error::Corrupt`] if the blob is in the index, but its record is missing.
     pub async fn find_blob(
         &self,
         partition: Partition,
@@ -173,20 +165,20 @@ impl Metadata {
             .await
     }
 
-    /// Reads some of the blobs that parts, versions and histories reference, from the row `start` on, or from the beginning if that is
-    /// `None`. Also returns the next `start`, unless the scan has ended.
+    /// Reads a batch of the blobs that parts, versions and bucket histories reference, beginning at the row `start`, or
+    /// at the first row if `start` is `None`. Also returns the next `start`, or `None` at the end of the scan.
     ///
-    /// A blob that exists throughout a scan is visited, even if it moves from a part to a version or on to a history, or its
-    /// version becomes the newest. A blob created during the scan may be missed.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// The scan visits every blob that exists throughout the scan. That holds even if the blob moves from a part to a
+    /// version or from a version to a history, or if its version becomes the newest. A blob created during the scan may
+    /// be missed.
     pub async fn all_blobs(
         &self,
         start: Option<Vec<u8>>,
     ) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
+        // The scan must reach the tables in the order in which a blob moves through them: parts, versions, history.
         const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_VERSION_PART);
         const _: () = assert!(TAG_VERSION_PART < TAG_RETAINED_BLOB);
+
         self.0
             .readers
             .background(move |view| referenced_blobs(view, &start.unwrap_or(vec![TAG_UPLOAD])))
@@ -232,6 +224,7 @@ fn referenced_blobs(
             blobs.push((name.newest(), blob));
         }
     }
+
     let mut rows = 0;
     let mut next = None;
     reader.scan_with_tombstones(start, &[TAG_RETAINED_BLOB + 1], &mut |row, value| {
@@ -246,6 +239,7 @@ fn referenced_blobs(
         if let Some(blob) = row_blob {
             blobs.push((row.to_vec(), blob));
         }
+
         rows += 1;
         if rows < JOB_BATCH {
             return Ok(ControlFlow::Continue(()));

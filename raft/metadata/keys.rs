@@ -10,7 +10,8 @@ use crate::Result;
 use crate::state::record::{KeyRecord, KeyUseRecord};
 use crate::state::{key, read};
 
-/// All access keys and roles. Clones share them. After a read barrier they include every acknowledged change.
+/// All access keys and roles. Clones share the same table. After a read barrier, the table includes every acknowledged
+/// change.
 #[derive(Clone, Debug, Default)]
 pub struct KeyTable(Rc<RefCell<Table>>);
 
@@ -19,7 +20,7 @@ struct Table {
     by_name: BTreeMap<String, Arc<KeyRecord>>,
     by_id: BTreeMap<String, Arc<KeyRecord>>,
     version: u64,
-    /// The names of the keys that this core has accepted since [`KeyTable::take_used`].
+    /// The names of the keys that have signed a request on this core since the last [`KeyTable::take_used`].
     used: BTreeSet<String>,
 }
 
@@ -29,13 +30,13 @@ impl KeyTable {
         self.0.borrow().by_name.get(name).cloned()
     }
 
-    /// Returns the key that has a pair with this access key id.
+    /// Returns the key that has credentials with this access key id.
     pub fn with_id(&self, access_key_id: &str) -> Option<Arc<KeyRecord>> {
         self.0.borrow().by_id.get(access_key_id).cloned()
     }
 
-    /// Returns the user of a service account of `mc admin`; `None` for any other key, and if that user is root or was
-    /// revoked.
+    /// Returns the parent user of an `mc admin` service account. Returns `None` if the key is not a service account, or
+    /// if its parent is root or has been revoked.
     pub fn user_of(&self, key: &KeyRecord) -> Option<Arc<KeyRecord>> {
         let account = key.minio.as_ref()?;
         let user = self.named(&account.parent_key)?;
@@ -71,6 +72,7 @@ impl KeyTable {
         for pair in table.by_name.remove(name).iter().flat_map(|old| &old.pairs) {
             table.by_id.remove(&pair.access_key_id);
         }
+
         if let Some(record) = record {
             table.by_id.extend(
                 record
@@ -82,6 +84,7 @@ impl KeyTable {
         } else {
             table.used.remove(name);
         }
+
         table.version += 1;
     }
 
@@ -98,10 +101,7 @@ impl KeyTable {
 }
 
 impl Metadata {
-    /// Returns the last recorded use of each of these keys, in milliseconds since 1970. Passes no read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Returns the last recorded use of each of these keys, in milliseconds since 1970, after a read barrier.
     pub async fn last_uses(&self, names: &[String]) -> Result<Vec<Option<u64>>> {
         let rows: Vec<Vec<u8>> = names.iter().map(|name| key::key_use(name)).collect();
         let (_, uses) = self

@@ -38,9 +38,6 @@ impl ListQuery {
 
 impl Metadata {
     /// Lists current objects; see [`list::objects`].
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn list_objects(&self, query: ListQuery) -> Result<Page<ListedObject, String>> {
         let mut cursor = Cursor::default();
         self.scan_store(move |view| {
@@ -50,9 +47,6 @@ impl Metadata {
     }
 
     /// Lists current objects with their records; see [`list::objects_with_records`].
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn list_objects_with_records(
         &self,
         query: ListQuery,
@@ -65,9 +59,6 @@ impl Metadata {
     }
 
     /// Lists versions; see [`list::versions`].
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn list_versions(
         &self,
         query: ListQuery,
@@ -81,9 +72,6 @@ impl Metadata {
     }
 
     /// Lists uploads in progress; see [`list::uploads`].
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn list_uploads(
         &self,
         query: ListQuery,
@@ -99,7 +87,7 @@ impl Metadata {
     /// Lists an upload's parts after number `after`; `None` if there is no such upload. See [`list::parts`].
     ///
     /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
     pub async fn list_parts(
         &self,
         bucket: &str,
@@ -118,9 +106,6 @@ impl Metadata {
 
     /// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more; see
     /// [`list::buckets`]. Each entry says whether the bucket's policy contains `policy_text`.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn list_buckets(
         &self,
         prefix: &str,

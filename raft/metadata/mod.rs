@@ -2,13 +2,16 @@
 //!
 //! Each key has a home core: the core that owns its partition, proposes its commands and caches its current object.
 //!
-//! Guarantees: every read sees all writes that were acknowledged before it began. A command returns once it is durable,
-//! applied, and seen by its home core. A key's current object is served from the home core's cache where possible,
-//! which the change feed keeps current; reader threads read everything else from the store. In a single-node group,
-//! every acknowledgement has passed through this node, so reads need no read index.
+//! Guarantees:
+//! - Every read sees all writes that were acknowledged before the read began.
+//! - A command returns once it is durable, applied, and seen by its home core.
+//! - A command that has returned, even with an error, either takes effect before every later command and read, or never
+//!   takes effect. This is strict linearizability (Aguilera and Frølund, "Strict Linearizability and the Power of
+//!   Aborting").
 //!
-//! A command that has returned, even with an error, is over: it takes effect before every later command and read, or never
-//! (strict linearizability; Aguilera and Frølund, "Strict Linearizability and the Power of Aborting").
+//! Where possible, a key's current object is served from the home core's cache. The *change feed*, a channel from the
+//! apply thread to each core, keeps that cache current. Reader threads read everything else from the store. In a
+//! single-node group, every acknowledgement has passed through this node, so reads need no read index.
 //!
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
@@ -104,12 +107,12 @@ pub(crate) enum CoreReply {
 /// The inputs for one core's [`Metadata`], created before the executors start.
 pub struct MetadataInit(CoreInit);
 
-/// Starts the apply and reader threads, and returns the start-up state of the Raft core and of every core.
+/// Starts the apply and reader threads, and returns the startup state of the Raft core and of every core.
 ///
-/// Apply sends to every core's change feed during start-up, so start each [`MetadataInit`] before waiting for the node.
+/// Apply sends to every core's change feed during startup, so start each [`MetadataInit`] before waiting for the node.
 ///
 /// # Errors
-/// A thread can't be started, or the store can't be read.
+/// Fails if a thread cannot be started, or if the store cannot be read.
 pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec<MetadataInit>)> {
     let (node, cores) = node::start_threads(config, kv)?;
     Ok((node, cores.into_iter().map(MetadataInit).collect()))
@@ -128,10 +131,10 @@ struct CoreMetadata {
     submit: Sender<Submission>,
     readers: Readers,
     progress: Arc<Progress>,
-    /// The writers whose commands go to the log, on all cores. The caller's core counts each one, so that a batch also
-    /// waits for the commands that are still on their way to their home cores.
+    /// Counts the writers on all cores whose commands are headed for the log. A writer is counted on its caller's core,
+    /// so that a batch also waits for commands that are still on their way to their home cores.
     writers: Writers,
-    /// Notified when the feed has brought the keys, the settings, the members and the encryption settings.
+    /// Notified once the feed has delivered the access keys, the settings, the members and the encryption settings.
     loaded: Event,
     shards: ShardStore,
     /// Current objects of this core's keys. The cache key is the bucket, a NUL, and the object key.
@@ -212,6 +215,7 @@ impl MetadataInit {
             alone: init.alone,
             read_index_queue: read_index::ReadIndexQueue::default(),
         };
+
         let metadata = Metadata(Rc::new(inner));
         let weak = Rc::downgrade(&metadata.0);
         shards.set_handler(move |request, responder| {
@@ -219,6 +223,7 @@ impl MetadataInit {
                 Metadata(core).handle_request(request, responder);
             }
         });
+
         spawn_urgent(metadata.clone().consume_feed(init.feed));
         spawn(metadata.clone().expire_pending());
         metadata
@@ -239,7 +244,7 @@ impl Metadata {
     /// Sends a request to another core. Returns `None` if that core has stopped.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the core is too busy to accept the request.
+    /// Returns [`Error::Unavailable`] if the core is too busy to accept the request.
     async fn call(&self, core: usize, request: CoreRequest) -> Result<Option<CoreReply>> {
         let lane = match request {
             CoreRequest::Resolve { .. }
@@ -249,6 +254,7 @@ impl Metadata {
             | CoreRequest::ProposeUntilResolved(_)
             | CoreRequest::StoreAndCommit(_) => Lane::Write,
         };
+
         match self.0.shards.request(core, lane, request).await {
             Err(engine::Error::Busy(why)) => Err(Error::Unavailable(why)),
             reply => Ok(reply.ok()),
@@ -292,6 +298,7 @@ impl Metadata {
                     return responder
                         .send(CoreReply::Resolved(Ok(metadata.with_location(Some(hit)))));
                 }
+
                 spawn(async move {
                     let (bucket, key) = name.split();
                     let version = metadata.resolve_here(bucket, key, &selector).await;
@@ -304,6 +311,7 @@ impl Metadata {
                 if let Some(hit) = metadata.cached(name.as_bytes(), &selector) {
                     return responder.send(CoreReply::Version(Ok(Some(hit))));
                 }
+
                 spawn(async move {
                     let (bucket, key) = name.split();
                     responder.send(CoreReply::Version(
@@ -317,7 +325,7 @@ impl Metadata {
     /// Returns the node, incarnation and core that this core's ids encode.
     ///
     /// # Panics
-    /// If the node has not started: without an incarnation number, the next incarnation could reuse an id.
+    /// If the node has not started. An id generated without an incarnation number could be reused after a restart.
     fn origin(&self) -> Origin {
         let LocalIncarnation {
             node,
@@ -327,6 +335,7 @@ impl Metadata {
         let incarnation = *incarnation
             .get()
             .expect("ids are generated only after the node has started");
+
         Origin {
             node: *node,
             incarnation,
@@ -334,7 +343,7 @@ impl Metadata {
         }
     }
 
-    /// Returns the number of this incarnation of the node.
+    /// Returns the number of this incarnation of the node. An incarnation is one run of the node's process.
     ///
     /// # Panics
     /// If the node has not started.
@@ -360,8 +369,8 @@ impl Metadata {
     /// Proposes a command through its home core, and waits for its outcome.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeUnknown`]: it takes effect before every
-    /// later command and read, or never.
+    /// Returns [`Error::Unavailable`] if the command will never be executed. After [`Error::OutcomeUnknown`], the
+    /// command either takes effect before every later command and read, or never takes effect.
     pub async fn commit(&self, kind: CommandKind) -> Result<Outcome> {
         self.commit_cancellable(kind, CancellationToken::NEVER)
             .await
@@ -370,7 +379,7 @@ impl Metadata {
     /// Like [`Metadata::commit`], but the command is no longer proposed once its token is cancelled.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`].
+    /// Fails as [`Metadata::commit`] does.
     pub fn commit_cancellable(
         &self,
         kind: CommandKind,
@@ -379,10 +388,10 @@ impl Metadata {
         self.commit_cancellable_as(None, kind, cancellation)
     }
 
-    /// Like [`Metadata::commit`], for a command that the audit log attributes to `actor`, and not to the cluster itself.
+    /// Like [`Metadata::commit`], but the audit log attributes the command to `actor` instead of the cluster itself.
     ///
     /// # Errors
-    /// As for [`Metadata::commit`].
+    /// Fails as [`Metadata::commit`] does.
     pub async fn commit_as(&self, actor: &Actor, kind: CommandKind) -> Result<Outcome> {
         let actor = Some(Box::new(actor.clone()));
         self.commit_cancellable_as(actor, kind, CancellationToken::NEVER)
@@ -392,7 +401,7 @@ impl Metadata {
     /// Combines [`Metadata::commit_cancellable`] and [`Metadata::commit_as`].
     ///
     /// # Errors
-    /// As for [`Metadata::commit`].
+    /// Fails as [`Metadata::commit`] does.
     pub async fn commit_cancellable_as(
         &self,
         actor: Option<Box<Actor>>,
@@ -402,6 +411,7 @@ impl Metadata {
         let home = self.home_of_command(&kind);
         let lifetime = Lifetime::begin(cancellation);
         let _writer = self.0.writers.enter();
+
         if home == self.0.core {
             return self.propose_as(actor, kind, lifetime).await;
         }
@@ -417,17 +427,19 @@ impl Metadata {
     /// Like [`Metadata::commit`], but waits for as long as the command may still be executed.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeLost`]: the command was executed
-    /// or cancelled. [`Error::OutcomeUnknown`]: the node is stopping.
+    /// Returns [`Error::Unavailable`] if the command will never be executed, [`Error::OutcomeLost`] if it was executed
+    /// or cancelled but its outcome was missed, and [`Error::OutcomeUnknown`] if the node is stopping.
     async fn propose_until_resolved(
         &self,
         kind: CommandKind,
         lifetime: Lifetime,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
-        // A client's write must not wait for the next batch of repairs.
+        // Batches wait for registered writers. A repair does not register, so that a client's write does not wait for
+        // the next batch of repairs.
         let is_repair = matches!(kind, CommandKind::ChangeBlob(_));
         let _writer = (!is_repair).then(|| self.0.writers.enter());
+
         if home == self.0.core {
             return self.propose_until_resolved_here(kind, lifetime).await;
         }
@@ -454,8 +466,8 @@ impl Metadata {
         self.0.encryption.get()
     }
 
-    /// Waits until this core knows the stored keys, members and settings. Call it once, before the core serves. Once the group has
-    /// started, they are already in the core's mailbox.
+    /// Waits until this core has received the stored access keys, members and settings. Call it once, before the core
+    /// serves requests. Once the Raft group has started, those records are already in the core's mailbox.
     pub async fn wait_until_loaded(&self) {
         self.0.loaded.wait().await;
     }
@@ -477,13 +489,11 @@ impl Metadata {
 
     /// Returns each node's latest incarnation number. No command from an earlier incarnation, or from a node that is
     /// missing from the result, will ever be executed.
-    ///
-    /// # Errors
-    /// The read barrier fails, or the store can't be read.
     pub async fn incarnations(&self) -> Result<BTreeMap<u16, u32>> {
         let (mut incarnations, members) = self
             .scan_store(|view| Ok(Some((read::incarnations(view)?, read::members(view)?))))
             .await?;
+
         for member in &members {
             if member.record.state() == MemberState::Removed {
                 incarnations.remove(&member.number);
@@ -493,9 +503,6 @@ impl Metadata {
     }
 
     /// Returns the outcome that a join would have now, without changing anything.
-    ///
-    /// # Errors
-    /// No leader responds, or the store can't be read.
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
         let command = Command::new([0; 16], CommandKind::Join(Box::new(join)));
         let (_, outcome) = self
@@ -504,7 +511,7 @@ impl Metadata {
         Ok(outcome)
     }
 
-    /// Returns what the access keys owe for their expensive commands.
+    /// Returns the debts that access keys have incurred with expensive commands.
     pub fn debts(&self) -> &Arc<Debts> {
         &self.0.progress.debts
     }
@@ -519,7 +526,8 @@ impl Metadata {
         self.0.settings.borrow().clone()
     }
 
-    /// Returns the cluster's [generation](crate::state::generation), as far as this core knows it. It never falls.
+    /// Returns the cluster's [generation](crate::state::generation), as far as this core knows it. The generation never
+    /// decreases.
     pub fn generation(&self) -> u32 {
         self.0.settings.borrow().generation()
     }
@@ -541,7 +549,7 @@ impl Metadata {
     /// Returns the selected version, possibly a delete marker. [`Selector::Current`] selects the newest version.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
     pub async fn resolve(
         &self,
         bucket: &str,
@@ -555,7 +563,7 @@ impl Metadata {
     /// Like [`Metadata::resolve`], for a caller that has passed the read barrier.
     ///
     /// # Errors
-    /// As for [`Metadata::resolve`].
+    /// Fails as [`Metadata::resolve`] does.
     pub async fn resolve_local(
         &self,
         bucket: &str,
@@ -566,6 +574,7 @@ impl Metadata {
         if home == self.0.core {
             return self.resolve_here(bucket, key, &selector).await;
         }
+
         let request = CoreRequest::Resolve {
             name: CacheKey::new(bucket, key),
             selector,
@@ -628,8 +637,8 @@ impl Metadata {
     }
 
     /// Reads this node's applied state without a read barrier, then waits until every core has caught up with that
-    /// state. Otherwise a version returned here could be missing from the next response, served by a core that lags
-    /// behind the change feed.
+    /// state. Without that wait, a version returned here could be missing from the client's next response, if that
+    /// response came from a core that lags behind the change feed.
     async fn read_local<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
@@ -647,7 +656,7 @@ impl Metadata {
     /// Waits until every core has processed all updates announced so far.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if a core lags.
+    /// Returns [`Error::Unavailable`] if a core does not catch up in time.
     pub async fn wait_for_cores(&self) -> Result<()> {
         let progress = &self.0.progress;
         engine::reach!(
@@ -663,7 +672,7 @@ impl Metadata {
     /// Returns an upload in progress.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
     pub async fn upload(
         &self,
         bucket: &str,

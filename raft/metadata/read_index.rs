@@ -2,9 +2,12 @@
 //!
 //! A read must see every write that any node acknowledged before the read began. It therefore obtains the commit index
 //! from the leader, and waits until this node has applied that index and all cores have processed the changes. Waiting
-//! reads share one request to the leader. Only a node whose group has never had other members skips the request, and only
-//! while it has told no caller that an outcome is unknown: such a command must not take effect after a later read. It still
-//! waits for the changes that every core caches, because the cores learn of them one after another.
+//! reads share one request to the leader.
+//!
+//! A node whose group has never had other members skips the request, with one exception. After the node has told a
+//! caller that a command's outcome is unknown, the next read must make the request, because that command must not take
+//! effect after the read. A read that skips the request still waits for changes that every core caches, such as those
+//! of buckets, because the cores learn of them one after another.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::pin;
@@ -23,12 +26,15 @@ use crate::state::command::Selector;
 use crate::state::record::VersionRecord;
 use crate::{Error, Result};
 
-/// A request follows an unanswered one no sooner than this, so that reads on a fast network still share their requests.
+/// The minimum time between a request and the next while the first is unanswered, so that reads on a fast network still
+/// share their requests.
 const REQUEST_SPACING_MIN: Duration = Duration::from_micros(500);
 
-/// In a cluster with more nodes than this, the leader's time matters more than a fraction of a millisecond for each read.
+/// In a cluster with more nodes than this, reducing the leader's load is worth delaying each read by a fraction of a
+/// millisecond.
 const SMALL_CLUSTER_NODES: usize = 5;
-/// There, a request for at least [`MANY_READS`] is followed by the next one no sooner than this, even if it is answered.
+/// In such a large cluster, the minimum time between a request that serves at least [`MANY_READS`] reads and the next
+/// request, even if the first was answered sooner.
 const BUSY_REQUEST_SPACING: Duration = Duration::from_micros(250);
 const MANY_READS: usize = 4;
 
@@ -43,7 +49,7 @@ pub(super) struct ReadIndexQueue {
     answered: Event,
     /// How long the last request took.
     round_trip: Cell<Duration>,
-    /// The number of unknown outcomes that a completed barrier has covered.
+    /// The number of unknown outcomes that had been reported when the latest completed barrier began.
     settled: Cell<u64>,
     /// The connection to the leader. Set only on the Raft core, once the group has started.
     raft: OnceCell<RaftHandle>,
@@ -65,17 +71,19 @@ impl Metadata {
     /// Waits until this node has applied every write that any node acknowledged before this call.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no leader responds in time, or this node is far behind.
+    /// Returns [`Error::Unavailable`] if no leader responds in time, or if this node is far behind.
     pub async fn read_barrier(&self) -> Result<()> {
         let unknown_outcomes = self.0.progress.unknown_outcomes();
         if self.is_alone() && unknown_outcomes == self.0.read_index_queue.settled.get() {
-            // Another core may already have answered from a changed bucket that this core has yet to learn of.
+            // Another core may already have answered a request using a bucket change that has not reached this core
+            // yet.
             if self.0.seen_index.get() < self.0.progress.broadcast() {
                 engine::reach!("read-waits-for-a-changed-bucket");
                 Box::pin(self.wait_for_cores()).await?;
             }
             return Ok(());
         }
+
         let index = self.read_index().await?;
         engine::reach!("read-waits-for-the-log", self.0.progress.applied() < index);
         let caught_up = async {
@@ -83,6 +91,7 @@ impl Metadata {
             self.0.progress.wait().await;
         };
         within_feed_timeout(caught_up).await?;
+
         self.0
             .read_index_queue
             .settled
@@ -90,13 +99,14 @@ impl Metadata {
         Ok(())
     }
 
-    /// Like [`Metadata::resolve`], but runs `fetch` on the version that this node knows while the leader is asked. Returns
-    /// the confirmed version, and the output of `fetch` if it got that same version. Otherwise `fetch` is dropped.
+    /// Like [`Metadata::resolve`], but overlaps the read barrier with `fetch`. While the leader is being queried,
+    /// `fetch` runs on the version that this node already knows. Returns the confirmed version, and the output of
+    /// `fetch` if `fetch` ran on that same version. Otherwise `fetch` is dropped.
     ///
-    /// Afterwards this core's keys and buckets are as current as after [`Metadata::read_barrier`].
+    /// Afterwards, this core's access keys and buckets are as current as after [`Metadata::read_barrier`].
     ///
     /// # Errors
-    /// As for [`Metadata::read_barrier`] and [`Metadata::resolve`].
+    /// Fails as [`Metadata::read_barrier`] and [`Metadata::resolve`] do.
     pub async fn resolve_while_fetching<T>(
         &self,
         bucket: &str,
@@ -105,6 +115,8 @@ impl Metadata {
         fetch: impl AsyncFnOnce(Resolved) -> T,
     ) -> Result<(Option<Arc<VersionRecord>>, Option<T>)> {
         let index = self.read_index();
+
+        // Note how far both cores have got before resolving, so that the presumed version reflects at least that index.
         let progress = &self.0.progress;
         let home = self.home_of(bucket, key);
         let visible = progress
@@ -112,6 +124,7 @@ impl Metadata {
             .min(progress.visible_to(self.0.core));
         let resolved = self.resolve_located(bucket, key, selector.clone()).await?;
         let presumed = resolved.version.clone();
+
         let confirm = async {
             let index = index.await?;
             if index <= visible {
@@ -125,6 +138,7 @@ impl Metadata {
             within_feed_timeout(caught_up).await?;
             self.resolve_local(bucket, key, selector).await
         };
+
         let mut fetching = pin!(fetch(resolved));
         let mut fetched = None;
         let fetch_meanwhile = async {
@@ -132,6 +146,7 @@ impl Metadata {
             pending().await
         };
         let confirmed = or(confirm, fetch_meanwhile).await?;
+
         if confirmed != presumed {
             engine::reach!("early-read-discarded");
             return Ok((confirmed, None));
@@ -142,7 +157,8 @@ impl Metadata {
         }
     }
 
-    /// Returns the error for a command whose outcome is still unknown after its deadline, and makes later reads wait for it.
+    /// Returns the error for a command whose outcome is still unknown after its deadline, and makes later reads wait
+    /// for that command.
     pub(super) fn give_up(&self) -> Error {
         engine::reach!("outcome-unknown");
         self.0.progress.count_unknown_outcome();
@@ -157,8 +173,8 @@ impl Metadata {
         self.give_up();
     }
 
-    /// Asks for the log index that must be applied before a read that begins now may proceed. The request is under way
-    /// before the result is polled.
+    /// Requests the log index that must be applied before a read that begins now may proceed. The request is sent even
+    /// if the returned future has not been polled yet.
     pub(super) fn read_index(&self) -> impl Future<Output = Result<u64>> + use<> {
         let (sender, index) = oneshot();
         self.0.read_index_queue.reads.borrow_mut().push(sender);
@@ -172,8 +188,8 @@ impl Metadata {
         }
     }
 
-    /// Requests read indexes until no reads are waiting. A read cannot use a request that was sent before it began. So the
-    /// next request follows when the previous one is answered, or after a fraction of a round trip.
+    /// Requests read indexes until no reads are waiting. A read cannot use a request that was sent before the read
+    /// began, so the next request is sent when the previous one is answered, or after a fraction of a round trip.
     async fn send_requests(self) {
         let queue = &self.0.read_index_queue;
         while !queue.reads.borrow().is_empty() {
@@ -188,7 +204,7 @@ impl Metadata {
             let is_busy = reads.len() >= MANY_READS && queue.raft.get().is_some();
             let request = spawn(self.clone().answer_reads(reads));
             let spacing = queue.round_trip.get() / READ_INDEXES_IN_FLIGHT;
-            // After a timeout the request goes on by itself.
+            // The request runs in its own task, so it continues after the timeout.
             let _ = timeout(spacing.max(REQUEST_SPACING_MIN), request).await;
 
             let rest = BUSY_REQUEST_SPACING.saturating_sub(began.elapsed());
@@ -211,6 +227,7 @@ impl Metadata {
                 Ok(_) => Err(Error::Unavailable(crate::error::STOPPING)),
             },
         };
+
         queue.round_trip.set(began.elapsed());
         queue.in_flight.update(|count| count - 1);
         queue.answered.notify();

@@ -71,6 +71,7 @@ impl Queue {
         while self.len() == 0 && !self.more_in_store.get() {
             self.arrived.wait().await;
         }
+
         let full = async {
             while self.len() < RECLAIM_BATCH && !self.more_in_store.get() {
                 self.arrived.wait().await;
@@ -87,12 +88,14 @@ impl Metadata {
         spawn(self.clone().reclaim_loop(reclaimer));
     }
 
-    /// Whether the rows have passed their last check, so that shards which they do not name may be deleted.
+    /// Whether the rows have passed their last consistency check. Only then may shards that no row refers to be
+    /// deleted.
     pub fn is_trusted(&self) -> bool {
         self.0.progress.durability.lock().trust == Trust::Sound
     }
 
-    /// Whether the rows have failed their last check, so that the absence of one proves nothing.
+    /// Whether the rows have failed their last consistency check. If so, a missing row does not prove that its data was
+    /// deleted.
     pub fn has_failed_check(&self) -> bool {
         self.0.progress.durability.has_failed_check()
     }
@@ -102,20 +105,23 @@ impl Metadata {
         self.0.progress.durability.lock().failed_checks
     }
 
-    /// Waits until the copies of the metadata have every change that a read has seen so far. Call it before deleting a shard.
+    /// Waits until the metadata mirrors have every change that any read has seen so far. Call it before deleting a
+    /// shard.
     ///
     /// # Errors
-    /// That takes too long, or the rows are not [trusted](Metadata::is_trusted).
+    /// Fails if the mirrors do not catch up in time, or if the rows are not [trusted](Metadata::is_trusted).
     pub async fn permit_deletes(&self) -> Result<()> {
         let progress = &self.0.progress;
         let signals = &progress.durability;
         let announced = progress.announced().into_iter();
         let index = announced.fold(progress.applied(), u64::max);
+
         if signals.copied.get() < index {
             signals.copy_now.notify_one();
             let copied = timeout(DISK_TIMEOUT, signals.copied.wait_for(index)).await;
             copied.map_err(|_| Error::Unavailable("the copies of the metadata lag behind"))?;
         }
+
         if !self.is_trusted() {
             return Err(Error::Unavailable("the metadata has not passed its check"));
         }
@@ -128,6 +134,7 @@ impl Metadata {
             while !self.is_trusted() {
                 sleep(BATCH_DELAY).await;
             }
+
             if self.0.reclaim.more_in_store.replace(false)
                 && let Err(error) = self.reclaim_backlog(&reclaimer).await
             {
@@ -136,6 +143,7 @@ impl Metadata {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
+
             self.0.reclaim.wait_for_batch().await;
             let batch: Vec<ReclaimEntry> = {
                 let mut blobs = self.0.reclaim.blobs.borrow_mut();
@@ -176,6 +184,7 @@ impl Metadata {
                 engine::reach!("reclaim-queue-refilled-from-the-store");
                 self.reclaim(local_entries, reclaimer).await?;
             }
+
             let Some(row) = next else { return Ok(()) };
             after = Some(row);
         }
@@ -184,18 +193,21 @@ impl Metadata {
     /// Deletes a batch of blobs and removes them from the store's queue. Waits for all cores first, because a core that
     /// lags behind the change feed may still resolve a version that references these blobs.
     async fn reclaim(&self, batch: Vec<ReclaimEntry>, reclaimer: &Reclaimer) -> Result<()> {
-        // Until a recovery is confirmed, the operator may turn to another copy of the metadata, which still names these shards.
+        // Until a recovery is confirmed, the operator may switch to another copy of the metadata, which may still refer
+        // to these shards.
         while self.settings().is_recovering {
             sleep(BATCH_DELAY).await;
         }
         self.wait_for_cores().await?;
         self.permit_deletes().await?;
+
         let requested = batch.len();
         let mut rows: Vec<Bytes16> = batch.iter().map(|released| released.row).collect();
         rows.sort_unstable();
         rows.dedup();
         let data_ids = reclaimer(batch.into_iter().map(|released| released.blob).collect()).await;
         let all_deleted = data_ids.len() == requested;
+
         if !data_ids.is_empty() {
             let node = self.0.incarnation.node.into();
             self.commit_here(CommandKind::Reclaimed(Reclaimed {
@@ -205,6 +217,7 @@ impl Metadata {
             }))
             .await?;
         }
+
         engine::reach!("blobs-not-reclaimed", !all_deleted);
         // Blobs that were not deleted stay in the store's queue and are retried later.
         if all_deleted {
@@ -222,9 +235,6 @@ impl Metadata {
 
     /// Marks a removed member's shards as reclaimed in the store's queue, because that member will
     /// never confirm their deletion.
-    ///
-    /// # Errors
-    /// The store can't be read, or a command fails.
     pub async fn reclaim_for_removed(&self, node: u16) -> Result<()> {
         let mut after = None;
         loop {
@@ -235,6 +245,7 @@ impl Metadata {
                 .map(|released| (released.row, released.blob.data_id))
                 .unzip();
             rows.dedup();
+
             if !rows.is_empty() {
                 engine::reach!("reclaimed-for-a-removed-node");
                 self.commit_here(CommandKind::Reclaimed(Reclaimed {
@@ -244,6 +255,7 @@ impl Metadata {
                 }))
                 .await?;
             }
+
             let Some(row) = next else { return Ok(()) };
             after = Some(row);
         }

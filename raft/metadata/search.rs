@@ -1,7 +1,8 @@
-//! Searches among the versions of one key, which a request makes before it proposes a command.
+//! Searches among the versions of one key. A request makes these searches before it proposes a command.
 //!
-//! A key may have any number of versions and tombstones. These searches therefore run in chunks on the scanning threads, where
-//! they delay no write, and apply passes at most [`VERSIONS_WALKED_MAX`](crate::limits::VERSIONS_WALKED_MAX) versions.
+//! A key may have any number of versions and tombstones. The searches therefore run in chunks on the scanning threads,
+//! where they delay no write, and apply itself steps through at most
+//! [`VERSIONS_WALKED_MAX`](crate::limits::VERSIONS_WALKED_MAX) versions.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,11 +16,12 @@ use crate::state::read::{self, UploadState};
 use crate::state::record::{Bytes16, Record, VersionRecord};
 
 impl Metadata {
-    /// Returns the id of the version below which a replica with this id belongs. Returns `None` if that is the key's newest
-    /// version, or if the key has the replica already. The search begins at `hint` if that is a newer version.
+    /// Finds the place of a replicated version with this `id` among a key's versions, and returns the id of the next
+    /// newer version. Returns `None` if the next newer version is the key's newest, or if the key already has the
+    /// replicated version. The search begins at `hint` if that version exists and is newer than `id`.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, no leader responds, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, if no leader responds, or if the store cannot be read.
     pub async fn next_newer_version(
         &self,
         bucket: &str,
@@ -60,11 +62,11 @@ impl Metadata {
         .await
     }
 
-    /// Returns the state of an upload; `None` if it is not in progress, and none of the key's newest
-    /// [`VERSIONS_SEARCHED_MAX`] versions was completed from it.
+    /// Returns the state of an upload. Returns `None` if the upload is not in progress, and none of the key's newest
+    /// [`VERSIONS_SEARCHED_MAX`] versions resulted from completing it.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, no leader responds, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, if no leader responds, or if the store cannot be read.
     pub async fn upload_state(
         &self,
         bucket: &str,

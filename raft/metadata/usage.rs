@@ -1,4 +1,4 @@
-//! Reads of the usage of tenants and folders, and the scans that count the rows which are older than their usage record.
+//! Reads the usage of tenants and folders, and counts the rows that already existed when the tracking of usage began.
 
 use std::ops::ControlFlow;
 
@@ -27,9 +27,6 @@ pub struct KeyQuota {
 
 impl Metadata {
     /// Returns the next page of prefixes, tenants first; empty if none is left. Passes no read barrier.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn prefixes(&self, after: Option<&QuotaPrefix>) -> Result<Vec<PrefixRecord>> {
         let start = match after {
             Some(after) => [after.row(), vec![0]].concat(),
@@ -54,7 +51,7 @@ impl Metadata {
     /// Returns the quotas that limit the bytes of a key. Passes no read barrier.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
     pub async fn byte_quotas(&self, bucket: &str, key: &str) -> Result<Vec<KeyQuota>> {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
@@ -85,11 +82,8 @@ impl Metadata {
         Ok(quotas)
     }
 
-    /// Completes the usage of a bucket. It counts the bucket's rows in one view, and commits the difference to what was
-    /// tracked up to that view.
-    ///
-    /// # Errors
-    /// The store can't be read, or the commit fails.
+    /// Makes a bucket's usage record complete. Counts the bucket's rows in one snapshot of the store, and commits the
+    /// difference between that count and the usage that apply had tracked up to the snapshot.
     pub async fn count_bucket(&self, bucket: &str) -> Result<()> {
         let starts = [key::TAG_VERSION, key::TAG_UPLOAD].map(|tag| key::in_bucket(tag, bucket));
         let row = key::usage(bucket);
@@ -99,7 +93,7 @@ impl Metadata {
         };
         let (sum, (tracked, generation)) = self.sum_rows(starts.to_vec(), read_tracked).await?;
 
-        // In an earlier generation, the metadata could still change without being tracked.
+        // In earlier generations apply does not track the size of metadata, so a count of it would become wrong.
         let has_metadata = generation >= QUOTA_GENERATION;
         let mut initial = sum - tracked;
         if !has_metadata {
@@ -116,10 +110,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Like [`Metadata::count_bucket`], for a tenant or a folder. Several nodes may do this at once: the first count is used.
-    ///
-    /// # Errors
-    /// The store can't be read, or the commit fails.
+    /// Like [`Metadata::count_bucket`], for a tenant or a folder. Several nodes may count concurrently; apply uses the
+    /// first count.
     pub async fn count_prefix(&self, prefix: &QuotaPrefix) -> Result<()> {
         let row = prefix.row();
         let read_tracked = move |view: &View<'_>| read::record::<PrefixRecord>(view, &row);
@@ -138,7 +130,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Sums the charges of all rows that begin with one of `prefixes`, and calls `read_more` with the same view.
+    /// Sums the usage of all rows that begin with one of `prefixes`, and calls `read_more` with the same snapshot of
+    /// the store.
     async fn sum_rows<T: Send + 'static>(
         &self,
         prefixes: Vec<Vec<u8>>,
