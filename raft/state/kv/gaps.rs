@@ -1,8 +1,9 @@
 //! Remembers long runs of tombstones, so that scans seek past them.
 //!
-//! The store drops a tombstone only when compaction carries it to the last level, which may never happen for a prefix that was
-//! filled and emptied. A scan that meets a long run reports where it begins. Another thread then measures the run and records it
-//! as a *gap*, and a later write into a gap splits it. Gaps are kept in memory only, and forgetting one only costs time.
+//! The store drops a tombstone only when compaction moves it to the last level, which may never happen for a prefix
+//! that was filled and then emptied. A scan that encounters a long run reports where the run begins. Another thread
+//! then measures the run and records it as a *gap*. A later write into a gap splits the gap. Gaps are kept in memory
+//! only, and forgetting a gap only makes scans slower.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +23,7 @@ struct Gap {
 /// The known gaps among the rows at one point in time.
 #[derive(Clone)]
 pub(super) struct Gaps {
-    /// In the order of their keys. No two touch.
+    /// The gaps, in key order. No two gaps touch.
     sorted: Vec<Gap>,
     next_number: u64,
     reports: flume::Sender<Vec<u8>>,
@@ -63,23 +64,27 @@ impl Gaps {
         if start >= end {
             return;
         }
+
+        // Merge the new gap with every gap that it overlaps or touches.
         let first = self.sorted.partition_point(|gap| gap.end < start);
         let after_last = self.sorted.partition_point(|gap| gap.start <= end);
         for touching in self.sorted.drain(first..after_last) {
             start = start.min(touching.start);
             end = end.max(touching.end);
         }
+
         let number = self.next_number;
         self.next_number += 1;
         self.sorted.insert(first, Gap { start, end, number });
+
         if self.sorted.len() > GAPS_MAX {
             let oldest = self.sorted.iter().map(|gap| gap.number).min();
             self.sorted.retain(|gap| Some(gap.number) != oldest);
         }
     }
 
-    /// Takes a key out of the gap that [contains](Gaps::contains) it. If there is no room for both halves, the gap is
-    /// forgotten, so that refilling one prefix does not displace the gaps of all others.
+    /// Removes a key from the gap that [contains](Gaps::contains) it. If there is no room for both halves, the whole
+    /// gap is forgotten, so that refilling one prefix does not displace the gaps of all other prefixes.
     pub(super) fn split_at(&mut self, key: &Slice) {
         engine::reach!("gap-split");
         let Gap { start, end, .. } = self.sorted.remove(self.position(key));
@@ -104,6 +109,7 @@ impl Gaps {
             .iter()
             .take_while(|gap| gap.start[..] < *end);
         let mut from = start;
+
         while from < end {
             let gap = gaps.next();
             let to = gap.map_or(end, |gap| &gap.start);
@@ -119,6 +125,7 @@ impl Gaps {
                     Ok(flow)
                 })?;
             }
+
             let Some(gap) = gap.filter(|_| flow.is_continue()) else {
                 break;
             };
@@ -139,7 +146,7 @@ pub(super) fn key_after(key: &[u8]) -> Slice {
 #[derive(Default)]
 struct TombstoneRun {
     first_key: Vec<u8>,
-    /// Counted in steps from one row to the next.
+    /// The cost of passing the run, measured in steps from one row to the next.
     cost: usize,
 }
 
@@ -148,6 +155,7 @@ impl TombstoneRun {
         if self.cost == 0 {
             key.clone_into(&mut self.first_key);
         }
+
         let was_short = self.cost < GAP_TOMBSTONES_MIN;
         self.cost += cost;
         if was_short && self.cost >= GAP_TOMBSTONES_MIN {

@@ -1,6 +1,7 @@
 //! Reads the metadata store of version 0.3: a fjall database with a journal and two keyspaces.
 //!
-//! Its files lie beside those of [`super::DiskKv`], and stay there for as long as the upgrade can be rolled back.
+//! The old store's files are in the same directory as those of [`super::DiskKv`], and are kept for as long as the
+//! upgrade can be rolled back.
 
 use std::path::{Path, PathBuf};
 
@@ -21,7 +22,7 @@ pub fn exists(directory: &Path) -> bool {
 /// Lists the store's files and directories, in the order in which to remove them.
 ///
 /// # Errors
-/// The directory cannot be listed.
+/// Fails if the directory cannot be listed.
 pub fn files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut journals = engine::io::read_dir(directory)?;
     journals.retain(|path| path.extension().is_some_and(|extension| extension == "jnl"));
@@ -29,14 +30,12 @@ pub fn files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(others.into_iter().chain(journals).collect())
 }
 
-/// Replaces the rows of `target` with those of the store in `directory`. A damaged journal loses rows without an error,
-/// so the caller must recount them.
-///
-/// # Errors
-/// Either store fails.
+/// Replaces the rows of `target` with the rows of the old store in `directory`. A damaged journal loses rows without an
+/// error, so the caller must recount the rows.
 pub fn convert(directory: &Path, target: &impl Kv) -> Result<()> {
     let database = Database::builder(directory).open().map_err(damaged)?;
     let keyspaces = current_keyspaces(&database)?;
+
     let mut last_key = Vec::new();
     let mut rows = keyspaces
         .iter()
@@ -50,6 +49,7 @@ pub fn convert(directory: &Path, target: &impl Kv) -> Result<()> {
             Ok((key.to_vec(), value.to_vec()))
         })
         .filter(|row| !row.as_ref().is_ok_and(|(_, value)| value.is_empty()));
+
     target.replace(&mut rows)
 }
 
@@ -62,6 +62,7 @@ fn current_keyspaces(database: &Database) -> Result<Vec<Keyspace>> {
         .filter_map(|name| name.strip_prefix("others"))
         .collect();
     suffixes.sort_by_key(|suffix| (suffix.len(), *suffix));
+
     for suffix in suffixes.into_iter().rev() {
         let open = |name| {
             let name = format!("{name}{suffix}");

@@ -11,7 +11,7 @@ use crate::{Error, Result};
 
 type Rows = BTreeMap<Slice, Slice>;
 
-/// Rows in a map. Snapshots share the map; a write while a snapshot is held copies it.
+/// A store that keeps its rows in a map. Snapshots share the map, so a write copies the map while a snapshot exists.
 #[derive(Default)]
 pub struct MemoryKv {
     state: Mutex<Contents>,
@@ -25,7 +25,7 @@ struct Contents {
     pending: Vec<Batch>,
     /// Whether writes fail until the rows are replaced.
     is_damaged: bool,
-    /// The rows with the batches that are staged in front of this store, once there have been any.
+    /// The rows including the batches that are staged in front of this store; `None` until a batch has been staged.
     #[cfg(sim)]
     staged: Option<Arc<Rows>>,
 }
@@ -36,7 +36,7 @@ impl MemoryKv {
         Self::default()
     }
 
-    /// Makes writes fail until the rows are replaced, as after a compaction that has met a bad sector.
+    /// Makes writes fail until the rows are replaced, as after a compaction has hit a bad sector.
     pub fn damage(&self) {
         self.state().is_damaged = true;
     }
@@ -150,6 +150,7 @@ impl Kv for MemoryKv {
         let new: Result<Rows> = rows
             .map(|row| row.map(|(key, value)| (key.into(), value.into())))
             .collect();
+
         let mut state = self.state();
         state.rows = Arc::new(new?);
         state.is_damaged = false;

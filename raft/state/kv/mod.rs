@@ -2,10 +2,10 @@
 //!
 //! A [`Batch`] is atomic, both in visibility and across crashes. A crash loses only a suffix of the batches written
 //! since the last [`Kv::persist`]. Rows are consistent with each other only when read through one snapshot. A damaged
-//! store returns errors, never wrong rows, until [`Kv::replace`] gives it new ones.
+//! store returns errors, never wrong rows, until [`Kv::replace`] replaces its rows.
 //!
 //! A deleted row leaves a tombstone until compaction drops it, and scans step over tombstones. A tombstone is stored as
-//! an empty value, which no row has, so that a [`ScanBudget`] can count it and pause there.
+//! an empty value, which no real row has, so that a [`ScanBudget`] can count tombstones and pause a scan among them.
 //!
 //! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
 
@@ -52,8 +52,8 @@ pub trait Reader {
         })
     }
 
-    /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Replicas differ in their tombstones, so
-    /// apply must not use this.
+    /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Members differ in their tombstones, so
+    /// apply must not use this method.
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
 }
 
@@ -67,7 +67,8 @@ impl<R: Reader + ?Sized> Reader for Box<R> {
     }
 }
 
-/// Scans `base` as if `changes` had been written to it. They must be sorted by key, and lie between `start` and `end`.
+/// Scans `base` as if `changes` had been written to it. The changes must be sorted by key, and lie between `start` and
+/// `end`.
 pub(crate) fn scan_with_changes<'a>(
     base: &impl Reader,
     changes: impl Iterator<Item = (&'a Slice, &'a Option<Slice>)>,
@@ -78,6 +79,7 @@ pub(crate) fn scan_with_changes<'a>(
     let mut changes = changes
         .map(|(key, value)| (&key[..], value.as_deref().unwrap_or_default()))
         .peekable();
+
     let mut flow = ControlFlow::Continue(());
     base.scan_with_tombstones(start, end, &mut |key, value| {
         while let Some((changed_key, new_value)) =
@@ -92,6 +94,8 @@ pub(crate) fn scan_with_changes<'a>(
         flow = visit(key, value)?;
         Ok(flow)
     })?;
+
+    // Visit the changes that come after the last row of `base`.
     while flow.is_continue()
         && let Some((key, value)) = changes.next()
     {
@@ -130,6 +134,7 @@ impl ScanBudget {
                 resume = Some(key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
+
             let cost_rows = 1 + (key.len() + value.len()) / 1024;
             self.rows_left = self.rows_left.saturating_sub(cost_rows);
             if value.is_empty() {
@@ -147,11 +152,11 @@ pub trait Kv: Send + Sync + 'static {
     /// A consistent view of the store.
     type Snapshot: Reader + Send;
 
-    /// Returns a view of the rows as of the last write. It keeps its write buffers and tables alive.
+    /// Returns a snapshot of the rows as of the last write. The snapshot keeps its write buffers and tables alive.
     fn snapshot(&self) -> Self::Snapshot;
 
-    /// Returns the last applied state row that an earlier process wrote, if it is known. It may be newer than the rows,
-    /// and reveals a log that has gone back in time.
+    /// Returns the last applied state row that an earlier process wrote, if it is known. That row may be newer than the
+    /// stored rows. Comparing it with the Raft log reveals whether the log has been rolled back to an older state.
     fn last_written(&self) -> Option<Slice> {
         None
     }
@@ -159,25 +164,26 @@ pub trait Kv: Send + Sync + 'static {
     /// Writes a batch atomically. It is certain to survive a crash only after [`Kv::persist`].
     fn write(&self, batch: Batch) -> Result<()>;
 
-    /// Shows the simulator's checks a batch that readers see from now on, and that is written later.
+    /// Tells the simulator's checks about a batch that is now visible to readers, but will be written later.
     #[cfg(sim)]
     fn note_staged(&self, _batch: &Batch) {}
 
     /// Makes all earlier writes survive a crash. After [`crate::Error::StoreFull`] the store remains usable.
     fn persist(&self) -> Result<()>;
 
-    /// Returns the free space that the store needs to drop its deleted rows, besides what it has taken already, bytes.
+    /// Returns the free space that the store needs in order to drop its deleted rows, in bytes, beyond the space that
+    /// it already occupies.
     fn wanted_room_bytes(&self) -> u64 {
         0
     }
 
-    /// Reads all files from the disk, past any cache, and verifies their checksums.
+    /// Reads all files from the disk, bypassing any cache, and verifies their checksums.
     fn scrub(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Durably replaces all rows with `rows`, whose keys must ascend. Reads and the next start see either the old rows
-    /// or the new ones, even if this fails. An error from `rows` leaves the store usable.
+    /// Durably replaces all rows with `rows`, whose keys must ascend. Readers, and the store after a restart, see
+    /// either all old rows or all new rows, even if this call fails. An error from `rows` leaves the store usable.
     fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()>;
 }
 

@@ -1,11 +1,13 @@
-//! A store with the latest batches in memory on top of it, so that apply need not wait for the store's writes.
+//! Keeps the latest batches in memory in front of the store, so that apply need not wait for the store's writes.
 //!
-//! A batch is visible to all readers once it is [staged](WriteBehind::stage). Another thread writes the staged batches to the
-//! store in order, several as one. A crash loses them as it loses any unsynced write, and the Raft log restores them.
+//! A batch is visible to all readers once it is [staged](WriteBehind::stage). Another thread writes the staged batches
+//! to the store in order, merging several batches into one. A crash loses the staged batches like any unsynced write,
+//! and replaying the Raft log restores them.
 //!
-//! Invariant: the store holds a prefix of the batches, and the staged ones include all the others.
+//! Invariant: the store holds a prefix of the sequence of batches, and every later batch is staged.
 //!
-//! The first error of the store closes it: all reads and writes fail until it is rebuilt and [reopened](WriteBehind::reopen).
+//! The store's first error *closes* it: all reads and writes then fail until the store is rebuilt and
+//! [reopened](WriteBehind::reopen).
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -37,7 +39,8 @@ struct Layer {
     /// Sorted by key, with one change per row.
     changes: Vec<RowChange>,
     bytes: usize,
-    /// The [`filter_bit`] of each key. Layers are only many while they are small, and a read then skips most of them.
+    /// The [`filter_bit`] of each key. There are many layers only while the layers are small, and the filter then lets
+    /// a read skip most of them.
     filter: u128,
 }
 
@@ -80,12 +83,14 @@ fn sort_keeping_latest(changes: &mut Vec<RowChange>) {
     });
 }
 
-/// Returns the last change of each row. Most rows of a small batch are bookkeeping, which the next batch replaces.
+/// Merges the layers into one batch with the last change of each row. Most rows of a small batch are bookkeeping that
+/// the next batch overwrites, so merging saves many writes.
 fn merge(layers: &VecDeque<Arc<Layer>>) -> Batch {
     if layers.len() == 1 {
         let changes = layers[0].changes.clone();
         return Batch { changes };
     }
+
     let count = layers.iter().map(|layer| layer.changes.len()).sum();
     let mut seen = HashSet::with_capacity_and_hasher(count, FixedState);
     let mut changes = Vec::with_capacity(count);
@@ -102,9 +107,10 @@ struct Staged {
     layers: Arc<VecDeque<Arc<Layer>>>,
     /// The sequence number of the last change of the rows.
     sequence: u64,
-    /// Why the store is closed. Snapshots share it, so those from before a rebuild stay closed.
+    /// Why the store is closed, if it is. Snapshots share this cell, and reopening replaces it, so snapshots from
+    /// before a rebuild stay closed.
     damage: Arc<OnceLock<Error>>,
-    /// Snapshots share them too.
+    /// The known runs of tombstones. Snapshots share them too.
     gaps: Arc<Gaps>,
     measurement: Measurement,
 }
@@ -123,7 +129,7 @@ impl Staged {
         self.layers.iter().map(|layer| layer.bytes).sum()
     }
 
-    /// Keeps a new row out of all gaps, also the one that is being measured.
+    /// Removes the key of a new row from any gap that contains it, including the gap that is being measured.
     fn note_row(&mut self, key: &Slice) {
         if self.gaps.contains(key) {
             Arc::make_mut(&mut self.gaps).split_at(key);
@@ -169,7 +175,7 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Returns a view of the rows that includes all staged batches.
     pub fn snapshot(&self) -> LayeredSnapshot<K::Snapshot> {
-        // The lock keeps the store from getting a batch that is newer than these layers.
+        // Holding the lock ensures that the store's snapshot contains no batch that is newer than these layers.
         let staged = self.staged.read();
         LayeredSnapshot {
             rows: Layers {
@@ -215,9 +221,6 @@ impl<K: Kv> WriteBehind<K> {
     }
 
     /// Waits until another batch may be staged.
-    ///
-    /// # Errors
-    /// A write to the store has failed.
     pub async fn wait_for_room(&self) -> Result<()> {
         self.wait_until(|staged| {
             let has_room = staged.layers.len() < STAGED_BATCHES && staged.bytes() < STAGED_BYTES;
@@ -242,26 +245,30 @@ impl<K: Kv> WriteBehind<K> {
         staged.sequence += 1;
     }
 
-    /// Whether enough is staged to be worth a wake-up of the writing thread. It is true well before staging has to wait.
+    /// Whether enough is staged to justify waking the writing thread. This becomes true well before staging has to
+    /// wait.
     pub fn is_write_due(&self) -> bool {
         let staged = self.staged.read();
         staged.layers.len() > STAGED_BATCHES / 2 || staged.bytes() >= STORE_WRITE_BYTES
     }
 
-    /// Writes all staged batches to the store as one. Blocks.
+    /// Writes all staged batches to the store as one batch. Blocks the calling thread.
     ///
     /// # Errors
-    /// The store is closed, or fails and is closed now.
+    /// Fails if the store is closed. An error from the store closes it.
     pub fn write_staged(&self) -> Result<()> {
         let _writing = self.writing.lock();
         if self.damage().is_some() {
             self.written.notify_waiters();
             return Err(CLOSED);
         }
+
         let layers = self.staged.read().layers.clone();
         if layers.is_empty() {
             return Ok(());
         }
+
+        // Readers and staging continue during the write. Afterwards, remove only the layers that were written.
         let result = self.store.write(merge(&layers));
         let mut staged = self.staged.write();
         match &result {
@@ -271,6 +278,7 @@ impl<K: Kv> WriteBehind<K> {
             }
         }
         drop(staged);
+
         self.written.notify_waiters();
         result
     }
@@ -281,39 +289,37 @@ impl<K: Kv> WriteBehind<K> {
             .await
     }
 
-    /// Makes the batches up to a [sequence number](WriteBehind::sequence) survive a crash of the machine. The caller must
-    /// have woken the writing thread since they were staged. Blocks.
-    ///
-    /// # Errors
-    /// The store fails.
+    /// Makes the batches up to a [sequence number](WriteBehind::sequence) survive a crash of the machine. The caller
+    /// must have woken the writing thread since those batches were staged. Blocks the calling thread.
     pub async fn persist(&self, sequence: u64) -> Result<()> {
         self.flush(sequence).await?;
         let damage = self.staged.read().damage.clone();
         guarded(&damage, || self.store.persist())
     }
 
-    /// Lets `replace` change the store directly, once it has all batches. Only the thread that stages may call this,
-    /// after waking the writing thread.
-    ///
-    /// # Errors
-    /// The store or `replace` fails.
+    /// Waits until all staged batches are in the store, then lets `replace` change the store directly. Only the thread
+    /// that stages batches may call this, and it must have woken the writing thread first.
     pub async fn replace_with<T>(&self, replace: impl FnOnce(&K) -> Result<T>) -> Result<T> {
         self.flush(self.sequence()).await?;
+
+        // The gaps describe the old rows. Forbid measurements first, so that no gap is added after they are cleared.
         self.staged.write().measurement = Measurement::Forbidden;
         Arc::make_mut(&mut self.staged.write().gaps).clear();
         let result = replace(&self.store);
+
         let mut staged = self.staged.write();
         staged.sequence += 1;
         staged.measurement = Measurement::Idle;
         result
     }
 
-    /// Turns the runs of tombstones that scans report into gaps, until the store is dropped. It blocks, so it
-    /// needs a thread of its own. Only one thread may run it.
+    /// Turns the runs of tombstones that scans report into gaps, until the store is dropped. This function blocks, so
+    /// it needs a thread of its own. Only one thread may run it.
     pub async fn find_gaps(self: Arc<Self>) {
         let reported_runs = self.reported_runs.clone();
         let weak = Arc::downgrade(&self);
         drop(self);
+
         while let Ok(first_key) = reported_runs.recv_async().await {
             let mut next = Some(Slice::from(first_key));
             while let Some(start) = next.take()
@@ -331,7 +337,8 @@ impl<K: Kv> WriteBehind<K> {
         }
     }
 
-    /// Returns the view in which to measure the run of tombstones at `start`.
+    /// Returns the snapshot in which to measure the run of tombstones at `start`; `None` while the rows are being
+    /// replaced.
     fn begin_measurement(&self, start: &Slice) -> Option<LayeredSnapshot<K::Snapshot>> {
         match &mut self.staged.write().measurement {
             Measurement::Forbidden => return None,
@@ -340,7 +347,8 @@ impl<K: Kv> WriteBehind<K> {
         Some(self.snapshot())
     }
 
-    /// Records a limited number of tombstones from `start` on as a gap. Returns where the run may go on.
+    /// Records a limited number of tombstones, beginning at `start`, as a gap. Returns the key at which the run may
+    /// continue.
     fn finish_measurement(
         &self,
         snapshot: &LayeredSnapshot<K::Snapshot>,
@@ -360,6 +368,8 @@ impl<K: Kv> WriteBehind<K> {
             .gaps
             .scan(&snapshot.rows, start, &END_OF_KEYS, |_| (), &mut visit)?;
         let end = key_after(&last_tombstone);
+
+        // Rows may have been written since the snapshot was taken, so end the gap before the first of them.
         let mut staged = self.staged.write();
         let Measurement::Running(unwritten) = &staged.measurement else {
             return Ok(None);
@@ -370,7 +380,8 @@ impl<K: Kv> WriteBehind<K> {
         Ok((count == ROWS_PER_TURN).then_some(end))
     }
 
-    /// Waits for the writing thread. If that hangs, the disk's monitor reports it, and requests end at their own deadlines.
+    /// Waits until the writing thread has made `is_reached` true. There is no timeout: if that thread hangs, the disk's
+    /// monitor reports it, and requests fail at their own deadlines.
     async fn wait_until(&self, is_reached: impl Fn(&Staged) -> bool) -> Result<()> {
         loop {
             let written = self.written.notified();
@@ -393,7 +404,7 @@ pub struct LayeredSnapshot<S> {
     sequence: u64,
 }
 
-/// Uses the store unless it is closed, and closes it if it turns out to be damaged.
+/// Calls `access` unless the store is closed, and closes the store if it turns out to be damaged.
 fn guarded<T>(damage: &OnceLock<Error>, access: impl FnOnce() -> Result<T>) -> Result<T> {
     if damage.get().is_some() {
         return Err(CLOSED);
@@ -455,6 +466,7 @@ impl<S: Reader> Reader for Layers<S> {
                 merged.runs.push(&layer.changes[range]);
             }
         }
+
         if merged.runs.is_empty() {
             return self.base.scan_with_tombstones(start, end, visit);
         }
@@ -481,6 +493,7 @@ impl<'a> Iterator for MergedChanges<'a> {
             .filter_map(<[RowChange]>::first)
             .enumerate();
         let (_, (key, value)) = heads.min_by_key(|(layer, (key, _))| (key, Reverse(*layer)))?;
+
         for run in &mut self.runs {
             if let Some(((first_key, _), rest)) = run.split_first()
                 && first_key == key

@@ -1,8 +1,9 @@
 //! Lets a long loop of a background thread share its CPU with the threads that serve requests.
 //!
-//! Linux may leave a busy thread on its CPU until the next tick, up to 4 ms, although a pinned core or a per-CPU kernel worker has
-//! woken up there. A lone write needs nine wake-ups, so one such thread raised its median from 0.7 ms to 5 or more. A thread that
-//! yields every 100 µs causes no such delay, and still gets its fair share of a busy machine.
+//! Linux may leave a busy thread on its CPU until the next tick, for up to 4 ms, even though a pinned core or a per-CPU
+//! kernel worker has woken up on that CPU. A single write needs nine wake-ups, so one such busy thread raised the
+//! median latency of a write from 0.7 ms to 5 ms or more. A thread that yields every 100 µs causes no such delay, and
+//! still gets its fair share of a busy machine.
 
 /// A row takes a few hundred nanoseconds.
 const ROWS_PER_YIELD: u32 = 200;

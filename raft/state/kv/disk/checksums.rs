@@ -1,7 +1,7 @@
-//! Verifies the checksums that `lsm-tree` 3.1 writes, but does not check before it trusts the bytes.
+//! Verifies checksums that `lsm-tree` 3.1 writes, but does not check before it trusts the bytes.
 //!
-//! Without `current` it would create an empty tree. A flipped bit in the manifest would hide tables, and one in a
-//! table's list of sections would make it allocate many gigabytes.
+//! If the file `current` were missing, `lsm-tree` would create an empty tree. A flipped bit in the manifest would hide
+//! tables, and a flipped bit in a table's list of sections would make `lsm-tree` allocate many gigabytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,16 +19,18 @@ use crate::{Error, Result};
 /// The longest list of sections, bytes. A table has fewer than ten.
 const SECTIONS_BYTES_MAX: u64 = 4096;
 const FINGERPRINTS_FILE: &str = "fingerprints";
-/// A fingerprint covers this many bytes at the end of a table. Its description, with two of the longest keys, is shorter.
+/// A fingerprint covers this many bytes at the end of a table. That is more than the table's description takes, even
+/// with two keys of the maximum length.
 const FINGERPRINT_BYTES: u64 = 8192;
 
-/// Verifies the files of the tree in `directory`, and removes tables that cannot be opened safely. If the tree needs
-/// one of those, opening it then fails.
+/// Verifies the files of the tree in `directory`, and removes tables that cannot be opened safely. If the tree needs a
+/// removed table, opening the tree then fails.
 pub fn verify(directory: &Path) -> Result<()> {
     if !has_intact_manifest(directory).map_err(io_error)? {
         let cause = "its manifest has a wrong checksum";
         return Err(Error::StoreDamaged(cause.to_owned()));
     }
+
     for path in engine::io::read_dir(&directory.join("tables")).map_err(io_error)? {
         if !has_intact_sections(&path).map_err(io_error)? {
             std::fs::remove_file(&path).map_err(io_error)?;
@@ -46,11 +48,12 @@ pub fn verify_table(table: &Table) -> Result<()> {
     Ok(())
 }
 
-/// Lets a startup recognise each table without reading all of it.
+/// The fingerprints of a tree's tables, with which startup recognises each table without reading all of it.
 ///
-/// The manifest has only the checksum of the whole file. A table's *fingerprint* ties that checksum to the file's length and its
-/// last bytes, which include its id and its time of creation. Each block has a checksum of its own, which every read
-/// verifies. The list is only a cache: a table that is not in it is read in full.
+/// The manifest has only the checksum of the whole file. A table's *fingerprint* ties that checksum to the file's
+/// length and its last bytes, which include the table's id and time of creation. Each block has a checksum of its own,
+/// which every read verifies. The list of fingerprints is only a cache: a table that is not in the list is read in
+/// full.
 pub struct Fingerprints {
     /// The file with the list, in which each fingerprint takes eight bytes.
     path: PathBuf,
@@ -58,7 +61,7 @@ pub struct Fingerprints {
 }
 
 impl Fingerprints {
-    /// Checks that the `tables` of the tree in `directory` are the files that its manifest means.
+    /// Checks that the `tables` of the tree in `directory` are the files that its manifest refers to.
     pub fn identify<'a>(
         directory: &Path,
         tables: impl Iterator<Item = &'a Table>,
@@ -84,7 +87,8 @@ impl Fingerprints {
         Ok(fingerprints)
     }
 
-    /// Replaces the list with that of these tables, of which the new ones were just written.
+    /// Replaces the list with the fingerprints of these tables. Tables that are new to the list were just written, and
+    /// are not verified.
     pub fn update<'a>(&mut self, tables: impl Iterator<Item = &'a Table>) {
         let mut by_table = BTreeMap::new();
         for table in tables {
@@ -99,7 +103,7 @@ impl Fingerprints {
         self.save();
     }
 
-    /// Overwrites the file in place, so that a crash leaves most fingerprints. It is not synced.
+    /// Overwrites the file in place, so that most fingerprints survive a crash. The file is not synced.
     fn save(&self) {
         let bytes: Vec<u8> = self
             .by_table
@@ -138,7 +142,9 @@ fn fingerprint_of(table: &Table) -> io::Result<u64> {
 
 fn hash_on_disk(path: &Path) -> io::Result<u128> {
     let mut file = File::open(path)?;
+    // Drop the cached pages, so that the bytes come from the disk.
     fadvise(&file, 0, None, Advice::DontNeed)?;
+
     let mut hasher = Xxh3Default::new();
     let mut buffer = vec![0; 128 << 10];
     loop {
@@ -151,7 +157,7 @@ fn hash_on_disk(path: &Path) -> io::Result<u128> {
     }
 }
 
-/// `current` holds the number of the manifest (8 bytes), and its XXH3 (16).
+/// Verifies the manifest's checksum. The file `current` holds the manifest's number (8 bytes) and its XXH3 (16 bytes).
 fn has_intact_manifest(directory: &Path) -> io::Result<bool> {
     let current = File::open(directory.join("current"))?;
     let number = u64::from_le_bytes(read_at(&current, 0)?);
@@ -160,7 +166,8 @@ fn has_intact_manifest(directory: &Path) -> io::Result<bool> {
     Ok(xxh3_128(&manifest) == checksum)
 }
 
-/// A table ends with the XXH3 (16 bytes), the offset (8) and the length (8) of its list of sections.
+/// Verifies the checksum of a table's list of sections. A table ends with that list's XXH3 (16 bytes), offset (8 bytes)
+/// and length (8 bytes).
 fn has_intact_sections(path: &Path) -> io::Result<bool> {
     let table = File::open(path)?;
     let Some(trailer) = table.metadata()?.len().checked_sub(32) else {
@@ -169,9 +176,12 @@ fn has_intact_sections(path: &Path) -> io::Result<bool> {
     let checksum = u128::from_le_bytes(read_at(&table, trailer)?);
     let offset = u64::from_le_bytes(read_at(&table, trailer + 16)?);
     let length = u64::from_le_bytes(read_at(&table, trailer + 24)?);
+
+    // Check the length before allocating, because it may be corrupt.
     if length > SECTIONS_BYTES_MAX || offset.saturating_add(length) > trailer {
         return Ok(false);
     }
+
     let mut sections = vec![0; length as usize];
     table.read_exact_at(&mut sections, offset)?;
     Ok(xxh3_128(&sections) == checksum)

@@ -1,26 +1,29 @@
 //! Decides which levels of the tree to merge. It does no I/O.
 //!
-//! Level 0 collects the flushed write buffers. Each other level holds one sorted run, and a deeper run has older rows. A merge
-//! always takes two whole levels that have no run between them, and leaves its result in the deeper one. That writes about half
-//! as much as the leveled strategy of `lsm-tree`, whose choice also takes time quadratic in the number of tables. In return, a
-//! merge needs free space for both of its levels.
+//! Level 0 collects the flushed write buffers. Each other level holds one sorted run, and a deeper run has older rows.
+//! A merge always takes two whole levels that have no run between them, and leaves its result in the deeper level. This
+//! strategy writes about half as much as the leveled strategy of `lsm-tree`, which also needs time quadratic in the
+//! number of tables to choose a merge. The price is that a merge needs as much free space as both of its levels occupy.
 //!
 //! Invariants:
-//! - The ranges of levels of the running jobs do not overlap, so the jobs cannot change the order of the runs.
-//! - Tombstones are dropped only by a merge into the last level. A *sweep* carries all rows there, one merge after another.
+//! - The level ranges of running jobs do not overlap, so the jobs cannot change the order of the runs.
+//! - Tombstones are dropped only by a merge into the last level. A *sweep* moves all rows to that level, one merge
+//!   after another.
 
 /// The number of levels in a tree of `lsm-tree`.
 pub const LEVELS: usize = 7;
 pub const LAST_LEVEL: usize = LEVELS - 1;
-/// Each job takes two levels, so no more can run at a time.
+/// Maximum number of concurrent jobs. Each job occupies two levels.
 pub const JOBS_MAX: usize = LEVELS / 2;
 
 /// Level 0 is merged once it has this many runs.
 const FLUSHES_PER_MERGE: usize = 4;
-/// A run is merged into the next one unless that is more than this many times as large. With 2, a row of a store of 400 write
-/// buffers is written about eight times, and a read searches about three runs besides those of level 0.
+/// A run is merged into the next run unless the next run is more than this many times as large. With a ratio of 2, in a
+/// store the size of 400 write buffers, each row is written about eight times, and a read searches about three runs
+/// besides those of level 0.
 const SIZE_RATIO: u64 = 2;
-/// A merge leaves this much space free for the flushes and the Raft log, or as much as it takes itself, bytes.
+/// The space that a merge leaves free for flushes and the Raft log, in bytes. A merge that is smaller than this leaves
+/// only its own size free.
 const SPARE_BYTES: u64 = 128 << 20;
 
 /// The contents of one level.
@@ -37,13 +40,13 @@ pub struct Job {
     pub to: usize,
     /// Whether the job changes only the manifest.
     pub is_move: bool,
-    /// The most space that the job's new tables can take, bytes.
+    /// The maximum space that the job's new tables can take, in bytes.
     pub size_bytes: u64,
     is_part_of_sweep: bool,
 }
 
 impl Job {
-    /// Returns the free space without which the job does not start, bytes.
+    /// Returns the free space that the job needs in order to start, in bytes.
     pub fn needed_bytes(&self) -> u64 {
         self.size_bytes + self.size_bytes.min(SPARE_BYTES)
     }
@@ -61,7 +64,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Begins to carry all flushed rows to the last level.
+    /// Begins a sweep, which moves all flushed rows to the last level.
     pub fn begin_sweep(&mut self) {
         assert!(!self.is_sweeping(), "sweeps follow each other");
         self.sweep_level = Some(0);
@@ -95,7 +98,7 @@ impl Planner {
         job
     }
 
-    /// Returns a job that waits for space, unless the previous call has found one too.
+    /// Returns a job that is waiting for disk space, but only if the previous call found no such job.
     pub fn newly_postponed(&mut self) -> Option<Job> {
         let was_known =
             std::mem::replace(&mut self.is_postponement_known, self.postponed.is_some());
@@ -142,7 +145,8 @@ impl Planner {
         };
         let mut jobs = Vec::new();
 
-        // Writes stall if level 0 grows, so it comes first. It begins a new run if it should not, or cannot, join the newest one.
+        // Writes stall if level 0 grows, so level 0 comes first. It is merged into the newest run if that run is of
+        // comparable size or no level is free. Otherwise, or if that merge cannot start, level 0 becomes a new run.
         if levels[0].runs >= FLUSHES_PER_MERGE || self.sweep_level == Some(0) {
             match used.first() {
                 None => jobs.push(job(0, LAST_LEVEL)),

@@ -1,12 +1,13 @@
 //! The on-disk key-value store: one LSM tree without a journal. The Raft log is its only journal.
 //!
-//! The tree is fjall's `lsm-tree`. fjall's own journal is cut silently at a bad sector, and one failed flush ends all
-//! its writes. Here the files always hold the rows as of one batch, every block has a checksum, and any error but lack
-//! of space is [`Error::StoreDamaged`], which lasts until all rows are replaced.
+//! The tree is fjall's `lsm-tree`, without fjall itself. fjall silently truncates its journal at a bad sector, and
+//! stops all writes after one failed flush. In this store, the files always hold the rows as of the end of some batch,
+//! and every block has a checksum. Any error other than a lack of space is [`Error::StoreDamaged`], which persists
+//! until all rows are replaced.
 //!
 //! | name | contents |
 //! |---|---|
-//! | `rows-N/` | a tree; each replacement of all rows makes the next one |
+//! | `rows-N/` | a tree; each replacement of all rows creates a tree with the next number |
 //! | `rows-N/complete` | empty; the latest tree that has this file is the store |
 //! | `rows-N/fingerprints`, `rows-N/tombstones` | hints that save work; they may be lost |
 //! | `applied` | see [`Kv::last_written`]: CRC-32C (4 bytes), length (4), the row; overwritten with each write |
@@ -36,7 +37,8 @@ use crate::state::key::APPLIED;
 use crate::{Error, Result};
 
 const MIB: u64 = 1024 * 1024;
-/// The largest write buffer. It holds about 400,000 objects, which a startup after a crash replays in a few seconds.
+/// The maximum size of a write buffer. That size holds about 400,000 objects, which startup replays in a few seconds
+/// after a crash.
 const WRITE_BUFFER_BYTES: u64 = 128 * MIB;
 /// The number of write buffers in the memory budget: one is active, and one is being flushed.
 const WRITE_BUFFERS: u64 = 2;
@@ -74,7 +76,7 @@ impl Default for StoreMemory {
     }
 }
 
-/// The store on disk. The caller keeps other processes out of its directory.
+/// The store on disk. The caller must keep other processes out of the store's directory.
 pub struct DiskKv {
     directory: PathBuf,
     cache: Arc<Cache>,
@@ -90,10 +92,11 @@ impl DiskKv {
         Self::open_with(directory, StoreMemory::default())
     }
 
-    /// Opens the store in `directory`, or creates it there. A damaged store opens too, and fails every read.
+    /// Opens the store in `directory`, or creates it there. Opening a damaged store succeeds, but every read then
+    /// fails.
     ///
     /// # Errors
-    /// The directory cannot be listed or written.
+    /// Fails if the directory cannot be listed or written.
     pub fn open_with(directory: &Path, memory: StoreMemory) -> Result<Self> {
         std::fs::create_dir_all(directory).map_err(io_error)?;
         let kv = DiskKv {
@@ -103,6 +106,8 @@ impl DiskKv {
             tree: RwLock::new(Err(Error::StoreDamaged("it has no tree".to_owned()))),
             applied: open_applied_file(&directory.join(APPLIED_FILE)).map_err(io_error)?,
         };
+
+        // The latest complete tree is the store. Any other tree has been replaced, or its creation was interrupted.
         let mut paths: Vec<PathBuf> = kv.numbers()?.into_iter().map(|n| kv.path(n)).collect();
         let is_complete = |path: &PathBuf| path.join(COMPLETE_FILE).exists();
         let Some(latest) = paths.iter().rposition(is_complete) else {
@@ -113,6 +118,7 @@ impl DiskKv {
         for path in paths {
             remove_tree(&path);
         }
+
         let tree = checksums::verify(&path).and_then(|()| kv.open_tree(&path));
         *kv.tree.write() = tree;
         Ok(kv)
@@ -153,14 +159,15 @@ impl DiskKv {
         let length = (row.len() as u32).to_le_bytes();
         let bytes = [&crc32c(row).to_le_bytes(), &length, row].concat();
         match self.applied.write_all_at(&bytes, 0).map_err(io_error) {
-            // The file is only a lower bound, and deletes must go on.
+            // The file is only a lower bound, so it may fall behind. Deletions must continue on a full disk.
             Err(Error::StoreFull) => Ok(()),
             result => result,
         }
     }
 }
 
-/// Opens the file, or replaces it if it cannot be read: a write of a part of a page would fail too.
+/// Opens the `applied` file. If the file cannot be read, replaces it, because writing part of a page would then fail
+/// too.
 fn open_applied_file(path: &Path) -> io::Result<File> {
     if let Err(error) = std::fs::read(path)
         && error.kind() != io::ErrorKind::NotFound
@@ -168,6 +175,7 @@ fn open_applied_file(path: &Path) -> io::Result<File> {
         tracing::warn!(%error, "replacing {}, which cannot be read", path.display());
         std::fs::remove_file(path)?;
     }
+
     let mut options = File::options();
     options.write(true).create(true).truncate(false).open(path)
 }
@@ -245,14 +253,18 @@ impl Kv for DiskKv {
         let old_numbers = self.numbers()?;
         let path = self.path(old_numbers.last().map_or(1, |last| last + 1));
         let new = self.open_tree(&path)?;
+
         let filled = new.ingest(rows);
         if let Err(error) = filled.and_then(|()| self.mark_complete(&path).map_err(io_error)) {
             new.remove_when_unused();
             return Err(error);
         }
+
         let mut tree = self.tree.write();
         let old = std::mem::replace(&mut *tree, Ok(new));
         drop(tree);
+
+        // Snapshots may still read the old tree. If it could not be opened, nothing uses its files.
         match old {
             Ok(old) => old.remove_when_unused(),
             Err(_) => {

@@ -1,7 +1,7 @@
-//! Decides when the tombstones of a tree are worth a sweep, and drops them in the last level.
+//! Decides when a tree has enough tombstones to justify a sweep, and drops tombstones in the last level.
 //!
-//! A tombstone is an empty value. Those of `lsm-tree` would make scans unbounded, because its iterators skip any number of
-//! them in a single step.
+//! A tombstone is stored as an empty value. The native tombstones of `lsm-tree` are not used, because its iterators
+//! skip any number of them in a single step, so the duration of a scan would have no bound.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ const VALUES_PER_TOMBSTONE: u64 = 4;
 /// A busy tree waits for at least this many tombstones, because a sweep also flushes the write buffer early.
 const BUSY_TOMBSTONES_MIN: u64 = 250_000;
 const IDLE_TOMBSTONES_MIN: u64 = 1000;
-/// A sweep is also due once scans have stepped over this many tombstones for each stored value. By then they have wasted
-/// about half of the time that the sweep takes.
+/// A sweep is also due once scans have stepped over this many tombstones for each stored value. By then the scans have
+/// wasted about half of the time that a sweep takes.
 const SCANNED_PER_VALUE: u64 = 2;
 const SCANNED_MIN: u64 = 1_000_000;
 
@@ -46,7 +46,8 @@ impl Garbage {
     }
 }
 
-/// Returns the number that [`save_count`] has saved. If it is lost, the scans still reveal the tombstones.
+/// Returns the number that [`save_count`] saved, or 0 if it was lost. In that case, scans that step over the tombstones
+/// still trigger a sweep.
 pub fn load_count(directory: &Path) -> u64 {
     let text = std::fs::read_to_string(directory.join(COUNT_FILE)).unwrap_or_default();
     text.parse().map_or(0, |count: u64| count.min(u64::MAX / 2))
@@ -58,7 +59,8 @@ pub fn save_count(directory: &Path, count: u64) {
     }
 }
 
-/// The filter of every merge. It is also the only place from which a merge can yield its CPU, or be cancelled.
+/// The compaction filter of every merge, which drops tombstones in the last level. It is also the only place where a
+/// merge can yield its CPU, or be cancelled.
 #[derive(Clone, Default)]
 pub struct MergeFilter {
     /// While this is set, every merge fails with [`std::io::ErrorKind::StorageFull`].

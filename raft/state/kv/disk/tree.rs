@@ -1,7 +1,7 @@
 //! One LSM tree, with the threads that flush, merge and verify it.
 //!
-//! The writer moves on to a new write buffer only between two batches, and a flush adds all its tables at once. So the files
-//! always hold whole batches. On a full disk the buffers stay in memory, and the threads try again.
+//! The writer switches to a new write buffer only between two batches, and a flush adds all its tables atomically, so
+//! the files always hold whole batches. On a full disk the buffers stay in memory, and the threads keep retrying.
 //!
 //! Neither readers nor the writer take a lock of `lsm-tree`: they use the latest [`Version`], which the threads replace.
 //!
@@ -38,46 +38,50 @@ use crate::{Error, Result};
 const KEEPS_NO_OLD_VALUES: SeqNo = SeqNo::MAX;
 /// Writes wait while a read must search this many runs of level 0.
 const FIRST_LEVEL_RUNS_MAX: usize = 30;
-/// A merge writes tables of 64 MB, so these hold about 450 million objects. Further tables are opened for each read.
+/// Maximum number of tables that stay open. A merge writes tables of 64 MB, so this many hold about 450 million
+/// objects. Further tables are opened for each read.
 const OPEN_TABLES_MAX: usize = 900;
-/// A write buffer is flushed before it takes more than this fraction of the free space, so that a disk that fills up still has room for it.
+/// A write buffer is flushed before it exceeds the free space divided by this number, so that the buffer still fits on
+/// a disk that is filling up.
 const FREE_SPACE_DIVISOR: u64 = 8;
 /// Lack of space does not make the write buffers smaller than this.
 const SMALL_BUFFER_BYTES: u64 = 16 * MIB;
-/// An idle tree flushes a buffer of this size, which a startup after a crash would have to replay.
+/// An idle tree flushes its write buffer once the buffer has this size, so that startup after a crash need not replay
+/// it.
 const IDLE_FLUSH_BYTES: u64 = 8 * MIB;
-/// The interval at which the flushing thread looks for work by itself.
+/// The interval at which the flushing thread checks for work without being woken.
 const TICK: Duration = Duration::from_secs(2);
 /// The tree is idle if fewer changes than this were written in the last [`TICK`].
 const IDLE_CHANGES_MAX: u64 = 200;
-/// Pause of a write that waits for the threads.
+/// The polling interval of a write that is stalled until the background threads catch up.
 const STALL_PAUSE: Duration = Duration::from_millis(5);
-/// Pause of a thread that waits for disk space, or for old snapshots to end.
+/// The polling interval of a thread that waits for disk space, or for old snapshots to be dropped.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The time from the startup to the verification of the tables, which leaves the disk to the startup.
+/// The delay between opening the tree and verifying its tables, so that the verification does not compete with startup
+/// for the disk.
 const VERIFICATION_DELAY: Duration = Duration::from_secs(5);
-/// After verifying a table, the thread rests this many times as long as that took.
+/// After verifying a table, the thread pauses for this many times as long as the verification took.
 const VERIFICATION_PAUSE_FACTOR: u32 = 4;
 
-/// An open tree. Dropping it ends its threads, and loses the rows that are not flushed.
+/// An open tree. Dropping it stops its threads, and loses the rows that have not been flushed.
 pub struct Tree {
     state: Arc<State>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What the writer and the threads share. The locks are taken in the order of the fields.
+/// The state that the writer and the background threads share. Locks must be taken in the order of the fields.
 struct State {
-    /// Shared while tables are written, and exclusive while unfinished ones are removed.
+    /// Locked in shared mode while tables are written, and exclusively while unfinished tables are removed.
     writing_tables: RwLock<()>,
     planner: Mutex<Planner>,
-    /// The earlier versions that snapshots may still use. The threads free them, because that can take a long time. It is
-    /// locked from capturing a version until that version is published.
+    /// The earlier versions that snapshots may still use. A background thread frees them, because freeing can take a
+    /// long time. The lock is held from capturing a new version until that version is published.
     retired: Mutex<Vec<Arc<Version>>>,
     /// Locked for the whole of a batch.
     batch: Mutex<()>,
     latest: RwLock<View>,
     fingerprints: Mutex<Fingerprints>,
-    /// The flushing thread, and then the merging ones.
+    /// The flushing thread, followed by the merging threads.
     workers: RwLock<Vec<Thread>>,
     seqno: SequenceNumberCounter,
     /// The size of a write buffer on a disk with enough room, bytes.
@@ -90,14 +94,14 @@ struct State {
     tombstones: AtomicU64,
     /// See [`Kv::wanted_room_bytes`](crate::state::kv::Kv::wanted_room_bytes).
     wanted_room_bytes: AtomicU64,
-    /// Whether the last flush of the flushing thread has failed.
+    /// Whether the flushing thread's last attempt to flush failed.
     lacks_space: AtomicBool,
     filter: MergeFilter,
     is_stopping: AtomicBool,
     files: Arc<Files>,
 }
 
-/// What the flushing thread remembers between its rounds.
+/// The state that the flushing thread keeps between its rounds.
 struct Activity {
     measured_at: engine::io::Instant,
     changes: u64,
@@ -125,7 +129,7 @@ fn config(
         .with_compaction_filter_factory(Some(Arc::new(filter)))
         .filter_policy(FilterPolicy::new(filters))
         .data_block_compression_policy(CompressionPolicy::new(compression))
-        // A point read then needs no search of its block, for four more bytes per row.
+        // With a hash index, a point read need not search its block. The index costs four more bytes per row.
         .data_block_hash_ratio_policy(HashRatioPolicy::all(4.0))
         .data_block_restart_interval_policy(RestartIntervalPolicy::all(8))
         .index_block_pinning_policy(PinningPolicy::new([true, false]))
@@ -135,7 +139,7 @@ fn config(
 }
 
 impl Tree {
-    /// Opens the tree in a directory, or creates both.
+    /// Opens the tree in a directory. Creates the directory and the tree if they do not exist.
     pub fn open(path: &Path, cache: Arc<Cache>, write_buffer_bytes: u64) -> Result<Tree> {
         let seqno = SequenceNumberCounter::default();
         let filter = MergeFilter::default();
@@ -143,7 +147,7 @@ impl Tree {
         let files = Arc::new(Files::new(opened.map_err(tree_error)?, path));
         seqno.set(files.tree.get_highest_seqno().unwrap_or(0) + 1);
 
-        // The checksums of its blocks do not show that a table is the right one.
+        // Block checksums do not show whether a file is the table that the manifest expects, so check the fingerprints.
         let version = Arc::new(Version::capture(&files, &[]));
         let fingerprints = Fingerprints::identify(path, version.tables())?;
         let old_tables: Vec<u64> = version.tables().map(lsm_tree::Table::id).collect();
@@ -236,7 +240,8 @@ impl Tree {
         drop(version);
         state.workers.read()[0].unpark();
 
-        // The disk's monitor reports a wait that does not end, and requests have their own deadlines.
+        // This wait has no timeout. The disk's monitor reports a wait that does not end, and requests have their own
+        // deadlines.
         while state.must_stall() {
             state.files.check()?;
             park_timeout(STALL_PAUSE);
@@ -276,7 +281,8 @@ impl Tree {
         }
         ingestion.finish().map_err(tree_error)?;
 
-        // The rows are in level 0, from where the first merge would write them all again.
+        // The rows are now in level 0. Move them to the last level, because otherwise the first merge would rewrite
+        // them all.
         let to_last_level = Arc::new(MoveDown(0, LAST_LEVEL as u8));
         tree.compact(to_last_level, KEEPS_NO_OLD_VALUES)
             .map_err(tree_error)?;
@@ -325,11 +331,11 @@ fn flush_buffer(tree: &AnyTree, buffer: &Memtable) -> lsm_tree::Result<()> {
     tree.register_tables(&tables, None, None, &[buffer.id], KEEPS_NO_OLD_VALUES)
 }
 
-/// What a new version does with the sealed buffers of the previous one.
+/// Which of the previous version's sealed buffers a new version keeps.
 #[derive(Clone, Copy)]
 enum Buffers {
     Keep,
-    /// The oldest one is in the tables now.
+    /// Drop the oldest buffer, whose rows are now in tables.
     DropOldest,
 }
 
@@ -338,7 +344,8 @@ impl State {
         self.latest.read().version.clone()
     }
 
-    /// Whether the threads go on. The next read or write reports damage.
+    /// Whether the background threads should keep running. They stop silently after damage, which the next read or
+    /// write reports.
     fn is_running(&self) -> bool {
         !self.is_stopping.load(Ordering::SeqCst) && self.files.check().is_ok()
     }
@@ -348,7 +355,8 @@ impl State {
     }
 
     fn must_stall(&self) -> bool {
-        // While no buffer can be flushed, small ones get more slack, so that deletes go on for a while.
+        // While a lack of space prevents flushes, allow more memory for small buffers, so that deletions can continue
+        // for a while.
         let buffer_bytes = self.buffer_bytes_max;
         let mut buffered_bytes_max = buffer_bytes * 5 / 2;
         if self.lacks_space.load(Ordering::Relaxed) {
@@ -360,7 +368,7 @@ impl State {
             || version.levels[0].runs >= FIRST_LEVEL_RUNS_MAX
     }
 
-    /// Makes the tree's latest buffers and tables those of the writer and of new snapshots.
+    /// Publishes the tree's latest buffers and tables to the writer and to new snapshots.
     fn publish(&self, buffers: Buffers) {
         let mut retired = self.retired.lock();
         let old = self.version();
@@ -381,19 +389,20 @@ impl State {
         fingerprints.update(self.version().tables());
     }
 
-    /// Frees the tables and buffers that no snapshot needs. Returns whether others are left.
+    /// Frees the tables and buffers that no snapshot needs. Returns whether any retired versions are still in use.
     fn release_unused(&self) -> bool {
         let mut retired = self.retired.lock();
         let is_unused = |version: &mut Arc<Version>| Arc::strong_count(version) == 1;
         let unused: Vec<_> = retired.extract_if(.., is_unused).collect();
         let has_more = !retired.is_empty();
 
+        // Release the lock first, because freeing the versions can take a long time.
         drop(retired);
         drop(unused);
         has_more
     }
 
-    /// Writes all rows so far to tables.
+    /// Writes all buffered rows to tables.
     fn flush(&self) -> Result<()> {
         let tree = &self.files.tree;
         let _flushing = tree.get_flush_lock();
@@ -401,12 +410,12 @@ impl State {
             return Err(Error::StoreFull);
         }
 
-        // The writer goes on filling the sealed buffer until the new one is published.
+        // The writer continues to fill the sealed buffer until the new buffer is published.
         if tree.rotate_memtable().is_some() {
             self.publish(Buffers::Keep);
         }
 
-        // After a lack of space there are several sealed buffers. The oldest goes first.
+        // If earlier flushes ran out of space, there are several sealed buffers. Flush the oldest first.
         while let [_active, .., oldest] = &self.version().buffers[..] {
             self.write_tables(|| flush_buffer(tree, oldest), Buffers::DropOldest)?;
             self.wake_workers();
@@ -424,7 +433,7 @@ impl State {
         };
 
         while self.is_running() {
-            // The node's monitor reports a full disk.
+            // A full disk is not logged here, because the node's monitor reports it.
             let is_done = self.flush_if_due(&mut activity).is_ok();
             self.lacks_space.store(!is_done, Ordering::Relaxed);
             let has_old_versions = self.release_unused();
@@ -437,13 +446,15 @@ impl State {
         }
     }
 
-    /// The largest merge writes the whole tree again. The tables that the running merges have written so far, and the replaced
-    /// ones that snapshots still use, have taken a part of that room, and will return it.
+    /// Computes the free space that the tree still needs. The largest merge rewrites the whole tree, so it needs the
+    /// tree's size. Tables that running merges have already written, and replaced tables that snapshots still use,
+    /// count towards that size, because their space will be freed.
     fn measure_wanted_room(&self) {
         let levels = self.version().levels;
         let size_bytes: u64 = levels.iter().map(|level| level.size_bytes).sum();
 
-        // A file that cannot be examined, usually because it has just been removed, only leaves more room wanted.
+        // Ignore a file that cannot be examined, usually because it has just been removed. That only overestimates the
+        // wanted space.
         let paths = engine::io::read_dir(&self.tables_directory()).unwrap_or_default();
         let files = paths.iter().filter_map(|path| path.metadata().ok());
         let stored_bytes: u64 = files.map(|file| file.len()).sum();
@@ -498,13 +509,14 @@ impl State {
             self.planner.lock().begin_sweep();
         }
 
-        // A startup writes the unflushed tombstones again, and so counts them twice. That only brings a sweep forward.
+        // After a restart, the unflushed tombstones are written again and so are counted twice. That only makes the
+        // next sweep earlier.
         if garbage.written.abs_diff(activity.saved_tombstones) > garbage.written / 16 {
             activity.saved_tombstones = garbage.written;
             tombstones::save_count(self.files.path(), garbage.written);
         }
 
-        // A merge may have been waiting for space.
+        // Wake one merging thread, because a merge may have been waiting for space.
         self.workers
             .read()
             .iter()
@@ -560,7 +572,8 @@ impl State {
         self.write_tables(merge, Buffers::Keep)
     }
 
-    /// Runs a flush or a merge, and publishes its result. If the disk fills up, removes what it has written.
+    /// Runs a flush or a merge, and publishes its result. If the disk fills up, removes the tables that were left
+    /// unfinished.
     fn write_tables(
         &self,
         write: impl FnOnce() -> lsm_tree::Result<()>,
@@ -580,7 +593,7 @@ impl State {
         result
     }
 
-    /// Cancels the running merges, which compete for the space, and removes every table that no version has.
+    /// Cancels the running merges, which compete for the space, and removes every table file that no version uses.
     fn remove_unfinished_tables(&self) -> Result<()> {
         let is_cancelled = &self.filter.is_cancelled;
         let _exclusive = loop {
@@ -592,7 +605,8 @@ impl State {
         is_cancelled.store(false, Ordering::SeqCst);
         is_cancelled.fetch_or(self.is_stopping.load(Ordering::SeqCst), Ordering::SeqCst);
 
-        // The tree may have installed tables although its job has failed afterwards.
+        // A job may have installed tables in the tree and failed afterwards. Publish a version first, so that those
+        // tables count as in use.
         self.publish(Buffers::Keep);
         let mut versions = self.retired.lock().clone();
         versions.push(self.version());
@@ -611,7 +625,7 @@ impl State {
         Ok(())
     }
 
-    /// Verifies those of the tables with these ids that are still in use, and rests after each.
+    /// Verifies the tables with these ids, unless they are no longer in use, and pauses after each table.
     fn verify_slowly(&self, ids: &[u64]) {
         park_timeout(VERIFICATION_DELAY);
 

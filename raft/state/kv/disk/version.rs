@@ -1,7 +1,7 @@
-//! What readers see of a tree: a fixed set of write buffers and tables, up to a sequence number.
+//! The state of a tree that readers see: a fixed set of write buffers and tables, up to a sequence number.
 //!
-//! A read takes no lock of `lsm-tree`, which holds its own while it syncs the result of a merge. Each snapshot keeps its buffers
-//! and tables alive itself, so merges need not keep old values for it.
+//! A read takes no lock of `lsm-tree`, because `lsm-tree` holds its lock while it syncs the result of a merge. Each
+//! snapshot keeps its own buffers and tables alive, so merges need not keep old values for snapshots.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +15,7 @@ use super::{io_error, remove_tree, tree_error};
 use crate::state::kv::{Reader, Slice, Visit};
 use crate::{Error, Result};
 
-/// The part of a tree that outlives it for as long as a snapshot does.
+/// The part of a tree that stays alive as long as any snapshot does, even after the tree is dropped.
 pub struct Files {
     pub tree: AnyTree,
     /// The number of tombstones that scans have stepped over since the last sweep.
@@ -66,7 +66,7 @@ impl Files {
         self.damage.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Records an error as damage, unless it is lack of space, and returns the error to report.
+    /// Records an error as damage, unless the error is a lack of space. Returns the error to report.
     pub fn failed(&self, error: Error) -> Error {
         match error {
             Error::StoreFull => Error::StoreFull,
@@ -84,7 +84,7 @@ type Scan = dyn Fn(&[u8], &[u8], SeqNo, &mut Visit<'_>) -> Result<()> + Send + S
 
 /// The write buffers and tables of a tree between two of its flushes and merges.
 pub struct Version {
-    /// Newest first. The first is the active one, which still gets rows.
+    /// Newest first. The first is the active buffer, which still receives rows.
     pub buffers: Vec<Arc<Memtable>>,
     /// The sorted runs of all levels, newest first.
     runs: Vec<Vec<Table>>,
@@ -98,7 +98,8 @@ pub struct Version {
 impl Version {
     /// Captures the tree as it is now. `unflushed` are the buffers of the previous version that may not be in tables yet.
     pub fn capture(files: &Arc<Files>, unflushed: &[Arc<Memtable>]) -> Version {
-        // `lsm-tree` gives no access to the tables of `contents`, so make sure that no merge has come in between.
+        // `lsm-tree` gives no access to the tables of `contents`, so read the tables separately, and retry if a merge
+        // has finished in between.
         let (contents, tables) = loop {
             let tables = files.tree.current_version();
             let contents = files.tree.get_version_history_lock().latest_version();
