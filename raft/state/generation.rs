@@ -5,13 +5,15 @@
 //! upgraded, a newer binary must write and send only what the cluster's generation contains.
 //!
 //! To add a command, a field, a record, a file format or a peer message, or to change what apply or the repair planner does:
-//! 1. Raise [`GENERATION`] in `raft/limits.rs`, unless the "Unreleased" part of the changelog names its present value.
-//! 2. Give it to every command that uses the addition, in `command/table.rs`. `Metadata` then refuses the command
-//!    until the upgrade is complete.
+//! 1. Raise [`GENERATION`] in `raft/limits.rs`, unless the "Unreleased" part of the changelog already mentions its
+//!    current value.
+//! 2. In `command/table.rs`, assign the new generation to every command that uses the addition. `Metadata` then refuses
+//!    those commands until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 //!
-//! No node runs in a cluster below [`OLDEST_GENERATION`]. A log may still begin with entries of that time, though, and their
-//! replay must give the rows that it gave then. Apply, and nothing else, therefore keeps the earlier rules (`is_legacy`).
+//! No node runs in a cluster below [`OLDEST_GENERATION`]. However, a log may still begin with entries from an older
+//! generation, and replaying them must produce the same rows as it did originally. Apply therefore keeps the earlier
+//! rules (`is_legacy`), and no other code does.
 
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
@@ -19,12 +21,13 @@ use crate::{Error, Result};
 
 /// The oldest generation of a cluster in which this binary runs: that of version 0.3.
 ///
-/// This binary does not run beside nodes of 0.3. A cluster can still have this generation, after all nodes were upgraded
-/// together or after a recovery, for as long as a member that is down holds it there.
+/// This binary does not run beside nodes of 0.3. A cluster can nevertheless have this generation after all nodes were
+/// upgraded together, or after a recovery, because a member that is down keeps the generation from being raised.
 pub const OLDEST_GENERATION: u32 = 8;
 /// The generation that added the consistency check, and retired the metadata store of version 0.3.
 pub const CHECK_GENERATION: u32 = 9;
-/// The generation that ordered versions by their commit, and kept the decisions of an outdated site from its replica.
+/// The generation from which versions are ordered by their commit, and an outdated site cannot pass its decisions on to
+/// its replica.
 pub const FAILOVER_GENERATION: u32 = 9;
 /// The generation from which apply authorises the commands of admin operations too.
 pub const ADMIN_AUTHORITY_GENERATION: u32 = 9;
@@ -32,9 +35,9 @@ pub const ADMIN_AUTHORITY_GENERATION: u32 = 9;
 pub const MINIO_GENERATION: u32 = 9;
 /// The generation that added the totals and the expected end of a replication rule's scan.
 pub const ESTIMATE_GENERATION: u32 = 9;
-/// The generation that added the rows of notifications that are set aside.
+/// The generation that added the rows of deferred notifications.
 pub const DEFERRED_EVENTS_GENERATION: u32 = 9;
-/// The generation that added the filters of notifications that are URL-encoded, or have a wildcard.
+/// The generation that added notification filters that are URL-encoded or have a wildcard.
 pub const FILTER_READINGS_GENERATION: u32 = 9;
 /// The generation from which the small shards of erasure-coded blobs are sent in one message, and stored in log segments.
 pub const SMALL_SHARDS_GENERATION: u32 = 9;
@@ -52,17 +55,19 @@ pub const HISTORY_GENERATION: u32 = 9;
 pub const SHARING_GENERATION: u32 = 10;
 /// The generation from which a node reports its traffic by bucket and by key to its peers.
 pub const TRAFFIC_GENERATION: u32 = 10;
-/// The generation from which a history records the caller of each change, and a bucket the last change of each setting.
+/// The generation from which a bucket's history records the caller of each change, and a bucket records the last change
+/// of each setting.
 pub const CALLER_GENERATION: u32 = 10;
 /// The generation that added the views that a rewind holds, its further options, and the dropping of a span of history.
 pub const REWIND_GENERATION: u32 = 10;
 /// The generation from which every node knows the short names of the views of a bucket with a long name.
 pub const SHORT_VIEW_NAME_GENERATION: u32 = 10;
-/// The generation from which a bucket can have a history from its creation, and the cluster a default window.
+/// The generation from which a bucket can have a history from its creation, and the cluster can have a default window.
 pub const DEFAULT_HISTORY_GENERATION: u32 = 10;
 /// The generation from which delete markers, uploads and metadata count towards quotas, and tenants and folders have quotas.
 pub const QUOTA_GENERATION: u32 = 10;
-/// The generation from which the secrets in the metadata and the root fingerprint derive from the root secret by Argon2.
+/// The generation from which the key of the secrets in the metadata, and the root fingerprint, are derived from the
+/// root secret with Argon2.
 pub const STRETCHED_ROOT_GENERATION: u32 = 10;
 /// The generation from which a cluster that encrypts at rest also encrypts the mirrors of the metadata on its drives.
 pub const ENCRYPTED_MIRRORS_GENERATION: u32 = 10;
@@ -76,7 +81,8 @@ pub const COMPRESSED_SNAPSHOT_GENERATION: u32 = 10;
 pub const AUDIT_GENERATION: u32 = 10;
 /// The generation from which the number of buckets has a limit.
 pub const BUCKET_LIMIT_GENERATION: u32 = 10;
-/// The generation from which apply passes only a few of a key's versions for a request, and leaves longer searches to the proposer.
+/// The generation from which apply steps through only a few of a key's versions for a request, and leaves longer
+/// searches to the proposer.
 pub const SHORT_WALK_GENERATION: u32 = 10;
 /// The generation from which the cluster remembers the credentials that were revoked or replaced.
 pub const REVOKED_PAIRS_GENERATION: u32 = 10;
@@ -102,7 +108,7 @@ pub(crate) fn is_legacy(raised_generation: u32) -> bool {
 /// Checks that a binary whose latest generation is `supported` can read data of the generation `needed`.
 ///
 /// # Errors
-/// [`Error::TooOld`].
+/// Returns [`Error::TooOld`] if it cannot.
 pub fn require(needed: u32, supported: u32) -> Result<()> {
     if needed <= supported {
         Ok(())
@@ -115,7 +121,7 @@ pub fn require(needed: u32, supported: u32) -> Result<()> {
 /// cluster or data directory, which has no generation yet.
 ///
 /// # Errors
-/// [`Error::Refused`].
+/// Returns [`Error::Refused`] if the cluster is too old.
 pub fn require_recent(generation: u32) -> Result<()> {
     if generation == 0 || generation >= OLDEST_GENERATION {
         return Ok(());

@@ -35,9 +35,9 @@ pub enum Outcome {
     },
     /// The keys of a rewind were handled. The outcomes are in the order of the keys.
     Rewound(Vec<KeyOutcome>),
-    /// Not executed: an access key or a bucket has changed since the write was authorised. The
-    /// write is handed back. Unlike after a refusal, its new blob is not released: the proposer
-    /// authorises and proposes the write again, or deletes the blob.
+    /// Not executed: an access key or a bucket has changed since the write was authorised. The command is returned to
+    /// the proposer, which either authorises and proposes it again, or deletes its new blob. Apply does not release
+    /// that blob, as it would after a refusal.
     Stale(Box<CommandKind>),
     /// Refused: the caller's credentials have expired since the write was authorised.
     CredentialsExpired,
@@ -67,7 +67,7 @@ pub enum Outcome {
     NoSuchKey,
     /// Refused: a precondition of a client's write does not hold.
     PreconditionFailed,
-    /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
+    /// Refused: a precondition holds, but another request has written or deleted the object since this request began.
     Conflict,
     /// Refused: the record has changed since the proposer read it.
     RecordChanged,
@@ -83,11 +83,13 @@ pub enum Outcome {
     NotExpired,
     /// Refused: the expiry has passed on the proposer's clock, but not on a quorum of clocks.
     ExpiryUnconfirmed,
-    /// Refused: the node's directory lacks its previous start, or its binary is older than the cluster.
+    /// Refused: the node's data directory has no record of the node's previous incarnation, or its binary is older than
+    /// the cluster's generation.
     StartRefused,
     /// Refused: the upload was completed or aborted, or never existed.
     NoSuchUpload,
-    /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.
+    /// Refused: this part was not uploaded, or its ETag or checksum differs. The number is 0 if the list of parts is
+    /// empty.
     InvalidPart {
         /// The part's number.
         number: u32,
@@ -122,7 +124,7 @@ pub enum Outcome {
     QuotaExceeded,
     /// Refused: a tenant or a folder cannot get a quota.
     PrefixRefused(PrefixRefusal),
-    /// Refused: the key has used up its rate of records in the [audit log](super::audit).
+    /// Refused: the access key has exceeded the rate at which it may add records to the [audit log](super::audit).
     TooManyChanges,
     /// Refused: an ACL would grant access in a bucket whose ACLs are disabled.
     AclsDisabled,
@@ -249,17 +251,18 @@ pub enum HistoryRefusal {
     WouldShorten,
     /// The limit would become higher, and the command does not allow that.
     WouldRaiseLimit,
-    /// A setting would harm the restored objects, and the operator has not agreed to its last change.
+    /// A setting of the bucket would harm the restored objects, and the operator has not agreed to that setting's last
+    /// change.
     SettingsChanged,
-    /// A span to drop has the view of a rewind that has neither succeeded nor been given up.
+    /// The span to be dropped contains the view of a rewind that has neither succeeded nor been abandoned.
     ViewIsHeld,
-    /// A new rewind cannot hold its view, because too many rewinds have neither succeeded nor been given up.
+    /// A new rewind cannot hold its view, because too many rewinds have neither succeeded nor been abandoned.
     TooManyHeldViews,
     /// The bucket's record has no room for another dropped span.
     TooManySpans,
     /// Another rewind of the bucket is running.
     RewindRunning,
-    /// The bucket cannot be deleted, because it has a window or the rows of one.
+    /// The bucket cannot be deleted, because it has a window, or still has rows from an earlier window.
     HasHistory,
     /// A new bucket would have the name of a view.
     NameOfView,
@@ -270,7 +273,7 @@ pub enum HistoryRefusal {
 pub enum KeyRefusal {
     /// The key does not exist.
     NotFound,
-    /// The key exists, or differs from the expected record.
+    /// The key already exists, or differs from the expected record.
     Changed,
     /// Another key has the access key id.
     IdTaken,
@@ -283,7 +286,7 @@ pub enum KeyRefusal {
 pub enum TargetRefusal {
     /// The target does not exist.
     NotFound,
-    /// The target exists, or differs from the expected revision.
+    /// The target already exists, or differs from the expected revision.
     Changed,
     /// A target for notifications would be used for replication, or the reverse.
     WrongKind,
@@ -295,16 +298,17 @@ pub enum TargetRefusal {
     TooManyConsumers,
 }
 
-/// Why a replica is refused.
+/// Why a version that another cluster has replicated is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaRefusal {
-    /// The key has a version with its id.
+    /// The key already has a version with the same id.
     Exists,
-    /// It is a null version, and would replace another one.
+    /// The version is a null version, and would replace another null version.
     OtherNullVersion,
-    /// An id from the future would make an older version hide a newer one.
+    /// The version's id is from the future, and would make an older version hide a newer one.
     Misordered,
-    /// Its place is too far below the version that the proposer has found for it, because the key has changed since.
+    /// The version belongs too far below the version that the proposer found for it, because the key has changed since
+    /// that search.
     TooManyNewerVersions,
     /// The bucket's versioning is not enabled.
     NoVersioning,
@@ -344,7 +348,7 @@ pub enum TopologyRefusal {
     NotFound,
     /// No drive would be left for the shards.
     LastDrive,
-    /// These blobs still have a shard there.
+    /// These blobs still have a shard on the node or drive.
     HoldsShards(BlobCount),
     /// These blobs would be lost, which is more than the operator has accepted.
     WouldLoseData(BlobCount),
@@ -355,7 +359,7 @@ pub enum TopologyRefusal {
         /// The profile after the change.
         to: Profile,
     },
-    /// The drives have changed since the consequences were worked out.
+    /// The drives have changed since the consequences were computed.
     DrivesChanged,
     /// The drives cannot hold the profile, or it would not survive the loss of a node.
     ProfileDoesNotFit,

@@ -58,6 +58,7 @@ pub(crate) fn version_row(
     selector: &Selector,
 ) -> Result<Option<VersionRecord>> {
     let newest = newest_row(reader, name)?;
+
     match *selector {
         Selector::Current(_) => Ok(newest),
         Selector::Null(_) if newest.as_ref().is_some_and(|newest| !newest.null_version) => {
@@ -80,7 +81,7 @@ pub(crate) fn version_row(
     }
 }
 
-/// Returns the key of the row of the version with this identity, and the record in it; `None` if the version has ended.
+/// Returns the row key and the record of the version with this identity; `None` if the version no longer exists.
 pub(crate) fn version_with_identity(
     reader: &impl Reader,
     name: Name<'_>,
@@ -96,7 +97,7 @@ pub(crate) fn version_with_identity(
     Ok(None)
 }
 
-/// Returns the id of the version that has an alias; `None` if no version of the key has it.
+/// Returns the id of the version that has this alias; `None` if no version of the key has the alias.
 pub(crate) fn id_of_alias(
     reader: &impl Reader,
     name: Name<'_>,
@@ -111,7 +112,8 @@ pub(crate) fn newest_row(reader: &impl Reader, name: Name<'_>) -> Result<Option<
     record(reader, &name.newest())
 }
 
-/// The row of the next older version of a key. It scans only if `version` has no link to that row.
+/// Reads the row of the version that is next older than `version`. Scans only if `version` has no usable link to that
+/// row.
 pub(crate) fn next_older_row(
     reader: &impl Reader,
     name: Name<'_>,
@@ -123,6 +125,7 @@ pub(crate) fn next_older_row(
             return Ok(linked);
         }
     }
+
     let mut next = None;
     let start = key::prefix_end(&name.version(version.version_id));
     reader.scan(&start, &key::prefix_end(&name.newest()), &mut |_, value| {
@@ -132,7 +135,8 @@ pub(crate) fn next_older_row(
     Ok(next)
 }
 
-/// Reads the null version of a key that also has newer versions. It was written while versioning was not enabled.
+/// Reads the null version of a key that also has newer versions. A null version is one that was written while
+/// versioning was not enabled.
 pub(crate) fn older_null_row(
     reader: &impl Reader,
     name: Name<'_>,
@@ -158,6 +162,7 @@ pub(crate) fn with_blobs(
             version.blobs.push(BlobRecord::from_row(value)?);
             Ok(ControlFlow::Continue(()))
         })?;
+
         version.has_blob_list = false;
         version
             .check()
@@ -184,8 +189,8 @@ pub enum UploadState {
     Completed(VersionRecord),
 }
 
-/// Returns the version completed from this upload, if it is among the key's newest `versions_max`. Does not load a separate
-/// blob list.
+/// Returns the version that resulted from completing this upload, if it is among the key's newest `versions_max`
+/// versions. Does not load a separate blob list.
 pub(crate) fn completed_row(
     reader: &impl Reader,
     name: Name<'_>,
@@ -334,8 +339,8 @@ pub fn encryption(reader: &impl Reader) -> Result<Option<EncryptionRecord>> {
     record(reader, key::ENCRYPTION)
 }
 
-/// Reads whole rows of the reclaim queue, starting after the row `after`, until `max` blobs and tombstones were read.
-/// Also returns the next `after`, unless the queue has ended.
+/// Reads whole rows of the reclaim queue, starting after the row `after`, until `max` blobs and tombstones have been
+/// read. Also returns the next `after`, or `None` at the end of the queue.
 pub fn reclaim_queue(
     reader: &impl Reader,
     after: Option<Bytes16>,
@@ -347,6 +352,7 @@ pub fn reclaim_queue(
     let start = after.map_or(vec![key::TAG_RECLAIM], |id| {
         key::prefix_end(&key::reclaim(id))
     });
+
     reader.scan_with_tombstones(&start, &[key::TAG_RECLAIM + 1], &mut |row, value| {
         let RowKey::Reclaim(row) = key::decode(row)? else {
             return Ok(ControlFlow::Continue(()));
@@ -361,6 +367,7 @@ pub fn reclaim_queue(
                     .map(|blob| ReclaimEntry { row, blob }),
             );
         }
+
         if entries.len() + tombstones >= max {
             next = Some(row);
             return Ok(ControlFlow::Break(()));

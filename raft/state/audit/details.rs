@@ -1,7 +1,7 @@
-//! What the audit log shows of the values of each audited command.
+//! Defines which values of each audited command appear in its audit record.
 //!
-//! Read-only administrators and the readers of a node's log see these values, so they must not include a secret, not even an
-//! encrypted one.
+//! Read-only administrators and anyone who reads a node's log see these values, so the values must not include a
+//! secret, not even an encrypted one.
 
 use std::collections::BTreeSet;
 
@@ -24,11 +24,12 @@ const LIFECYCLE_RULES_MAX: usize = 50;
 
 /// A command that is `audited` in the table of commands.
 pub(crate) trait Details {
-    /// Returns the new values as an object, except a policy; null if the command's description says everything.
+    /// Returns the new values as a JSON object, without any policy; null if the command's description already says
+    /// everything.
     fn values(&self) -> Value;
 
-    /// Returns the new policy, which was validated as JSON; empty if there is none. It is not parsed again, because a tree of
-    /// short values takes forty times the memory of its text.
+    /// Returns the new policy, which was validated as JSON; empty if there is none. The policy is not parsed again,
+    /// because a parsed tree of short values takes forty times the memory of its text.
     fn policy(&self) -> &str {
         ""
     }
@@ -94,7 +95,7 @@ fn variant<E: TryFrom<i32> + std::fmt::Debug>(number: i32) -> Value {
     }
 }
 
-/// Names the grants of a bucket's ACL. The S3 front end has frozen the layout of their bits.
+/// Returns the names of the grants in a bucket's ACL. The S3 front end defines the layout of the bits, which is frozen.
 fn grants(bits: u32) -> Vec<String> {
     let mut names = Vec::new();
     for (shift, group) in [(0, "AllUsers"), (4, "AuthenticatedUsers")] {
@@ -124,6 +125,7 @@ impl Details for ChangeBucket {
         let Some(setting) = &self.setting else {
             return Value::Null;
         };
+
         match setting {
             Setting::Versioning(state) | Setting::VersioningWithoutMfa(state) => {
                 json!({ "versioning": variant::<Versioning>(*state) })
@@ -187,7 +189,7 @@ fn removed() -> Value {
     json!({ "is_removed": true })
 }
 
-/// Describes a setting that is a list, and that an empty list removes.
+/// Describes a setting that is a list. An empty list means that the setting was removed.
 fn list(name: &str, items: &[impl serde::Serialize]) -> Value {
     if items.is_empty() {
         return removed();
@@ -195,7 +197,8 @@ fn list(name: &str, items: &[impl serde::Serialize]) -> Value {
     json!({ "count": items.len(), name: items })
 }
 
-/// Long rules may not fit into a record, so the places to which they send data are stated separately.
+/// Describes rules that send data elsewhere. Long rules may not fit into a record, so their destinations are stated
+/// separately.
 fn rules_with_destinations(rules: &[Value], destinations: BTreeSet<String>) -> Value {
     let mut details = list("rules", rules);
     details["destinations"] = json!(destinations);
@@ -213,7 +216,8 @@ fn object_lock(lock: BucketLock) -> Value {
     }
 }
 
-/// A thousand rules do not fit into a record, so the earliest expiry of any enabled rule is stated separately.
+/// Describes lifecycle rules. A thousand rules do not fit into a record, so the earliest expiry of any enabled rule is
+/// stated separately.
 fn lifecycle_rules(lifecycle: &Lifecycle) -> Value {
     let enabled = || lifecycle.rules.iter().filter(|rule| rule.is_enabled);
     let days = enabled().filter_map(|rule| rule.days);
@@ -315,6 +319,7 @@ impl Details for ChangeTarget {
         let Some(new) = &self.new else {
             return Value::Null;
         };
+
         let mut details = match &new.server {
             Some(TargetServer::Webhook(server)) => json!({ "webhook": server.origin }),
             Some(TargetServer::Kafka(server)) => json!({
@@ -330,6 +335,7 @@ impl Details for ChangeTarget {
             }),
             None => json!({}),
         };
+
         details["open_to"] = json!(new.open_to);
         details
     }

@@ -1,12 +1,13 @@
-//! The audit log: who has changed a key, a bucket's settings or the cluster, and how.
+//! The audit log, which records who changed an access key, a bucket's settings or the cluster, and how.
 //!
-//! The table of commands says which kinds are audited. The proposer attaches an [`AuditRecord`] to each such command, and
-//! apply stores it in the same batch as the change. A record therefore exists exactly if its change has taken effect, whatever
-//! happens to the client or to the proposing node. The proposer writes the record's text, so a new wording does not change apply.
+//! The table of commands says which kinds are audited. The proposer attaches an [`AuditRecord`] to each such command,
+//! and apply stores the record in the same batch as the change. A record therefore exists if and only if its change
+//! took effect, whatever happens to the client or to the proposing node. The proposer writes the record's text, so
+//! rewording it does not change the behaviour of apply.
 //!
 //! - `record.rs` defines the record and its [`Actor`].
-//! - `details.rs` says what each command reveals of its values.
-//! - `store.rs` stores the records within a limit, so that no caller can push out those of another.
+//! - `details.rs` defines which values of each command appear in its record.
+//! - `store.rs` keeps the records within a size limit, in such a way that no caller can evict another caller's records.
 
 mod details;
 mod record;

@@ -1,4 +1,4 @@
-//! The record of one change, and of who has made it. Field numbers are frozen.
+//! The audit record of one change, and the actor who made the change. Field numbers are frozen.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,18 +6,19 @@ use std::fmt;
 use crate::state::command::CommandKind;
 use crate::state::record::{KeyRecord, Record};
 
-/// The maximum length of a record's details, bytes. The longest policy fits, so padding cannot hide one of its statements.
+/// The maximum length of a record's details, in bytes. The longest allowed policy fits, so nobody can hide a statement
+/// from the log by padding the policy.
 pub const DETAILS_BYTES_MAX: usize = 24 << 10;
 /// The maximum length of a record's action, person and error, bytes.
 const TEXT_BYTES_MAX: usize = 1200;
 /// The maximum length of an encoded record, bytes. Apply enforces it, so it is frozen.
 const RECORD_BYTES_MAX: usize = 30 << 10;
 
-/// The way by which a change has reached the cluster. Numbers are frozen.
+/// The route by which a change reached the cluster. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Route {
-    /// A node has made the change itself, in a job or because of a flag with which it was started.
+    /// A node made the change itself, in a background job or because of a startup flag.
     Cluster = 0,
     /// The S3 port.
     S3 = 1,
@@ -54,13 +55,14 @@ impl Route {
 /// Who makes a request, and from where. The default is the cluster itself.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Actor {
-    /// Read it with `route()`.
+    /// The stored [`Route`]; read it with `route()`.
     #[prost(enumeration = "Route", tag = "1")]
     pub route: i32,
     /// The name of the key or the role; empty if the request has none.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// Who has assumed the role, or the Unix user and the certificate of a command on a node; otherwise empty.
+    /// The person who assumed the role, or the Unix user and the certificate of a command run on a node; otherwise
+    /// empty.
     #[prost(string, tag = "3")]
     pub person: String,
     /// The client's IP address; empty if it is not known.
@@ -72,10 +74,11 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// The name under which the actor's records and log lines are limited. No key's name has parentheses. Apply depends on
-    /// these names, so they are frozen.
+    /// Returns the name of the actor's *account*, to which the limits on audit records and log lines apply. The special
+    /// names have parentheses, which no key's name has. Apply depends on these names, so they are frozen.
     ///
-    /// Sessions are handed to others, so they must not use up the account of their key.
+    /// Temporary credentials are handed to other people, so sessions have an account of their own and cannot use up the
+    /// account of their key.
     pub fn account(&self) -> Cow<'_, str> {
         match self.route() {
             Route::Cluster => "(cluster)".into(),
@@ -86,7 +89,7 @@ impl Actor {
         }
     }
 
-    /// Whether the actor has the access of a member, and so could destroy the audit log anyway.
+    /// Whether the actor has the same access as a member of the cluster, and so could destroy the audit log anyway.
     pub(super) fn is_trusted(&self) -> bool {
         matches!(self.route(), Route::Cluster | Route::Node | Route::Join)
     }
@@ -111,7 +114,7 @@ impl fmt::Display for Actor {
     }
 }
 
-/// One change. It never contains a secret.
+/// The record of one change. It never contains a secret.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct AuditRecord {
     /// Increases with each record, and is the same on all nodes. Set by apply.
@@ -120,10 +123,10 @@ pub struct AuditRecord {
     /// The cluster's time of the change, milliseconds since 1970. Set by apply.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
-    /// Who has made the change.
+    /// Who made the change.
     #[prost(message, required, tag = "3")]
     pub actor: Actor,
-    /// The name of the node that has proposed it.
+    /// The name of the node that proposed the change.
     #[prost(string, tag = "4")]
     pub node: String,
     /// What was done, as in "delete the bucket photos".
@@ -132,7 +135,7 @@ pub struct AuditRecord {
     /// The new values as a JSON object, cut off at [`DETAILS_BYTES_MAX`]; empty if there are none.
     #[prost(string, tag = "6")]
     pub details: String,
-    /// Why a [`RecordOperation`] has failed; empty for a success.
+    /// Why a [`RecordOperation`] failed; empty for a success.
     #[prost(string, tag = "7")]
     pub error: String,
     /// Whether the change revokes or disables a key. The audit log never refuses such a change.
@@ -144,12 +147,14 @@ pub struct AuditRecord {
 }
 
 impl AuditRecord {
-    /// Describes a command. Returns `None` if its kind is not audited, or if it is only housekeeping.
+    /// Creates the record of a command. Returns `None` if the command's kind is not audited, or if the command is only
+    /// housekeeping.
     pub(crate) fn of(command: &CommandKind, mut actor: Actor, node: String) -> Option<AuditRecord> {
         let mut action = command.describe()?;
         let mut details = command.audit_details()?;
 
-        // The cluster never chooses a secret, so its change of a ciphertext must not read like a rotation.
+        // The cluster never chooses a secret itself. If it changes the credentials, it has only re-encrypted the
+        // secret, and the record must not read like a rotation.
         if let CommandKind::ChangeKey(change) = command.operation()
             && let (Some(old), Some(new)) = (&change.old, &change.new)
             && actor.route() == Route::Cluster
@@ -159,7 +164,8 @@ impl AuditRecord {
             details.clear();
         }
 
-        // One change of a named policy can give thousands of keys a new translation.
+        // One change of a named policy can make the cluster translate the policies of thousands of keys again, so leave
+        // out the details.
         if let CommandKind::ChangeKey(change) = command.operation()
             && let (Some(old), Some(new)) = (&change.old, &change.new)
             && actor.route() == Route::Cluster
@@ -207,7 +213,7 @@ impl AuditRecord {
         }
     }
 
-    /// Whether apply can store the record that a command has brought.
+    /// Whether apply can store this record, which arrived in a command.
     pub(super) fn is_storable(&self) -> bool {
         let account = self.actor.account();
         prost::Message::encoded_len(self) <= RECORD_BYTES_MAX
@@ -216,7 +222,8 @@ impl AuditRecord {
     }
 }
 
-/// Whether a change ends an access key or deletes a policy of an IAM user. An audited change has added either before.
+/// Whether a change deletes or deactivates credentials of an IAM user, or deletes one of the user's policies. Each of
+/// those was added by an earlier audited change.
 fn takes_from_iam_user(old: &KeyRecord, new: &KeyRecord) -> bool {
     let Some((old_user, new_user)) = old.iam.as_ref().zip(new.iam.as_ref()) else {
         return false;
@@ -239,16 +246,17 @@ fn cut_off(mut text: String, bytes_max: usize) -> String {
     text
 }
 
-/// Puts an admin operation on record that may have no other command, such as the download of a backup. It changes nothing else.
+/// A command that records an admin operation, such as the download of a backup, which may have no other command. It
+/// changes nothing but the audit log.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RecordOperation {
     /// The operation's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its request as JSON, without secrets.
+    /// The operation's request as JSON, without secrets.
     #[prost(string, tag = "2")]
     pub arguments: String,
-    /// Why it has failed; empty for a success.
+    /// Why the operation failed; empty for a success.
     #[prost(string, tag = "3")]
     pub error: String,
 }

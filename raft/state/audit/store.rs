@@ -1,18 +1,21 @@
-//! Stores the audit records (`a/` rows) within a limit, so that no caller can push out those of another.
+//! Stores the audit records (`a/` rows) within a size limit, in such a way that no caller can evict another caller's
+//! records.
 //!
-//! Each record belongs to the [account](super::Actor::account) of its actor. These invariants hold unless the limit was just
-//! lowered, and then each new record brings the log closer to them:
-//! - The keys and values of all `a/` rows take at most the limit.
-//! - An account holds at most its *share*, a sixteenth of the limit. Beyond that it loses its own oldest records.
-//! - An account loses records to another only while the whole log is full. The log then gives up its oldest record if that is
-//!   older than [`RETENTION_MS`], and otherwise the oldest record of the largest account.
-//! - A key may add half a share at once, and then half a share a day. Further changes are refused, so a key cannot push out
-//!   its own record within a day. Revocations are never refused: beyond that rate they go to an account of their own.
-//! - *Routine* changes are never refused either, so that test suites can make any number. Those are the creation of a private
-//!   bucket without tags, and the deletion of such a bucket by its creator. Each key has a second account for those records, in
-//!   which they push out only each other. Beyond the rate, a change that ends public access is routine too.
+//! Each record belongs to the [account](super::Actor::account) of its actor. The invariants below may not hold just
+//! after the limit was lowered; each new record then brings the log closer to them.
+//! - The keys and values of all `a/` rows together do not exceed the limit.
+//! - An account holds at most its *share*, a sixteenth of the limit. Beyond that, its own oldest records are removed.
+//! - An account loses records to another account only while the whole log is full. The log then removes its oldest
+//!   record if that record is older than [`RETENTION_MS`], and otherwise the oldest record of the largest account.
+//! - An access key may add half a share in a burst, and then half a share per day. Further changes are refused, so a
+//!   key cannot evict its own record within a day.
+//! - Revocations are never refused. Beyond that rate, their records go to a separate account.
+//! - *Routine* changes are never refused either, so that test suites can make any number of them. The routine changes
+//!   are the creation of a private bucket without tags, and the deletion of such a bucket by its creator. Each key has
+//!   a second account for these records, in which they evict only each other. Once a key has exceeded its rate, a
+//!   change that removes public access also counts as routine.
 //!
-//! Apply depends on the numbers in this file, so a change of one needs a new generation.
+//! Apply depends on the numbers in this file, so changing any of them needs a new generation.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -27,7 +30,7 @@ use crate::state::kv::Reader;
 use crate::state::record::Record;
 use crate::state::{key, read};
 
-/// The default limit of the audit log, bytes. A share then holds about 30,000 usual records.
+/// The default size limit of the audit log, in bytes. A share then holds about 30,000 typical records.
 pub const DEFAULT_LIMIT_BYTES: u64 = 128 << 20;
 /// The lowest limit, bytes. The longest record fits into half of a share.
 pub const LIMIT_BYTES_MIN: u64 = 1 << 20;
@@ -35,15 +38,18 @@ pub const LIMIT_BYTES_MIN: u64 = 1 << 20;
 /// The number of shares in the limit.
 const SHARES: u64 = 16;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// In a full log, the records beyond this age go first. Otherwise the accounts of revoked keys would fill it in the end.
+/// A full log removes records beyond this age first. Otherwise the accounts of revoked keys would eventually fill the
+/// log.
 const RETENTION_MS: u64 = 90 * DAY_MS;
-/// The maximum number of records that one command removes. That many of the shortest make room for the longest.
+/// The maximum number of records that one command removes. Removing that many of the shortest records makes room for
+/// the longest record.
 const REMOVALS_MAX: usize = 512;
-/// The number of records of one millisecond among which a deletion looks for the creation of its bucket.
+/// The maximum number of records, all of the same millisecond, that the deletion of a bucket searches for the bucket's
+/// creation.
 const CREATIONS_SEARCHED_MAX: usize = 64;
-/// The most that an account's row takes besides its name, bytes.
+/// The maximum size of an account's row, not counting its name, in bytes.
 const ACCOUNT_ROW_BYTES: u64 = 48;
-/// The account of the revocations by keys that have exceeded their rate.
+/// The account for revocations made by keys that have exceeded their rate.
 const REVOCATIONS: &str = "(revocations)";
 
 /// Returns the lowest id that a record of this time can have, given milliseconds since 1970.
@@ -72,13 +78,13 @@ impl Record for AuditTotals {
 /// An account that has records. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct Account {
-    /// The size of its records with their entries, bytes.
+    /// The size of the account's records and their entries, in bytes.
     #[prost(uint64, tag = "1")]
     size_bytes: u64,
     /// The id of its oldest record.
     #[prost(uint64, tag = "2")]
     first_id: u64,
-    /// The level of its leaky bucket at `charged_ms`, bytes.
+    /// The level of the leaky bucket that limits the account's rate, in bytes, at the time `charged_ms`.
     #[prost(uint64, tag = "3")]
     recent_bytes: u64,
     /// The time of its latest record, milliseconds since 1970.
@@ -102,7 +108,8 @@ impl Account {
 /// The row that lists a record under its account. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct Entry {
-    /// The size of the record's row and of this one, bytes. Its own length is fixed.
+    /// The size of the record's row plus this row, in bytes. The field has a fixed width, so its value does not affect
+    /// that size.
     #[prost(fixed64, tag = "1")]
     size_bytes: u64,
 }
@@ -111,7 +118,8 @@ impl Record for Entry {
     const NAME: &'static str = "entry of the audit log";
 }
 
-/// The accounts in the orders in which a full log takes records from them. Apply loads it when the log is first full.
+/// The accounts, sorted by size and by the age of their oldest record, so that a full log can choose a record to
+/// remove. Apply loads the index when the log first becomes full.
 #[derive(Default)]
 pub(crate) struct AccountIndex {
     by_size: BTreeSet<(u64, String)>,
@@ -141,7 +149,7 @@ impl AccountIndex {
         }
     }
 
-    /// Returns the account that must give up its oldest record.
+    /// Returns the account whose oldest record must be removed next.
     fn next_to_shrink(&self, now_ms: u64) -> Option<&str> {
         let (first_id, oldest) = self.by_first_id.first()?;
         if *first_id < first_id_at(now_ms.saturating_sub(RETENTION_MS)) {
@@ -170,7 +178,8 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::TooManyChanges);
         };
 
-        // Tools that enforce a configuration set the same values again and again. That is not a change.
+        // Tools that enforce a configuration set the same values again and again. Remember the bucket's record, so that
+        // a command that leaves it unchanged gets no audit record.
         let bucket_before = match command.operation() {
             CommandKind::ChangeBucket(change) => self.bucket_record(&change.name)?,
             _ => None,
@@ -189,7 +198,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(outcome)
     }
 
-    /// Records a change that apply has decided itself. The text is part of the rows, so it is frozen.
+    /// Records a change that apply made on its own initiative. The text of `action` is stored in the rows, so it is
+    /// frozen.
     pub(crate) fn audit_own_change(
         &mut self,
         action: &str,
@@ -257,6 +267,7 @@ impl<R: Reader> Transaction<'_, R> {
         })
     }
 
+    /// Whether a command is a routine change for the actor whose routine records are in the account `routine_name`.
     fn is_routine(&mut self, command: &CommandKind, routine_name: &str) -> Result<bool> {
         let name = match command {
             CommandKind::CreateBucket(create) => {
@@ -293,7 +304,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(false)
     }
 
-    /// Removes records until an account can add one of this size.
+    /// Removes records until there is room for a record of this size in the account `name`.
     fn make_audit_room(
         &mut self,
         totals: &mut AuditTotals,
@@ -326,7 +337,7 @@ impl<R: Reader> Transaction<'_, R> {
         let old = self.audit_account(name)?;
         let account = old.unwrap_or_default();
 
-        // The scan starts at the oldest entry, and so passes no tombstones.
+        // The scan starts at the oldest entry, so it does not step over the tombstones of removed entries.
         let start = key::audit_entry(name, account.first_id);
         let end = key::audit_entry(name, u64::MAX);
         let mut entries = Vec::with_capacity(2);
@@ -408,7 +419,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 }
 
-/// Whether a command can only take access to a bucket away from the public.
+/// Whether a command can only reduce public access to a bucket.
 fn ends_public_access(command: &CommandKind) -> bool {
     let CommandKind::ChangeBucket(change) = command else {
         return false;

@@ -22,7 +22,7 @@ use crate::state::record::{Bytes16, PartRecord, Record, RetainedBlob, VersionRec
 /// One blob of a version: the body of a PUT, or one part of a multipart upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct BlobRecord {
-    /// The blob's data id, which names the node, incarnation and core that wrote it.
+    /// The blob's data id, which identifies the node, incarnation and core that wrote the blob.
     #[prost(message, required, tag = "1")]
     pub data_id: Bytes16,
     /// Bytes of payload.
@@ -46,7 +46,8 @@ pub struct BlobRecord {
     /// The part's MD5; `None` for the body of a PUT, whose MD5 is in its version.
     #[prost(message, optional, tag = "8")]
     pub md5: Option<Bytes16>,
-    /// The part's checksum by the version's algorithm; empty where there is none, and for the body of a PUT.
+    /// The part's checksum, computed with the version's algorithm; empty if the part has none, and for the body of a
+    /// PUT.
     #[prost(bytes = "vec", tag = "9")]
     pub checksum: Vec<u8>,
     /// The [`DriveId`] of each shard, in order; 0 for a shard that was never written. Empty for a blob whose only shard is on
@@ -56,7 +57,8 @@ pub struct BlobRecord {
     /// The blob's wrapped data key, if it is encrypted.
     #[prost(message, optional, boxed, tag = "11")]
     pub key: Option<Box<WrappedKey>>,
-    /// The id under which each shard is stored. Empty while all are stored under `data_id`, until one is moved or rebuilt.
+    /// The id under which each shard is stored. Empty as long as all shards are stored under `data_id`, which is until
+    /// a shard is moved or rebuilt.
     #[prost(message, repeated, tag = "12")]
     pub stored_as: Vec<Bytes16>,
     /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
@@ -66,12 +68,12 @@ pub struct BlobRecord {
     /// re-encode it. Set by apply.
     #[prost(bool, tag = "14")]
     pub is_provisional: bool,
-    /// Whether the object's storage class puts the blob on the other class of drives than its size
-    /// does. Set by apply. Since generation 9.
+    /// Whether the object's storage class puts the blob on a different class of drives than its size alone would. Set
+    /// by apply. Since generation 9.
     #[prost(bool, tag = "15")]
     pub has_other_class: bool,
-    /// Whether other rows may reference the blob too, so that only its index row knows all owners. Set by apply. Since
-    /// generation 10.
+    /// Whether other rows may also reference the blob. Only the blob's index row then lists all its owners. Set by
+    /// apply. Since generation 10.
     #[prost(bool, tag = "16")]
     pub is_shared: bool,
 }
@@ -99,7 +101,7 @@ pub(crate) fn stored_drives(drives: &[DriveId]) -> Vec<u32> {
 }
 
 impl BlobRecord {
-    /// Where its shards are stored, in order.
+    /// Returns the addresses of the blob's shards, in order.
     pub fn shards(&self) -> impl Iterator<Item = ShardAddress> + Clone {
         drive_ids(&self.drives)
             .enumerate()
@@ -115,7 +117,7 @@ impl BlobRecord {
             })
     }
 
-    /// The shards that were written, and that `other` does not name.
+    /// Returns the shards that were written, and that `other` does not list.
     pub fn shards_not_in(&self, other: &BlobRecord) -> impl Iterator<Item = ShardAddress> {
         self.shards().filter(|shard| {
             shard.drive != DriveId::NONE
@@ -132,7 +134,8 @@ impl BlobRecord {
         self.damaged = 0;
     }
 
-    /// Returns the record with a new, intact instance of the shard with this index.
+    /// Returns a copy of the record in which the shard with this index is intact, and is stored on `drive` under the id
+    /// `stored_as`.
     pub fn with_shard(&self, index: usize, drive: DriveId, stored_as: DataId) -> BlobRecord {
         let mut drives = DriveIds::new();
         let mut ids: Vec<DataId> = Vec::new();
@@ -145,6 +148,7 @@ impl BlobRecord {
                 ids.push(shard.stored_as);
             }
         }
+
         let stored_as = ids.into_iter().map(|id| id.0.into()).collect();
         BlobRecord {
             drives: stored_drives(&drives),
@@ -154,8 +158,8 @@ impl BlobRecord {
         }
     }
 
-    /// Takes over where and how the bytes are stored from `other`, which is a record of the same bytes. The part number, the
-    /// digests and the wrapped key belong to each owner of a shared blob, so they stay.
+    /// Copies the placement (where and how the bytes are stored) from `other`, which is a record of the same bytes.
+    /// Each owner of a shared blob has its own part number, digests and wrapped key, so those fields are kept.
     fn take_placement(&mut self, other: &BlobRecord) {
         if let Some(key) = &mut self.key
             && other.data_id != self.data_id
@@ -182,10 +186,12 @@ impl BlobRecord {
         } = self
             .to_ref()
             .filter(|blob| blob.size > 0 && blob.profile.is_valid())?;
+
         let mut drives: DriveIds = drive_ids(&self.drives).collect();
         drives.resize(profile.shards(), DriveId::NONE);
         let is_small = size <= SMALL_BLOB_BYTES as u64;
         let damaged = self.damaged & (u64::MAX >> (64 - profile.shards()));
+
         Some(Group {
             partition,
             profile,
@@ -241,8 +247,8 @@ impl crate::state::record::Record for BlobRecord {
     }
 }
 
-/// Replaces a blob record in the row that references it, if the record is unchanged. A shared blob gets the new placement in
-/// all its owners, if its placement is unchanged.
+/// Replaces a blob record in the row that references it, if that record still equals `old`. For a shared blob, the
+/// command replaces the placement in the rows of all owners, if the placement is still that of `old`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ChangeBlob {
@@ -257,7 +263,8 @@ pub struct ChangeBlob {
     /// The expected blob record.
     #[prost(message, required, tag = "4")]
     pub old: BlobRecord,
-    /// The same blob with other shards or other known damage, or a re-encoded blob with the same content.
+    /// The new record: either the same blob with different shards or different known damage, or a re-encoded blob with
+    /// the same content.
     #[prost(message, required, tag = "5")]
     pub new: BlobRecord,
 }
@@ -315,8 +322,8 @@ pub struct RewrappedKey {
 type Edit<'a> = dyn FnMut(&mut BlobRecord) -> bool + 'a;
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Replaces a blob record if it is unchanged since its proposer read it (compare-and-swap). The shards that the surviving
-    /// record does not name are released.
+    /// Replaces a blob record if it is unchanged since its proposer read it (compare-and-swap). Afterwards only one of
+    /// the old and the new record is in use, and the shards that only the other record lists are released.
     pub(crate) fn change_blob(
         &mut self,
         command: ChangeBlob,
@@ -329,6 +336,7 @@ impl<R: Reader> Transaction<'_, R> {
             old,
             mut new,
         } = command;
+
         new.has_other_class = old.has_other_class;
         let is_reencoded = old.data_id != new.data_id;
         let is_valid = new.check().is_ok()
@@ -386,8 +394,9 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(true)
     }
 
-    /// Gives every owner of a shared blob the placement of `new`. Returns false if the blob is gone, or no longer has the
-    /// placement of `old`. Owners may have come and gone, so that no client can keep a repair from succeeding.
+    /// Gives every owner of a shared blob the placement of `new`. Returns false if the blob is gone, or no longer has
+    /// the placement of `old`. The set of owners is allowed to have changed, so that clients cannot make a repair fail
+    /// by copying or deleting objects.
     pub(crate) fn replace_shared_placement(
         &mut self,
         old: &BlobRecord,
@@ -402,7 +411,7 @@ impl<R: Reader> Transaction<'_, R> {
         engine::reach!("shared-blob-changed", owners.len() > 1);
 
         for owner in &owners {
-            // The recount reports an owner whose row is missing.
+            // Skip an owner whose row is missing; the recount reports it.
             if let Some((row, _)) = find_in_owner(&self.rows, owner, old.data_id)? {
                 self.edit_blob_in(&row, |blob| blob.take_placement(new), changes)?;
             }
@@ -441,6 +450,7 @@ impl<R: Reader> Transaction<'_, R> {
             retiring,
             new,
         } = command;
+
         let mut replace = |blob: &mut BlobRecord| {
             if blob.data_id == new.data_id
                 && let Some(key) = blob.key.as_deref_mut()
@@ -451,12 +461,13 @@ impl<R: Reader> Transaction<'_, R> {
             }
             false
         };
+
         self.edit_blob(&bucket, &key, &row, &mut replace, changes)?;
         Ok(Outcome::Done)
     }
 
-    /// Applies `edit` to the blob that one of a key's rows references. If it changed, returns the blob's owner in the
-    /// placement index.
+    /// Applies `edit` to the blob that one of a key's rows references. If the blob changed, returns the key under which
+    /// the placement index lists that row as an owner.
     fn edit_blob(
         &mut self,
         bucket: &str,
@@ -471,6 +482,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Ok(row_key) = key::decode(row) else {
             return Ok(None);
         };
+
         let owner = match row_key {
             RowKey::Newest(row_name) | RowKey::Version(row_name, _) if row_name == name => {
                 let edited = self.edit_row(row, |version: &mut VersionRecord| {
@@ -489,6 +501,7 @@ impl<R: Reader> Transaction<'_, R> {
                 .map(|_| row.to_vec()),
             _ => None,
         };
+
         if owner.is_some() {
             changes.push(Change::Blobs {
                 bucket: bucket.to_owned(),

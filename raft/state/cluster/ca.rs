@@ -1,7 +1,8 @@
 //! The rotation of the cluster's certificate authority, or CA (`s/ca` row). The CA's key is never in the metadata.
 //!
-//! A phase ends when every member has completed it, so no member presents a certificate that another does not trust. A
-//! rotation is complete only if no node was removed since its CA was generated: that node may hold the new key.
+//! A rotation runs in phases. A phase ends only when every member has completed it, so no member ever presents a
+//! certificate that another member does not trust. A rotation is complete only if no node was removed since the new CA
+//! was generated, because a removed node may hold the new key.
 
 use crate::state::apply::Transaction;
 use crate::state::command::Outcome;
@@ -10,7 +11,7 @@ use crate::state::record::{Member, MemberState, Record};
 use crate::state::{key, read};
 use crate::{Error, Result};
 
-/// A phase of a rotation. The next one begins when all members have completed it. Numbers are frozen.
+/// A phase of a rotation. The next phase begins when all members have completed the current one. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum CaPhase {
@@ -125,6 +126,7 @@ impl<R: Reader> Transaction<'_, R> {
         ChangeCa { step, round, node }: ChangeCa,
     ) -> Result<Outcome> {
         let mut ca = read::ca(&self.rows)?;
+
         match step.ok_or_else(Error::later_version)? {
             CaStep::Request(_) => ca.is_requested = true,
             // A CA that is still in the trust phase has issued no certificate, so another CA can
@@ -152,11 +154,13 @@ impl<R: Reader> Transaction<'_, R> {
             }
             _ => return Ok(Outcome::RecordChanged),
         }
+
         self.put_ca(ca)?;
         Ok(Outcome::Done)
     }
 
-    /// Records that a node which holds the CA's key has left. Call it after its member record has changed.
+    /// Records that a node which holds the CA's key has left the cluster. Call it after the node's member record has
+    /// been changed.
     pub(crate) fn expose_ca(&mut self) -> Result<()> {
         let mut ca = CaRecord {
             is_exposed: true,
@@ -176,7 +180,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.put_ca(ca)
     }
 
-    /// Writes the record, in the next phase if all members have completed the current one.
+    /// Writes the record. If all members have completed the current phase, first advances the record to the next phase.
     fn put_ca(&mut self, mut ca: CaRecord) -> Result<()> {
         if ca.pending(&read::members(&self.rows)?).next().is_none() {
             // The rotation is complete, unless a removed node may hold the new key.
@@ -190,6 +194,7 @@ impl<R: Reader> Transaction<'_, R> {
                 CaPhase::Drop | CaPhase::Idle => CaPhase::Idle,
             });
         }
+
         self.rows.put(key::CA.to_vec(), ca.to_row());
         Ok(())
     }

@@ -1,9 +1,10 @@
 //! The census: the number of blobs and bytes in each placement group, and of buckets and objects.
 //!
-//! It lives in memory. To persist it, each log entry that changes counts appends one `c/` row with their new values. When
-//! these rows hold several times as many counts as there are groups, a checkpoint writes all counts again from row 0 on.
-//! The rows after it belong to an earlier checkpoint, and are ignored until they are overwritten. So a start reads a
-//! number of rows that depends on the groups, not on the blobs.
+//! The census lives in memory. To persist it, each log entry that changes counts appends one `c/` row with their new
+//! values. When these rows hold several times as many counts as there are groups, a *census checkpoint* writes all
+//! counts again, starting at row 0. The rows beyond the last one written belong to an earlier checkpoint, and are
+//! ignored until they are overwritten. The number of rows that startup reads therefore depends on the number of groups,
+//! not of blobs.
 
 use std::ops::{ControlFlow, Range};
 
@@ -44,7 +45,7 @@ impl Census {
     /// Reads the census from a store.
     ///
     /// # Errors
-    /// The store fails, or a row is corrupt.
+    /// Fails if the store cannot be read, or if a row is corrupt.
     pub fn load(reader: &impl Reader) -> Result<Census> {
         let mut census = Census::default();
         reader.scan(&[TAG_CENSUS], &[TAG_CENSUS + 1], &mut |_, value| {
@@ -52,9 +53,11 @@ impl Census {
             if census.rows > 0 && record.checkpoint != census.checkpoint {
                 return Ok(ControlFlow::Break(()));
             }
+
             census.checkpoint = record.checkpoint;
             census.totals = record.totals;
             census.rows += 1;
+
             let mut rest = &record.counts[..];
             while !rest.is_empty() {
                 let (group, count, after) = decode_count(rest)
@@ -94,6 +97,7 @@ impl Census {
             } else {
                 changed.iter().collect()
             };
+
         let mut rows = Vec::new();
         for row_counts in counts
             .chunks(CENSUS_ROW_COUNTS)
@@ -104,6 +108,7 @@ impl Census {
                 totals: self.totals,
                 counts: Vec::with_capacity(row_counts.len() * USUAL_COUNT_BYTES),
             };
+
             for (group, count) in row_counts {
                 let start = record.counts.len();
                 group.encode(&mut record.counts);
@@ -115,6 +120,7 @@ impl Census {
                     "the next start loads the same count"
                 );
             }
+
             rows.push((key::census(self.rows), record.to_row()));
             self.rows += 1;
             self.counts += row_counts.len();
@@ -134,12 +140,13 @@ impl Census {
     }
 }
 
-/// Whether giving up the `leaving` drives may make a group's blobs unreadable. That is the case if
-/// those drives hold one of the group's shards, and fewer than k intact shards are on the other
-/// `available` drives. `exists` tells which drives have not been removed.
+/// Whether removing the `leaving` drives may make a group's blobs unreadable. That is the case if those drives hold one
+/// of the group's shards, and fewer than k intact shards are on the other `available` drives. `exists` returns whether
+/// a drive is still part of the cluster.
 ///
-/// Damaged shards are still sources for the stripes that they have intact. So for a group with damage this is an upper bound, and
-/// only reading those shards can tell ([`engine::blob::is_recoverable`]).
+/// The intact stripes of a damaged shard can still be read. For a group with damage, this function may therefore return
+/// true although the blobs would stay readable. Only reading the shards gives the exact answer
+/// ([`engine::blob::is_recoverable`]).
 pub fn depends_on(
     group: &Group,
     leaving: impl Fn(DriveId) -> bool,
@@ -195,7 +202,7 @@ struct Published {
     versions: CensusVersions,
 }
 
-/// Counters that tell whether a census has changed.
+/// Counters that show whether the census has changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CensusVersions {
     /// Increases when a group gets its first blob or loses its last.
@@ -215,6 +222,7 @@ impl SharedCensus {
             counts: old.counts + 1,
             ..old
         };
+
         *published = Published {
             groups: census.groups,
             totals: census.totals,
@@ -265,7 +273,8 @@ impl SharedCensus {
         }
     }
 
-    /// Takes partitions from the front of a range, until it has about [`GROUPS_PER_TURN`] groups of the included ones.
+    /// Returns the groups of the included partitions at the front of a range, and removes those partitions from the
+    /// range. Stops after about [`GROUPS_PER_TURN`] groups.
     fn next_groups(
         &self,
         partitions: &mut Range<Partition>,

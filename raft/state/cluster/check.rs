@@ -1,5 +1,5 @@
-//! The consistency check of the replicas, as in CockroachDB: all members hash their rows at one log entry, and commit
-//! the hashes (`s/check` rows).
+//! The consistency check of the members' metadata, as in CockroachDB: all members hash their rows at the same log
+//! entry, and commit the hashes (`s/check` rows).
 
 use std::collections::BTreeMap;
 
@@ -24,16 +24,17 @@ impl Record for CheckRecord {
     const NAME: &'static str = "check record";
 }
 
-/// Begins a check, or reports its result. Both are harmless if they are repeated or late.
+/// Begins a check, or reports a member's result. Either command is harmless if it is repeated or arrives late.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CheckRows {
     /// The proposer's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Its result; `None` makes every member check the rows that it has after this entry.
+    /// The proposer's result. `None` begins a check: every member hashes its rows as they are after this entry.
     #[prost(message, optional, tag = "2")]
     pub result: Option<CheckRecord>,
-    /// Whether something at the proposer waits for the check, so that no member should pace it. It affects no row.
+    /// Whether the proposer is waiting for the check, so that members should run it at full speed. This field affects
+    /// no row.
     #[prost(bool, tag = "3")]
     pub is_urgent: bool,
 }
@@ -57,23 +58,26 @@ impl<R: Reader> Transaction<'_, R> {
 pub enum Agreement {
     /// A majority of all members has the same rows.
     Confirmed,
-    /// A majority of all members has other rows.
+    /// A majority of all members agrees on different rows.
     Outvoted,
-    /// There is no majority yet, and no other hash has as many members.
+    /// There is no majority yet, but more members have this member's hash than any other hash.
     Unopposed,
-    /// There is no majority yet, and another hash has as many members.
+    /// There is no majority yet, and at least as many members have some other hash.
     Disputed,
 }
 
-/// Compares this member's hash, unless its recount has failed, with the hash of each other member, if it has reported.
+/// Compares this member's hash with the hashes of the other members. `own` is `None` if this member's recount failed,
+/// and an element of `others` is `None` if that member has not reported a result.
 pub fn compare(own: Option<u64>, others: &[Option<u64>]) -> Agreement {
     let members = others.len() + 1;
     let mut counts = BTreeMap::new();
     for hash in others.iter().chain([&own]).flatten() {
         *counts.entry(*hash).or_insert(0) += 1;
     }
+
     let agreeing = own.and_then(|own| counts.remove(&own)).unwrap_or(0);
     let opposing = counts.into_values().max().unwrap_or(0);
+
     if 2 * agreeing > members {
         Agreement::Confirmed
     } else if 2 * opposing > members {

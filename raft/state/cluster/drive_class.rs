@@ -46,7 +46,7 @@ impl From<Option<DriveClass>> for StoredDriveClass {
 }
 
 impl DriveRecord {
-    /// The class that an operator has chosen, or else the one that the node has detected.
+    /// Returns the class that an operator has chosen, or else the class that the node has detected.
     pub fn class(&self) -> Option<DriveClass> {
         self.chosen_class()
             .class()
@@ -80,7 +80,8 @@ impl ChangeDriveClasses {
 }
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Records the classes of all the drives, or of none if one was removed or never existed.
+    /// Records the classes of the drives in the command. Changes nothing if any of those drives was removed or never
+    /// existed.
     pub(crate) fn change_drive_classes(
         &mut self,
         command: &ChangeDriveClasses,
@@ -95,6 +96,7 @@ impl<R: Reader> Transaction<'_, R> {
         else {
             return not_found;
         };
+
         for (number, class) in &command.classes {
             let mut drives = record.drives.iter_mut();
             let drive = drives
@@ -108,6 +110,7 @@ impl<R: Reader> Transaction<'_, R> {
                 drive.chosen_class = *class;
             }
         }
+
         self.change_record(node, &record, Consent::NotAsked, changes)?;
         Ok(Outcome::Done)
     }

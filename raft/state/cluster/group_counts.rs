@@ -1,4 +1,4 @@
-//! The table of the census: the count of each placement group, found by its partition.
+//! The table in which the census keeps the count of each placement group, indexed by partition.
 
 use std::fmt;
 

@@ -1,5 +1,6 @@
-//! Which entries and commands were applied: a running hash of the log (`s/digest` row), and each node's latest
-//! incarnation (one start of the node) with its executed commands (`s/process` rows).
+//! Tracks which entries and commands were applied. The `s/digest` row holds a running hash of the log. The `s/process`
+//! rows hold each node's latest *incarnation* (one run of the node's process), with the commands of that incarnation
+//! that were executed.
 //!
 //! Apply uses the incarnations to execute each command at most once. This module also sets the time of each log entry.
 
@@ -105,6 +106,7 @@ impl ExecutedCommands {
             if end_index.is_multiple_of(2) {
                 return false;
             }
+
             let start = self.gaps[end_index - 1];
             let end = self.gaps[end_index];
             let remaining_gaps = [(start, number), (number + 1, end)]
@@ -115,6 +117,7 @@ impl ExecutedCommands {
                 remaining_gaps.flat_map(|(start, end)| [start, end]),
             );
         }
+
         if self.gaps.len() > 2 * MAX_GAPS {
             self.gaps.drain(..2);
         }
@@ -148,7 +151,8 @@ pub struct StartIncarnation {
 pub struct Noop {}
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Begins an entry. Its time may precede that of earlier entries, so a wrong clock has no effect once corrected.
+    /// Begins an entry. An entry's time may be earlier than that of previous entries, so that a wrong clock has no
+    /// lasting effect once it is corrected.
     pub fn begin_entry(&mut self, stamp: Stamp) -> Result<()> {
         self.write_released();
         self.write_census();
@@ -164,15 +168,18 @@ impl<R: Reader> Transaction<'_, R> {
         if !self.is_from_member {
             return Ok(false);
         }
+
         // Earlier releases proposed each command only once, and their ids have no origin.
         let Some((origin, number)) = Origin::of(command_id.to_bytes()) else {
             return Ok(true);
         };
+
         let record = self.incarnation_mut(origin.node)?;
         if record.incarnation != origin.incarnation {
             engine::reach!("command-of-an-ended-process");
             return Ok(false);
         }
+
         let core = usize::from(origin.core);
         if record.cores.len() <= core {
             record.cores.resize_with(core + 1, Default::default);
@@ -190,8 +197,9 @@ impl<R: Reader> Transaction<'_, R> {
         let Ok(node) = u16::try_from(command.node) else {
             return Ok(Outcome::InvalidRecord);
         };
-        // Refuse a node that was downgraded while the last other member was upgraded. That node
-        // stops at the entry that raised the generation.
+
+        // Refuse a node that was downgraded while the last of the other members was being upgraded. Such a node stops
+        // when it reaches the entry that raised the generation.
         let generation = crate::state::read::settings(&self.rows)?.raised_generation;
         if command
             .member
@@ -200,12 +208,16 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(Outcome::StartRefused);
         }
+
+        // A data directory that does not know the node's latest incarnation is stale. If the nonce is already the
+        // latest, the command is a repetition.
         let record = self.incarnation_mut(node)?;
         let is_known = record.incarnation == 0 || command.known_nonces.contains(&record.nonce);
         if record.nonce != command.nonce && command.check_known && !is_known {
             engine::reach!("data-directory-has-forgotten");
             return Ok(Outcome::StartRefused);
         }
+
         if record.nonce != command.nonce {
             let incarnation = record.incarnation + 1;
             *record = IncarnationRecord {
@@ -214,6 +226,7 @@ impl<R: Reader> Transaction<'_, R> {
                 ..IncarnationRecord::default()
             };
         }
+
         if let Some(member) = command.member {
             self.update_member(node, member, changes)?;
         }
@@ -235,6 +248,7 @@ impl<R: Reader> Transaction<'_, R> {
         if !self.dirty_incarnations.contains(&node) {
             self.dirty_incarnations.push(node);
         }
+
         if !self.applier.incarnations.contains_key(&node) {
             let record = self.record(&key::incarnation(node))?.unwrap_or_default();
             self.applier.incarnations.insert(node, record);

@@ -1,13 +1,14 @@
 //! The placement index, which finds the blobs of a group, the record of a blob, and all shards of a node.
 //!
-//! Apply keeps one `p/` row for each non-empty blob that a version, a part or a history references, in the same batch as that record.
+//! Apply keeps one `p/` row for each non-empty blob that a version, a part or a bucket's history references, and writes
+//! it in the same batch as the referencing record.
 //! The rows are ordered by partition, then group, then data id. The `c/` rows count the blobs of each group.
 //!
-//! A row that references a blob is an *owner* of the blob. Copies and rewinds add owners, which makes the blob *shared*.
-//! Invariants:
+//! A row that references a blob is an *owner* of the blob. CopyObject and rewinds add owners, which makes the blob
+//! *shared*. Invariants:
 //! - The `p/` row of a shared blob lists all its owners, and the census counts the blob once.
 //! - Every owner has a whole record of the blob, with [`BlobRecord::is_shared`] set and with the same placement.
-//! - Only a blob that is marked as shared makes apply read its `p/` row, so other writes cost nothing more.
+//! - Apply reads a blob's `p/` row only if the blob is marked as shared, so sharing adds no cost to other writes.
 
 use std::ops::ControlFlow;
 
@@ -31,8 +32,8 @@ use crate::state::{key, read};
 /// A `p/` row. Its key holds the blob's placement group and data id.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct IndexRecord {
-    /// The key of the blob's owner, or of the first owner of a shared blob. For a version it is the key with the version id, even while the version
-    /// is in its key's newest row.
+    /// The row key of the blob's owner, or of the first owner of a shared blob. For a version, this is always the row
+    /// key with the version id, even while the version is stored in its key's newest row.
     #[prost(bytes = "vec", tag = "1")]
     pub owner: Vec<u8>,
     /// Bytes of payload.
@@ -50,7 +51,7 @@ pub struct IndexRecord {
 }
 
 impl IndexRecord {
-    /// Returns the record of a blob with one owner, and any number of further ones.
+    /// Returns the index record of a blob, given one of its owners and any number of `others`.
     pub fn new(blob: &BlobRecord, mut owner: Vec<u8>, mut others: Vec<Vec<u8>>) -> IndexRecord {
         if !others.is_empty() {
             others.push(owner);
@@ -158,10 +159,10 @@ impl IndexEntry {
         }
     }
 
-    /// Reads the blob's record, from the same view as this entry.
+    /// Reads the blob's record. `reader` must be the same snapshot of the store that this entry was read from.
     ///
     /// # Errors
-    /// The store fails, or the record is missing.
+    /// Fails if the store cannot be read, or if the record is missing.
     pub fn resolve(&self, reader: &impl Reader) -> Result<ReferencedBlob> {
         find_in_owner(reader, &self.record.owner, self.data_id)?
             .ok_or(corrupt(IndexRecord::NAME, "its blob's record is missing"))
@@ -199,19 +200,20 @@ pub(crate) fn find_in_owner(
     Ok(blob.map(|blob| (owner.to_vec(), blob)))
 }
 
-/// Reads the entries of the included groups from the row `start` (inclusive) to `end` (exclusive),
-/// until `budget` is used up. Also returns the next `start`, unless the range has ended.
+/// Reads the entries of the included groups from the row `start` (inclusive) to `end` (exclusive), until `budget` is
+/// used up. Also returns the next `start`, or `None` at the end of the range.
 ///
 /// # Errors
-/// The store fails, or a row is corrupt.
+/// Fails if the store cannot be read, or if a row is corrupt.
 pub fn entries(
     reader: &impl Reader,
     (start, end): (&[u8], &[u8]),
     mut budget: ScanBudget,
     includes_group: impl Fn(&Group) -> bool,
 ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
-    /// After this many unwanted rows, a seek past the rest of their group is cheaper than reading on.
+    /// After this many unwanted rows, seeking past the rest of their group is cheaper than continuing to read.
     const ROWS_PER_SEEK: usize = 16;
+
     let mut entries = Vec::new();
     let mut start = start.to_vec();
     loop {
@@ -234,6 +236,7 @@ pub fn entries(
             }
             Ok(ControlFlow::Continue(()))
         })?;
+
         match seek.filter(|seek| &seek[..] < end) {
             Some(seek) => start = seek,
             None => return Ok((entries, next)),
@@ -244,7 +247,7 @@ pub fn entries(
 /// Finds a blob by its partition and data id, with one seek and one point read per group of the partition.
 ///
 /// # Errors
-/// The store fails, or a row is corrupt.
+/// Fails if the store cannot be read, or if a row is corrupt.
 pub fn find(
     reader: &impl Reader,
     partition: Partition,
@@ -260,6 +263,7 @@ pub fn find(
             Ok(ControlFlow::Break(()))
         })?;
         let Some(group) = next else { return Ok(None) };
+
         if let Some(record) = read::record(reader, &key::index(&group, data_id))? {
             return Ok(Some(IndexEntry {
                 group,
@@ -359,7 +363,8 @@ impl<R: Reader> Transaction<'_, R> {
         &mut self.applier.derived.census.totals
     }
 
-    /// Whether a drive may get shards: it was not removed. Before the first member record exists, any drive may.
+    /// Whether a drive may receive shards, which it may unless it was removed. Before the first member record exists,
+    /// any drive may receive shards.
     pub(crate) fn exists(&self, drive: DriveId) -> bool {
         let layout = &self.applier.derived.layout;
         layout.drives().is_empty() || layout.position(drive).is_some()
@@ -382,6 +387,7 @@ impl<R: Reader> Transaction<'_, R> {
                 engine::reach!("blob-on-one-of-several-nodes");
                 return false;
             }
+
             let has_usual_profile = blob
                 .to_ref()
                 .is_some_and(|blob| layout.is_usual_profile(blob.profile, blob.size));
@@ -406,8 +412,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Records that a blob has moved from the row `old_owner` to the row `new_owner`. The old owner is needed only for a
-    /// shared blob.
+    /// Records that a blob has moved from the row `old_owner` to the row `new_owner`. `old_owner` is called only if the
+    /// blob is shared.
     pub(crate) fn move_owner(
         &mut self,
         old_owner: impl FnOnce() -> Vec<u8>,
@@ -427,8 +433,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Removes the row `owner` from the owners of a blob. Returns whether that was the last owner, so that the blob has
-    /// left the index. The owner is needed only for a shared blob.
+    /// Removes the row `owner` from the owners of a blob. Returns true if that row was the last owner, in which case
+    /// the blob has left the index. `owner` is called only if the blob is shared.
     pub(crate) fn unindex_blob(
         &mut self,
         owner: impl FnOnce() -> Vec<u8>,
@@ -441,7 +447,8 @@ impl<R: Reader> Transaction<'_, R> {
         if blob.is_shared {
             let mut owners = self.owners_if_shared(blob)?;
             let owner = owner();
-            // If the index does not list this owner, the rows are damaged. Then keep the shards, and leave it to the recount.
+            // If the index does not list this owner, the rows are damaged. Keep the shards, and let the recount report
+            // the damage.
             let Some(position) = owners.iter().position(|other| *other == owner) else {
                 return Ok(false);
             };
@@ -457,7 +464,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(true)
     }
 
-    /// Replaces the index row of `old` with one for `new`, which has these `owners`.
+    /// Replaces the index row of `old` with an index row for `new` that lists these `owners`.
     pub(crate) fn reindex_blob(
         &mut self,
         old: &BlobRecord,
@@ -514,7 +521,8 @@ impl<R: Reader> Transaction<'_, R> {
         derived.changed.push((group, count));
     }
 
-    /// Persists the counts that the current entry changed. Replicas batch entries differently, so it is done per entry.
+    /// Persists the counts that the current entry changed. This is done per entry and not per batch, because members
+    /// batch entries differently but must write the same rows.
     pub(crate) fn write_census(&mut self) {
         let Derived {
             census,
@@ -525,6 +533,7 @@ impl<R: Reader> Transaction<'_, R> {
         } = &mut self.applier.derived;
         let first_unwritten = std::mem::replace(written_counts, changed.len());
         let old_totals = std::mem::replace(written_totals, census.totals);
+
         if first_unwritten < changed.len() || old_totals != census.totals {
             for (row, value) in census.rows_for(&changed[first_unwritten..]) {
                 self.rows.put(row, value);

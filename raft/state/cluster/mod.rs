@@ -1,7 +1,8 @@
-//! What the cluster keeps about itself: members, drives, settings, and where each blob is.
+//! The metadata that describes the cluster itself: its members, drives and settings, and the location of each blob.
 //!
-//! Each topic holds its stored records, its commands and their execution: in one file, or if it is large in `record.rs`,
-//! `command.rs` and `apply.rs`. Other crates import them from [`record`](super::record) and [`command`](super::command).
+//! Each topic has its stored records, its commands and the code that applies them in one file. A large topic is split
+//! into `record.rs`, `command.rs` and `apply.rs`. Other crates import the types from [`record`](super::record) and
+//! [`command`](super::command).
 
 pub(crate) mod blob;
 pub(crate) mod ca;

@@ -1,4 +1,4 @@
-//! Adds up the time for which a node or a drive has been down, to decide when it is marked out. Pure.
+//! Adds up the time for which a node or a drive has been down, to decide when to mark it out. This module does no I/O.
 //!
 //! Downtime adds to the total, and uptime subtracts from it at half that rate. A node or drive that
 //! flaps is therefore marked out if it is down for more than a third of the time. The leader saves
@@ -12,12 +12,13 @@ use engine::io::Instant;
 const RECOVERY_FACTOR: u32 = 2;
 /// The total is saved when it has changed by the out delay divided by this number.
 const SAVES_PER_DELAY: u32 = 20;
-/// Smaller changes are not saved, because each save makes all nodes plan again.
+/// Smaller changes are not saved, because each save makes all nodes recompute their plans.
 const MIN_SAVED_CHANGE: Duration = Duration::from_secs(2);
-/// A node or drive is marked out only after it was seen down for this long, because a new leader
-/// has not heard from any member yet.
+/// A node or drive is marked out only after it has been seen down for this long without interruption. A new leader has
+/// not heard from any member yet, so at first all members appear to be down.
 const MIN_OUTAGE: Duration = Duration::from_secs(3);
-/// A longer gap between two observations counts as this much, because the observer was paused.
+/// A longer gap between two observations counts only as this long, because such a gap means that the observer was
+/// paused.
 const MAX_STEP: Duration = Duration::from_secs(5);
 
 /// What was observed of a node or a drive.
@@ -54,6 +55,7 @@ impl OutageClock {
     pub fn observe(&mut self, observation: Observation, now: Instant, delay: Duration) {
         let step = (now - self.observed_at).min(MAX_STEP);
         self.observed_at = now;
+
         self.current = if observation == Observation::Down {
             self.current + step
         } else {
@@ -73,7 +75,7 @@ impl OutageClock {
         self.total > delay && self.current >= MIN_OUTAGE.min(delay)
     }
 
-    /// Returns the total in milliseconds, if it differs enough from the saved one.
+    /// Returns the total in milliseconds if it differs enough from `saved_ms` to be worth saving.
     pub fn to_save(&self, saved_ms: u64, delay: Duration) -> Option<u64> {
         let total = self.total.min(delay);
         let change = total.abs_diff(Duration::from_millis(saved_ms));

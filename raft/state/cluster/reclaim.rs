@@ -1,4 +1,5 @@
-//! The reclaim queue. Each `g/` row lists unreferenced blobs that one log entry released, until their shards are deleted.
+//! The reclaim queue. Each `g/` row lists unreferenced blobs that one log entry released. A blob stays listed until its
+//! shards have been deleted.
 
 use engine::ids::DataId;
 use engine::placement::{DriveId, DriveIds};
@@ -56,7 +57,8 @@ impl ReleasedBlob {
     }
 }
 
-/// A `g/` row, keyed by the id of its original first blob. Blobs are removed from it once their shards are deleted.
+/// A `g/` row. Its key is the id of the first blob that it originally listed. Blobs are removed from the row once their
+/// shards are deleted.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReclaimRecord {
     /// The blobs.
@@ -114,8 +116,9 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Queues the shared blobs for reclaim that the command has left without an owner. This waits for the end of the command,
-    /// because a command may remove a blob's last owner before it adds a new one, as a copy onto its own source does.
+    /// Queues for reclaim the shared blobs that the command has left without an owner. This happens only at the end of
+    /// the command, because a command may remove a blob's last owner before it adds a new owner, as a CopyObject onto
+    /// its own source does.
     pub(crate) fn release_unowned(&mut self, changes: &mut Vec<Change>) -> Result<()> {
         while let Some((_, blob)) = self.unowned.pop_first() {
             if self.index_record(&blob)?.is_none() {
@@ -126,7 +129,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Queues some shards of a blob for reclaim. No other shard with the same id may remain.
+    /// Queues some shards of a blob for reclaim. No other shard that is stored under the same id may remain in use.
     pub(crate) fn release_shards(
         &mut self,
         blob: &BlobRecord,
@@ -145,8 +148,9 @@ impl<R: Reader> Transaction<'_, R> {
         }
     }
 
-    /// Queues the shards of `old` that `new` has replaced, in a row of their own. Other shards of the blob may share their id,
-    /// and be released later, so the row is named after the `successor` shard's id, complemented.
+    /// Queues the shards of `old` that `new` has replaced, in a row of their own. Their id cannot serve as the row's
+    /// key, because other shards of the blob may have the same id and be released later. The key is therefore the
+    /// complement of the `successor` shard's id.
     pub(crate) fn release_replaced(
         &mut self,
         old: &BlobRecord,
@@ -160,6 +164,7 @@ impl<R: Reader> Transaction<'_, R> {
                 .group_by_stored_id(old, old.shards_not_in(new))
                 .into_vec(),
         };
+
         if !record.blobs.is_empty() {
             self.rows.put(key::reclaim(row), record.to_row());
             changes.extend(
@@ -171,7 +176,8 @@ impl<R: Reader> Transaction<'_, R> {
         }
     }
 
-    /// Groups shards by the id under which they are stored. Leaves out removed drives, which will never confirm a delete.
+    /// Groups shards by the id under which they are stored. Leaves out removed drives, which will never confirm a
+    /// deletion.
     fn group_by_stored_id(
         &self,
         blob: &BlobRecord,
@@ -181,6 +187,7 @@ impl<R: Reader> Transaction<'_, R> {
             .filter(|shard| shard.drive != DriveId::NONE && self.exists(shard.drive))
             .collect();
         shards.sort_by_key(|shard| shard.stored_as);
+
         shards
             .chunk_by(|a, b| a.stored_as == b.stored_as)
             .map(|same_id_shards| {
@@ -207,11 +214,13 @@ impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn reclaimed(&mut self, mut command: Reclaimed) -> Result<Outcome> {
         command.data_ids.sort_unstable();
         let node = u16::try_from(command.node.max(1)).unwrap_or_default();
+
         for id in command.rows {
             let row = key::reclaim(id);
             let Some(mut record) = self.record::<ReclaimRecord>(&row)? else {
                 continue;
             };
+
             record.blobs.retain_mut(|blob| {
                 command.data_ids.binary_search(&blob.data_id).is_err() || blob.remove_holder(node)
             });

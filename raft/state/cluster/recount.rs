@@ -1,7 +1,9 @@
-//! Hashes all rows, and recounts the versions and their blobs against the placement index and the census.
+//! Hashes all rows, and *recounts* the versions and their blobs to compare them with the placement index and the
+//! census.
 //!
-//! Apply changes those three in one batch, so a lost or an outdated row makes them disagree. That reveals damage
-//! without another replica. The memory depends on the placement groups, not on the rows.
+//! Apply changes the versions, the index and the census in one batch, so a lost or outdated row makes them disagree.
+//! That reveals damage without a comparison with another member. The memory use depends on the number of placement
+//! groups, not of rows.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -19,7 +21,8 @@ use crate::state::record::{
 };
 use crate::{Error, Result};
 
-/// The one field of an [`IndexRecord`] that the recount needs of most blobs. Decoding a `p/` row as this allocates nothing.
+/// The only field of an [`IndexRecord`] that the recount needs for most blobs. Decoding a `p/` row as this type
+/// allocates nothing.
 #[derive(Clone, Copy, prost::Message)]
 struct SharedFlag {
     #[prost(bool, tag = "5")]
@@ -34,8 +37,8 @@ impl Record for SharedFlag {
 #[derive(Default)]
 pub struct Recount {
     hash: u64,
-    /// The sum of the hashes of the index's keys, minus those of the keys that the blobs should have. A shared blob has
-    /// one hash for each of its owners.
+    /// The sum of the hashes of the index's keys, minus the hashes of the index keys that the blobs should have. It
+    /// ends at zero if the index matches the blobs. A shared blob contributes one hash for each of its owners.
     index_balance: u64,
     groups: GroupCounts,
     totals: Totals,
@@ -45,7 +48,7 @@ impl Recount {
     /// Counts the next row.
     ///
     /// # Errors
-    /// [`Error::Inconsistent`] if it cannot be decoded.
+    /// Returns [`Error::Inconsistent`] if the row cannot be decoded.
     pub fn add(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
         if row != key::BACKUP {
             self.hash = xxh3_64_with_seed(value, xxh3_64_with_seed(row, self.hash));
@@ -59,7 +62,8 @@ impl Recount {
         counted.map_err(inconsistent)
     }
 
-    /// Counts a `p/` row. A shared blob is added to its group here, because it has one such row however many owners it has.
+    /// Counts a `p/` row. A shared blob is added to its group here, because it has exactly one `p/` row, however many
+    /// owners it has.
     fn count_index_row(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
         if !SharedFlag::from_row(value)?.is_shared {
             self.index_balance = self.index_balance.wrapping_add(xxh3_64(row));
@@ -76,7 +80,7 @@ impl Recount {
         Ok(())
     }
 
-    /// Returns the blobs that the row references.
+    /// Counts a row other than a `p/` row, and returns the blobs that it references.
     fn count(&mut self, row: &[u8], value: &[u8]) -> Result<Vec<BlobRecord>> {
         let mut blobs = Vec::new();
         match key::decode(row)? {
@@ -92,6 +96,7 @@ impl Recount {
             RowKey::RetainedBlob(..) => blobs.push(RetainedBlob::from_row(value)?.blob),
             _ => {}
         }
+
         for blob in &blobs {
             let Some(group) = blob.group() else { continue };
             let mut hash = xxh3_64(&key::index(&group, blob.data_id));
@@ -108,7 +113,7 @@ impl Recount {
     /// Compares the counts with the census in `rows`. Returns the hash of all rows, whose definition is frozen.
     ///
     /// # Errors
-    /// [`Error::Inconsistent`] if they differ, or the store fails.
+    /// Returns [`Error::Inconsistent`] if the counts differ. Also fails if the store cannot be read.
     pub fn finish(self, rows: &impl Reader) -> Result<u64> {
         let census = Census::load(rows).map_err(inconsistent)?;
         let difference = if census.totals.objects != self.totals.objects {
@@ -127,7 +132,7 @@ impl Recount {
     }
 }
 
-/// Returns the name of a row with a blob in [`IndexRecord::owner`].
+/// Returns the key under which [`IndexRecord::owner`] lists a row that references a blob.
 fn owner_of(row: &[u8], value: &[u8]) -> Result<Vec<u8>> {
     Ok(match key::decode(row)? {
         RowKey::Newest(name) => name.version(VersionRecord::from_row(value)?.version_id),
@@ -142,10 +147,10 @@ fn inconsistent(error: Error) -> Error {
     }
 }
 
-/// Recounts all rows, and returns their hash. Blocks.
+/// Recounts all rows, and returns their hash. Blocks the calling thread.
 ///
 /// # Errors
-/// As for [`Recount::finish`].
+/// Fails as [`Recount::finish`] does.
 pub fn check(rows: &impl Reader) -> Result<u64> {
     let mut recount = Recount::default();
     rows.scan(&[0], &[0xff], &mut |row, value| {
@@ -154,11 +159,11 @@ pub fn check(rows: &impl Reader) -> Result<u64> {
     recount.finish(rows)
 }
 
-/// Returns the changes that make the index and the census match the versions. That accepts the loss of versions, so only
-/// a recovery does it. Blocks.
+/// Returns the changes that make the index and the census match the versions. Applying them accepts that any missing
+/// versions are lost, so only a recovery does it. Blocks the calling thread.
 ///
 /// # Errors
-/// The store fails, or a row cannot be decoded.
+/// Fails if the store cannot be read, or if a row cannot be decoded.
 pub fn reindex(rows: &impl Reader) -> Result<Batch> {
     let mut batch = Batch::default();
     let mut recount = Recount::default();
@@ -199,6 +204,7 @@ pub fn reindex(rows: &impl Reader) -> Result<Batch> {
     Ok(batch)
 }
 
+/// Whether a `p/` row refers to a blob that its owner no longer has, or that is now in another group.
 fn is_dangling(rows: &impl Reader, row: &[u8], value: &[u8]) -> Result<bool> {
     let (group, data_id) = key::decode_index(row)?;
     let entry = IndexEntry {

@@ -1,7 +1,8 @@
-//! Recovery after the loss of the quorum: the row changes with which one surviving member founds the cluster again. Pure.
+//! Computes the row changes with which one surviving member restarts the cluster after the quorum was lost. This module
+//! only reads rows; the caller writes the changes.
 //!
-//! Also defines the history of recoveries (`s/recoveries` row, since generation 8), and the description of a backup
-//! (`s/backup` row), which only the rows of a backup file include.
+//! Also defines the list of past recoveries (`s/recoveries` row, since generation 8), and the description of a backup
+//! (`s/backup` row), which exists only in backup files.
 
 use crate::Result;
 use crate::state::kv::{Batch, Reader};
@@ -19,11 +20,11 @@ pub struct RecoveryRecord {
     /// The index of that entry.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// A random number that distinguishes this recovery from a recovery of another copy with the
+    /// A random number that distinguishes this recovery from a recovery of another copy of the metadata that has the
     /// same last entry.
     #[prost(fixed64, tag = "3")]
     pub nonce: u64,
-    /// Whether a node restored itself, so that nobody has agreed to the loss of later entries.
+    /// Whether a node restored itself automatically, in which case no operator has agreed to the loss of later entries.
     #[prost(bool, tag = "4")]
     pub is_automatic: bool,
 }
@@ -63,25 +64,27 @@ impl Record for BackupRecord {
     const NAME: &'static str = "backup record";
 }
 
-/// The incarnation numbers that a recovery skips. Lost log entries may have used them, and data ids contain them.
+/// A recovery skips this many incarnation numbers. Lost log entries may have used those numbers, and data ids contain
+/// them, so reusing a number could repeat an id.
 const INCARNATION_GAP: u32 = 1 << 16;
 
-/// What is known about a recovery.
+/// The conditions under which a recovery is made.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Terms {
     /// Whether the rows are known to have every acknowledged write, so that nobody needs to confirm the recovery.
     pub is_lossless: bool,
-    /// The epoch that the node's drives record. The new one is higher.
+    /// The epoch that is recorded on the node's drives. The recovery chooses a higher epoch.
     pub epoch_of_drives: u32,
     /// See [`SettingsRecord::keeps_orphans_until_ms`].
     pub keeps_orphans_until_ms: u64,
 }
 
-/// Returns the changes, and the survivor's last incarnation, which gets this `nonce`. `end` is the term and the index
-/// of the last log entry in the rows, and `now_ms` the time.
+/// Returns the row changes that make `survivor` the cluster's only active member, and the survivor's latest incarnation
+/// record, which gets this `nonce`. `end` is the term and the index of the last log entry that the rows include, and
+/// `now_ms` is the current time.
 ///
-/// The other members become detached. They are draining, so that the survivor accepts writes on its own, and their shards
-/// count again once they are readmitted.
+/// The other members become detached. They are also set to draining, so that the survivor can accept writes on its own.
+/// Their shards count again once they are readmitted.
 pub fn refound(
     rows: &impl Reader,
     survivor: &Member,
@@ -101,6 +104,7 @@ pub fn refound(
                 (record, MemberState::Draining, true)
             }
         };
+
         ca.is_exposed |= state == MemberState::Removed;
         let record = MemberRecord {
             state: state.into(),
@@ -113,12 +117,14 @@ pub fn refound(
         let incarnation = skip_ahead(rows, number, nonce)?;
         batch.put(key::incarnation(number), incarnation.to_row());
     }
-    // The survivor's certificates may be in any phase of a rotation, so that rotation starts again.
+
+    // The survivor's certificates may be in any phase of a CA rotation, so restart the rotation from the beginning.
     ca.set_phase(CaPhase::Idle);
     batch.put(key::CA, ca.to_row());
+
     let old = read::settings(rows)?;
-    // Keep the position of an earlier, unconfirmed recovery: the former members' entries after it
-    // are still lost.
+    // If an earlier recovery is still unconfirmed, keep its log position, because the former members' entries after
+    // that position are still lost.
     let (recovered_term, recovered_index) = if old.is_recovering {
         (old.recovered_term, old.recovered_index)
     } else {
@@ -136,6 +142,7 @@ pub fn refound(
         }
         .to_row(),
     );
+
     let mut recoveries = read::recoveries(rows)?;
     let (term, index) = end;
     recoveries.push(RecoveryRecord {
@@ -149,18 +156,20 @@ pub fn refound(
         .saturating_sub(RecoveriesRecord::LENGTH_MAX);
     recoveries.drain(..excess);
     batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
+
     batch.delete(key::DIGEST);
     batch.delete(key::BACKUP);
     Ok((batch, skip_ahead(rows, survivor.number, nonce)?))
 }
 
-/// Returns the epoch after a recovery. It is the time in seconds, so that it also rises if one backup is recovered twice.
+/// Returns the epoch after a recovery. The epoch is based on the time in seconds, so that it increases even if the same
+/// backup is recovered twice.
 fn next_epoch(old: &SettingsRecord, now_ms: u64) -> u32 {
     let now_s = u32::try_from(now_ms / 1000).unwrap_or(0);
     now_s.max(old.epoch.saturating_add(1))
 }
 
-/// Returns a record for a node whose incarnation number is [`INCARNATION_GAP`] after its latest.
+/// Returns an incarnation record for a node, whose number is [`INCARNATION_GAP`] above the node's latest.
 fn skip_ahead(rows: &impl Reader, node: u16, nonce: u64) -> Result<IncarnationRecord> {
     let latest = read::incarnation(rows, node)?.unwrap_or_default();
     Ok(IncarnationRecord {

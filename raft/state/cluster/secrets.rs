@@ -1,5 +1,5 @@
-//! Ends the use of the values that versions 0.3 and 0.4 derived from the root secret with one hash. They let the finder of
-//! a drive test guesses of that secret quickly.
+//! Replaces the values that versions 0.3 and 0.4 derived from the root secret with a single hash. Anyone who obtains a
+//! drive could use those values to test guesses of the secret quickly.
 //!
 //! When an upgraded cluster reaches [`STRETCHED_ROOT_GENERATION`](crate::state::generation::STRETCHED_ROOT_GENERATION),
 //! apply sets [`SettingsRecord::is_converting_secrets`]. Each member then converts its fingerprint, and the secrets of
@@ -15,8 +15,8 @@ use crate::state::kv::Reader;
 use crate::state::record::{MemberState, Record, SettingsRecord, SigningRecord};
 use crate::state::{key, read};
 
-/// Replaces a member's legacy fingerprint of the root credential, in every record that has it. The command does not name
-/// the legacy fingerprint, so that the log does not get another copy of it.
+/// Replaces a member's legacy fingerprint of the root credential, in every record that has it. The command does not
+/// contain the legacy fingerprint, so that the fingerprint is not written to the log again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ConvertFingerprint {
     /// The member's number.
@@ -27,7 +27,8 @@ pub struct ConvertFingerprint {
     pub fingerprint: u64,
 }
 
-/// Says that all secrets were encrypted again, so that their earlier ciphertexts should leave the drives.
+/// Reports that all secrets have been re-encrypted, so that their earlier ciphertexts should now be erased from the
+/// drives.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct EraseOldSecrets {}
 
@@ -45,6 +46,7 @@ impl<R: Reader> Transaction<'_, R> {
             Some(signing) if !signing.is_stretched => signing.credential,
             _ => return Ok(Outcome::Done),
         };
+
         let convert = |signing: &mut SigningRecord| {
             let is_same = !signing.is_stretched && signing.credential == legacy;
             if is_same {
@@ -66,14 +68,14 @@ impl<R: Reader> Transaction<'_, R> {
             self.rows.put(key::SIGNING.to_vec(), agreed.to_row());
         }
 
-        // Members that had the same credential in different forms agree only now.
+        // Members that had the same credential, but fingerprints of different kinds, may agree only now.
         self.agree_on_signing(&members, changes)?;
         changes.push(Change::Members(Arc::new(members)));
         Ok(Outcome::Done)
     }
 
     pub(crate) fn erase_old_secrets(&mut self, changes: &mut Vec<Change>) -> Result<Outcome> {
-        // A removed member never reports a fingerprint again.
+        // A removed member will never convert its fingerprint, so delete the fingerprint.
         let mut members = read::members(&self.rows)?;
         for member in &mut members {
             let record = &mut member.record;

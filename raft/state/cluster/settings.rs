@@ -88,14 +88,14 @@ pub struct SettingsRecord {
     /// The stored value of [`SettingsRecord::generation`]. Set by apply.
     #[prost(uint32, tag = "9")]
     pub raised_generation: u32,
-    /// Set from a recovery until the operator confirms it. No shard is deleted meanwhile.
+    /// Set from a recovery until the operator confirms the recovery. No shard is deleted in the meantime.
     #[prost(bool, tag = "10")]
     pub is_recovering: bool,
     /// The stored value of [`SettingsRecord::backup_interval`].
     #[prost(uint64, tag = "11")]
     pub backup_interval_ms: u64,
-    /// The term of the last log entry that the latest recovery kept. After several recoveries
-    /// without a confirmation between them, it refers to the first.
+    /// The term of the last log entry that the latest recovery kept. After several recoveries without a confirmation
+    /// between them, it refers to the first of those recoveries.
     #[prost(uint64, tag = "12")]
     pub recovered_term: u64,
     /// The index of that entry. A former member with a later entry has writes that the cluster has lost.
@@ -111,14 +111,15 @@ pub struct SettingsRecord {
     /// The CORS rules of the buckets that have none of their own. Since generation 8.
     #[prost(message, optional, tag = "16")]
     pub default_cors: Option<Cors>,
-    /// Read it with [`SettingsRecord::change_log_limit`].
+    /// The stored value of [`SettingsRecord::change_log_limit`].
     #[prost(uint64, tag = "17")]
     pub change_log_events: u64,
-    /// Rises with each recovery, which may forget changes that consumers have seen. It is 0 before the first.
+    /// Increases with each recovery, because a recovery may lose changes that consumers have already seen. It is 0
+    /// before the first recovery.
     #[prost(uint32, tag = "18")]
     pub epoch: u32,
-    /// Orphans are kept until then, milliseconds since 1970. A node that restores itself sets it, in case its old data
-    /// directory returns with later writes.
+    /// Orphaned shards are kept until this time, in milliseconds since 1970. A node that restores itself sets this
+    /// field, in case its old data directory reappears with later writes.
     #[prost(uint64, tag = "19")]
     pub keeps_orphans_until_ms: u64,
     /// Requests with Signature Version 2 are refused. Since generation 9.
@@ -127,10 +128,12 @@ pub struct SettingsRecord {
     /// S3 behaves as MinIO does where MinIO's clients depend on that. Since generation 9.
     #[prost(bool, tag = "21")]
     pub is_minio_compatible: bool,
-    /// Blobs prefer the drives of their class. It is on in a cluster that was founded with generation 9 or later.
+    /// Whether blobs prefer the drives of their class. Initially on in a cluster that was founded with generation 9 or
+    /// later.
     #[prost(bool, tag = "22")]
     pub uses_drive_classes: bool,
-    /// The window of a new bucket's history unless its request names one, seconds; 0 for none. Since generation 10.
+    /// The window of a new bucket's history, in seconds, unless the request specifies a window; 0 for no history. Since
+    /// generation 10.
     #[prost(uint64, tag = "23")]
     pub default_history_window_s: u64,
     /// The stored value of [`SettingsRecord::bucket_limit`]. Since generation 10.
@@ -139,7 +142,7 @@ pub struct SettingsRecord {
     /// Set by an upgrade until the secrets that version 0.3 or 0.4 stored are converted. Since generation 10.
     #[prost(bool, tag = "26")]
     pub is_converting_secrets: bool,
-    /// Rises whenever the mirrors on the drives must drop what the metadata held before. Since generation 10.
+    /// Increases whenever the mirrors on the drives must erase earlier contents of the metadata. Since generation 10.
     #[prost(uint64, tag = "27")]
     pub erasures: u64,
     /// The stored value of [`SettingsRecord::audit_limit`]. Since generation 10.
@@ -178,7 +181,7 @@ impl SettingsRecord {
         }
     }
 
-    /// The ownership of a new bucket whose request names none.
+    /// The ownership of a new bucket whose request does not specify one.
     pub fn default_ownership(&self) -> Ownership {
         if self.acls_by_default {
             Ownership::BucketOwnerPreferred
@@ -187,7 +190,7 @@ impl SettingsRecord {
         }
     }
 
-    /// How long a node or a drive is down before its shards are rebuilt elsewhere.
+    /// How long a node or a drive must be down before its shards are rebuilt elsewhere.
     pub fn out_delay(&self) -> Duration {
         if self.out_delay_ms == 0 {
             OUT_AFTER
@@ -214,7 +217,7 @@ impl SettingsRecord {
         })
     }
 
-    /// The most bytes per second that each node's scrub reads.
+    /// The maximum rate at which each node's scrub reads, in bytes per second.
     pub fn scrub_rate(&self) -> u64 {
         if self.scrub_bytes_per_second == 0 {
             Self::SCRUB_RATE
@@ -250,7 +253,7 @@ pub struct ScrubRecord {
     /// The findings of the last complete pass.
     #[prost(message, required, tag = "6")]
     pub last: ScrubFindings,
-    /// When that pass ended, milliseconds since 1970; 0 if none has.
+    /// When that pass ended, in milliseconds since 1970; 0 if no pass has been completed.
     #[prost(uint64, tag = "7")]
     pub last_finished_ms: u64,
     /// Where the pass continues on the drives that are ahead of `cursor`, by drive
@@ -319,7 +322,7 @@ pub struct ChangeSettings {
     /// Whether new buckets have ACLs enabled.
     #[prost(bool, optional, tag = "11")]
     pub acls_by_default: Option<bool>,
-    /// The CORS rules of the buckets that have none of their own; without a rule, it removes them.
+    /// The CORS rules of the buckets that have none of their own. An empty list removes the default rules.
     #[prost(message, optional, tag = "12")]
     pub default_cors: Option<Cors>,
     /// The maximum number of events in a bucket's change log.
@@ -365,10 +368,12 @@ impl ChangeSettings {
     }
 
     pub(crate) fn describe(&self) -> Option<String> {
-        // Only the job that has finished a re-encoding ends it, and it changes nothing else.
+        // `end_optimize` is set only by the job that has finished a re-encoding, whose command changes nothing else.
+        // That is housekeeping.
         if self.end_optimize.is_some() {
             return None;
         }
+
         let settings = [
             ("repair rate", self.repair_rate.is_some()),
             ("out delay", self.out_delay_ms.is_some()),
@@ -389,12 +394,14 @@ impl ChangeSettings {
             ("default history", self.default_history_window_s.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
+
         let mut changed = Vec::new();
         for (name, is_changed) in settings {
             if is_changed {
                 changed.push(name);
             }
         }
+
         Some(format!(
             "change the cluster's settings ({})",
             changed.join(", ")
@@ -444,6 +451,7 @@ impl<R: Reader> Transaction<'_, R> {
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };
+
         if let Some(cors) = command.default_cors {
             new.default_cors = Some(cors).filter(|cors| !cors.rules.is_empty());
         }
@@ -458,18 +466,21 @@ impl<R: Reader> Transaction<'_, R> {
                 return Ok(Outcome::TopologyRefused(TopologyRefusal::ProfileDoesNotFit));
             }
         }
+
         if let Some(optimize) = command.optimize {
             new.optimize_to = optimize.then(|| layout.profile().into());
         }
         if command.end_optimize.is_some() && command.end_optimize == new.optimize_to {
             new.optimize_to = None;
         }
+
         if let Some(scrub) = command.scrub {
             if scrub {
                 new.scrub_request += 1;
             }
             new.is_scrub_cancelled = !scrub;
         }
+
         self.rows.put(key::SETTINGS.to_vec(), new.to_row());
         self.reload_layout()?;
         changes.push(Change::Settings(new));

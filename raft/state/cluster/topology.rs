@@ -1,7 +1,7 @@
 //! Derives the placement layout from the member records and the settings, and applies the operator's changes to nodes and drives.
 //!
-//! The checks that protect data are made in apply, in log order, so that no concurrent write, move or other command can slip
-//! between a check and its change.
+//! The checks that protect data are made in apply, in log order, so that no concurrent write, move or other command can
+//! take effect between a check and the change that it guards.
 
 use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
 use engine::placement::{DriveId, Profile};
@@ -18,8 +18,9 @@ use crate::state::{key, read};
 
 /// Returns the layout of the members' drives.
 ///
-/// A member that is out still counts, because the profile does not depend on health. So does a replacement that has not
-/// served yet: the profile would otherwise drop for the moment between the join and the start.
+/// A member that is out is still part of the layout, because the profile does not depend on health. A replacement that
+/// has not served yet is part of it too, because the profile would otherwise drop between the node's join and its
+/// startup.
 pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
     let policy = Policy {
         pinned: settings.profile.and_then(ProfileRecord::profile),
@@ -56,6 +57,7 @@ pub fn settings_after(
     if before.policy().is_legacy || settings.profile.is_some() {
         return without_kept;
     }
+
     let default_layout = layout(members, &without_kept);
     if consent == Consent::Asked {
         // Drop the kept profile only if this change alters the default profile.
@@ -72,6 +74,7 @@ pub fn settings_after(
             without_kept
         };
     }
+
     let earlier = before.policy().kept.unwrap_or(before.profile());
     SettingsRecord {
         kept_profile: default_layout
@@ -99,6 +102,7 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
         MemberState::Draining => Role::Draining,
         MemberState::Joining | MemberState::Leaving | MemberState::Removed => return Vec::new(),
     };
+
     // A member that has not reported its drives is assumed to have one drive, or as many drives as
     // the member that it replaces.
     let assumed_drives: Vec<DriveRecord> = (0..record.expected_drives.max(1))
@@ -112,6 +116,7 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
     } else {
         &record.drives
     };
+
     let staying = all_drives
         .iter()
         .filter(|drive| matches!(drive.state(), DriveState::Active | DriveState::Out));
@@ -119,6 +124,7 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
         .map(|drive| drive_size(record, drive))
         .sum::<u128>()
         .max(1);
+
     let drives = all_drives.iter().filter_map(|drive| {
         let role = match (drive.state(), node_role) {
             (DriveState::Removed, _) => return None,
@@ -190,11 +196,11 @@ pub struct ChangeTopology {
     /// The drives that were down or unverified when the removal was proposed. Their shards cannot prevent a loss.
     #[prost(uint32, repeated, tag = "7")]
     pub unavailable_drives: Vec<u32>,
-    /// The result that the operator was shown. If given, the profile may be lowered only to this.
+    /// The resulting profile that the operator was shown. If given, the profile may be lowered only to this value.
     #[prost(message, optional, tag = "8")]
     pub accepted_profile: Option<StatedProfile>,
-    /// The [`staying_drives`] for which the consequences were worked out. If given, the
-    /// change is refused once they differ. Since generation 8.
+    /// The [`staying_drives`] for which the consequences were computed. If given, the change is refused if the staying
+    /// drives have changed since. Since generation 8.
     #[prost(uint32, repeated, tag = "9")]
     pub expected_drives: Vec<u32>,
     /// The time that [`TopologyChange::SaveOutage`] saves, milliseconds.
@@ -293,9 +299,11 @@ impl ChangeTopology {
     /// removed or never existed. A change that is already in effect returns the same record.
     pub fn applied_to(&self, member: &MemberRecord) -> Option<MemberRecord> {
         use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
+
         if member.state() == MemberState::Removed {
             return None;
         }
+
         let mut member = member.clone();
         let Some(number) = self.drive else {
             let state = match (self.change(), member.state()) {
@@ -315,6 +323,7 @@ impl ChangeTopology {
             }
             return Some(member);
         };
+
         let drive = member
             .drives
             .iter_mut()
@@ -345,8 +354,8 @@ impl ChangeTopology {
     }
 }
 
-/// Whether going from one layout to another lowers the profile: it has fewer shards or less parity, or no longer spans
-/// several nodes.
+/// Whether going from one layout to another lowers the profile, meaning that the new profile has fewer shards or less
+/// parity, or no longer spans several nodes.
 pub fn lowers_profile(before: &Layout, after: &Layout) -> bool {
     let old: Profile = before.profile();
     let new = after.profile();
@@ -375,12 +384,15 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::Done);
         }
         members[index].record = record.clone();
-        // Two changes that are harmless alone can together give up a failure domain.
+
+        // Refuse the change if other drives have been drained, removed or added since its consequences were computed.
+        // Two changes that are each harmless can together remove a failure domain.
         if !command.expected_drives.is_empty()
             && command.expected_drives != staying_drives(&self.applier.derived.layout)
         {
             return refused(TopologyRefusal::DrivesChanged);
         }
+
         if matches!(
             command.change(),
             TopologyChange::Drain | TopologyChange::Remove
@@ -393,12 +405,14 @@ impl<R: Reader> Transaction<'_, R> {
                 Consent::Asked,
             );
             let new_layout = layout(&members, &settings);
+
             let has_drive_left = new_layout.drives().iter().any(|drive| {
                 drive.role != Role::Draining && is_on_counted_member(drive.id, &members)
             });
             if !has_drive_left {
                 return refused(TopologyRefusal::LastDrive);
             }
+
             let held = self.applier.derived.census.count(|group| {
                 group
                     .drives
@@ -415,6 +429,7 @@ impl<R: Reader> Transaction<'_, R> {
                     return refused(TopologyRefusal::WouldLoseData(lost_blobs));
                 }
             }
+
             let is_as_stated = command
                 .accepted_profile
                 .is_none_or(|stated| stated == (&new_layout).into());
@@ -427,6 +442,7 @@ impl<R: Reader> Transaction<'_, R> {
                 });
             }
         }
+
         self.change_record(members[index].number, &record, Consent::Asked, changes)?;
         Ok(Outcome::Done)
     }
@@ -442,6 +458,7 @@ impl<R: Reader> Transaction<'_, R> {
         else {
             return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
         };
+
         let record = MemberRecord {
             zone: command.zone.unwrap_or(old_record.zone.clone()),
             host: command.host.unwrap_or(old_record.host.clone()),

@@ -31,17 +31,21 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(record) = command.member.clone() else {
             return Ok(Outcome::InvalidRecord);
         };
+
         let members = read::members(&self.rows)?;
         let existing_member = members
             .iter()
             .find(|member| member.record.node_id == record.node_id);
         let retrying_member =
             existing_member.filter(|member| member.record.public_key == record.public_key);
+
+        // A token can be used only once, except by a retry of the join that used it.
         if let Some(token) = self.record::<TokenRecord>(&key::token(command.token_id))?
             && retrying_member.is_none_or(|member| token.member != u32::from(member.number))
         {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
         }
+
         let generation = read::settings(&self.rows)?.raised_generation;
         if record.generation < generation {
             return Ok(Outcome::JoinRefused(JoinRefusal::TooOld(generation)));
@@ -49,6 +53,7 @@ impl<R: Reader> Transaction<'_, R> {
         if existing_member.is_some_and(|member| !is_present(member)) {
             return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
         }
+
         if !command.readmit
             && let Some(existing_member) = existing_member
         {
@@ -60,6 +65,7 @@ impl<R: Reader> Transaction<'_, R> {
                 number: existing_member.number,
             });
         }
+
         let issuer_is_present = members
             .iter()
             .any(|member| is_present(member) && member.record.public_key == command.issuer);
@@ -69,14 +75,15 @@ impl<R: Reader> Transaction<'_, R> {
         if command.expires_ms <= self.now_ms {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
         }
+
         if command.readmit {
             return self.readmit(&command, existing_member, record, changes);
         }
         self.add_member(&command, record, &members, generation, changes)
     }
 
-    /// Gives a new node with a valid token the next number, and removes the member that it
-    /// replaces. `generation` is the cluster's.
+    /// Gives the next member number to a new node whose token is valid, and removes the member that the node replaces.
+    /// `generation` is the cluster's generation.
     fn add_member(
         &mut self,
         command: &Join,
@@ -91,16 +98,19 @@ impl<R: Reader> Transaction<'_, R> {
         if command.replaces.is_some() && replaced.is_none() {
             return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
         }
+
         let mut other_members = members
             .iter()
             .filter(|member| is_present(member) && Some(member.record.node_id) != command.replaces);
         if other_members.any(|member| member.record.name == record.name) {
             return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
         }
+
         let last_number = members.last().map_or(0, |last| last.number);
         let Some(number) = last_number.checked_add(1) else {
             return Ok(Outcome::JoinRefused(JoinRefusal::Full));
         };
+
         if !command.force
             && let Some(replaced) = replaced
         {
@@ -112,15 +122,17 @@ impl<R: Reader> Transaction<'_, R> {
                 return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost_blobs)));
             }
         }
+
         self.use_token(command, number);
         record.joined_ms = self.now_ms;
-        // A replacement counts for the profile if the member that it replaces did.
+        // A replacement counts towards the profile if the member that it replaces did.
         record.is_replacement = replaced.is_some_and(|old| {
             matches!(old.record.state(), MemberState::Active | MemberState::Out)
                 || old.record.is_replacement
         });
         record.drives = Vec::new();
         record.state = MemberState::Joining.into();
+
         let old_layout = self.applier.derived.layout.clone();
         if !is_legacy(generation) {
             let replaced_number = replaced.map(|old| old.number);
@@ -129,6 +141,7 @@ impl<R: Reader> Transaction<'_, R> {
             });
             record.expected_drives = drives.count() as u32;
         }
+
         // Add the new member first: otherwise the removal could raise the cluster's generation
         // above the new member's.
         self.put_member(number, &record, changes)?;
@@ -139,6 +152,7 @@ impl<R: Reader> Transaction<'_, R> {
             };
             self.put_member(replaced.number, &record, changes)?;
         }
+
         self.update_kept_profile(&old_layout, Consent::NotAsked, changes)?;
         Ok(Outcome::Joined { number })
     }
@@ -152,7 +166,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.rows.put(key::token(command.token_id), token.to_row());
     }
 
-    /// Lets a member take part again with the key that it `reported`, and uses up the token.
+    /// Readmits a member with the public key that it `reported`, and marks the token as used.
     fn readmit(
         &mut self,
         command: &Join,
@@ -163,10 +177,12 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(Member { number, mut record }) = member.cloned() else {
             return Ok(Outcome::JoinRefused(JoinRefusal::NotAMember));
         };
+
         let was_detached = std::mem::take(&mut record.is_detached);
         if was_detached && record.state() == MemberState::Draining {
             record.set_state(MemberState::Active);
         }
+
         let MemberRecord {
             public_key,
             address,
@@ -174,7 +190,8 @@ impl<R: Reader> Transaction<'_, R> {
             ..
         } = reported;
         self.use_token(command, number);
-        // A new key means that the data directory is lost, and the CA's key with it.
+
+        // A new key means that the member's data directory was lost, together with its copy of the CA's key.
         let has_new_key = public_key != record.public_key;
         let record = MemberRecord {
             public_key,
@@ -183,6 +200,7 @@ impl<R: Reader> Transaction<'_, R> {
             ..record
         };
         self.change_record(number, &record, Consent::NotAsked, changes)?;
+
         if has_new_key {
             self.expose_ca()?;
         }
@@ -204,6 +222,7 @@ impl<R: Reader> Transaction<'_, R> {
                 .is_some_and(|drive| drive.role != Role::Out)
                 && !unavailable.contains(&id.0)
         };
+
         let exists = |drive| self.exists(drive);
         if layout.policy().is_legacy {
             return census.count(|group| depends_on_legacy(group, &leaving, exists, is_available));
@@ -211,8 +230,9 @@ impl<R: Reader> Transaction<'_, R> {
         census.count(|group| depends_on(group, &leaving, exists, is_available))
     }
 
-    /// Updates a member's record with the values that the node reports at start-up, except for its id, key and labels, and the
-    /// states of its drives. A joining member becomes active. For the founding node, this creates the record.
+    /// Updates a member's record with the values that the node reports at startup. The member's id, key and labels, and
+    /// the states of its drives, keep their recorded values. A joining member becomes active. For the founding node,
+    /// this creates the record.
     pub(crate) fn update_member(
         &mut self,
         number: u16,
@@ -231,6 +251,7 @@ impl<R: Reader> Transaction<'_, R> {
                 drive.file_system = 0;
             }
         }
+
         let drives = if old_record.is_none() {
             merge_drives(&[], reported.drives.clone())
         } else {
@@ -245,6 +266,7 @@ impl<R: Reader> Transaction<'_, R> {
             expected_drives: 0,
             ..reported
         };
+
         if let Some(old_record) = &old_record {
             record.node_id = old_record.node_id;
             record.joined_ms = old_record.joined_ms;
@@ -260,6 +282,7 @@ impl<R: Reader> Transaction<'_, R> {
                 record.public_key.clone_from(&old_record.public_key);
             }
         }
+
         if old_record.as_ref() != Some(&record) {
             self.change_record(number, &record, Consent::NotAsked, changes)?;
         }
@@ -280,6 +303,7 @@ impl<R: Reader> Transaction<'_, R> {
         else {
             return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
         };
+
         if command
             .drives
             .iter()
@@ -287,6 +311,7 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(Outcome::InvalidRecord);
         }
+
         let record = MemberRecord {
             drives: merge_drives(&old_record.drives, command.drives),
             ..old_record.clone()
@@ -307,6 +332,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Ok(number) = u16::try_from(number) else {
             return Ok(Outcome::InvalidRecord);
         };
+
         let old_record = self.record::<MemberRecord>(&key::member(number))?;
         let Some(record) = old_record else {
             return Ok(Outcome::RecordChanged);
@@ -315,6 +341,7 @@ impl<R: Reader> Transaction<'_, R> {
         if !is_as_expected || MemberState::try_from(to).is_err() {
             return Ok(Outcome::RecordChanged);
         }
+
         self.put_member(
             number,
             &MemberRecord {
@@ -339,7 +366,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.update_kept_profile(&old_layout, consent, changes)
     }
 
-    /// Updates the settings after a change of the members; see [`settings_after`].
+    /// Updates the settings after the members have changed; see [`settings_after`].
     fn update_kept_profile(
         &mut self,
         old_layout: &Layout,
@@ -364,19 +391,22 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.rows.put(key::member(number), record.to_row());
+
         let members = read::members(&self.rows)?;
         self.agree_on_signing(&members, changes)?;
         self.raise_generation(&members, changes)?;
         if record.state() == MemberState::Removed {
             self.expose_ca()?;
         }
+
         self.applier.members = None;
         self.reload_layout()?;
         changes.push(Change::Members(Arc::new(members)));
         Ok(())
     }
 
-    /// Raises the cluster's generation to the lowest that a member has reported. A member that is down counts too.
+    /// Raises the cluster's generation to the lowest generation that any member has reported. Members that are down
+    /// count too.
     fn raise_generation(&mut self, members: &[Member], changes: &mut Vec<Change>) -> Result<()> {
         let present = members
             .iter()
@@ -385,9 +415,11 @@ impl<R: Reader> Transaction<'_, R> {
             .map(|member| member.record.generation)
             .min()
             .unwrap_or(0);
+
         let mut settings = read::settings(&self.rows)?;
         if raised_generation > settings.raised_generation {
-            // A cluster that has grown without a limit on its buckets must be able to grow further.
+            // A cluster that has grown while its buckets had no limit must be able to grow further once the limit is
+            // introduced.
             let introduces_limit = settings.raised_generation < BUCKET_LIMIT_GENERATION
                 && raised_generation >= BUCKET_LIMIT_GENERATION;
             let needed_limit = self.totals().buckets.saturating_mul(2);
@@ -395,7 +427,7 @@ impl<R: Reader> Transaction<'_, R> {
                 settings.buckets_max = needed_limit;
             }
 
-            // An upgrade alone must not start to move data.
+            // Only a new cluster turns drive classes on by itself, because an upgrade alone must not start moving data.
             let is_new_cluster = settings.raised_generation == 0;
             let begins_stretching = settings.raised_generation < STRETCHED_ROOT_GENERATION
                 && raised_generation >= STRETCHED_ROOT_GENERATION;
@@ -413,8 +445,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Adopts a root credential and region for the cluster once every member that serves S3, and is not out, has
-    /// started with them.
+    /// Adopts a root credential and region for the cluster, once all members that serve S3 and are not out have been
+    /// started with the same values.
     pub(crate) fn agree_on_signing(
         &mut self,
         members: &[Member],
@@ -456,6 +488,7 @@ impl<R: Reader> Transaction<'_, R> {
             self.applier.members =
                 Some(members.iter().map(|member| member.number.into()).collect());
         }
+
         Ok(self
             .applier
             .members
@@ -477,6 +510,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
         .filter(|index| is_missing_sharer(&recorded_drives[*index], &reported))
         .collect();
     let inherited_class = class_of_replaced(recorded_drives, &reported);
+
     for reported_drive in reported {
         let index = drives
             .iter()
@@ -489,6 +523,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
                 });
                 drives.len() - 1
             });
+
         let drive = &mut drives[index];
         if drive.state() == DriveState::Removed {
             continue;
@@ -502,12 +537,14 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
                 DriveState::Active
             });
         }
+
         if reported_drive.capacity_bytes == 0 {
             continue;
         }
         drive.capacity_bytes = reported_drive.capacity_bytes;
-        // The node cannot report the file system of a missing drive, so keep that drive grouped
-        // with the drives that it shared a file system with.
+
+        // The node cannot report the file system of a missing drive, so keep a missing drive grouped with the drives
+        // that it used to share a file system with.
         let old_file_system = std::mem::replace(&mut drive.file_system, reported_drive.file_system);
         for sharer in missing_sharers
             .iter()
@@ -525,8 +562,9 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
     drives
 }
 
-/// Returns the stored class that was chosen for the drive that a report retires, if it retires exactly one. The controller that hid
-/// the class of the old drive also hides that of the new one. The data directory does not count.
+/// If a report retires exactly one drive, returns the stored class that an operator chose for that drive, so that a new
+/// drive can inherit it. A controller that hid the class of the old drive also hides the class of its replacement. The
+/// data directory does not count.
 fn class_of_replaced(recorded_drives: &[DriveRecord], reported: &[DriveRecord]) -> i32 {
     let is_replaced = |old: &&DriveRecord| {
         let is_retired_now = |new: &DriveRecord| new.number == old.number && new.is_retired;
@@ -538,8 +576,8 @@ fn class_of_replaced(recorded_drives: &[DriveRecord], reported: &[DriveRecord]) 
     }
 }
 
-/// Whether a drive on record shares its file system, and the node now reports it as missing or
-/// not at all.
+/// Whether a recorded drive shares its file system with other drives, and the node now reports the drive as missing or
+/// does not report it at all.
 fn is_missing_sharer(drive: &DriveRecord, reported: &[DriveRecord]) -> bool {
     let is_reported = reported.iter().any(|reported_drive| {
         reported_drive.number == drive.number && reported_drive.capacity_bytes > 0

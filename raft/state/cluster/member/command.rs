@@ -20,13 +20,14 @@ pub struct Join {
     /// The public key of the member that signed the token. Empty in logs of earlier releases.
     #[prost(bytes = "vec", tag = "5")]
     pub issuer: Vec<u8>,
-    /// The drives whose shards the proposer could not count on, because they were down or unverified.
+    /// The drives whose shards the proposer could not rely on, because the drives were down or unverified.
     #[prost(uint32, repeated, tag = "6")]
     pub unavailable_drives: Vec<u32>,
     /// Replace the member even if blobs cannot be rebuilt without it.
     #[prost(bool, tag = "7")]
     pub force: bool,
-    /// The node is a member that has lost its metadata or its key, or is detached. It keeps its number and its drives.
+    /// Whether the node is an existing member that has lost its metadata or its key, or is detached. A readmitted
+    /// member keeps its number and its drives.
     #[prost(bool, tag = "8")]
     pub readmit: bool,
 }
@@ -52,13 +53,13 @@ pub struct ChangeMember {
     pub to: i32,
 }
 
-/// Records the drives that a running node has, as its start does. Since generation 8.
+/// Records the drives of a running node, in the same way as the node's startup does. Since generation 8.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReportDrives {
     /// The node's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// The node's drives. Their states are ignored, and a drive that is not listed stays.
+    /// The node's drives. Their states are ignored, and a recorded drive that is not listed is kept.
     #[prost(message, repeated, tag = "2")]
     pub drives: Vec<DriveRecord>,
 }

@@ -43,10 +43,10 @@ pub struct DriveRecord {
     /// The drive's number on its node.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// The drive's directory at the node's last start.
+    /// The drive's directory at the node's last startup.
     #[prost(string, tag = "2")]
     pub path: String,
-    /// The size of its file system, bytes. It sets the drive's share of its node's shards.
+    /// The size of the drive's file system, in bytes. It determines the drive's share of its node's shards.
     #[prost(uint64, tag = "3")]
     pub capacity_bytes: u64,
     /// The stored [`DriveState`]; read it with `state()`.
@@ -74,7 +74,7 @@ pub struct DriveRecord {
 /// A node of the cluster. Its number is in the row's key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct MemberRecord {
-    /// The member's id, which its certificate names.
+    /// The member's id, which also appears in its certificate.
     #[prost(message, required, tag = "1")]
     pub node_id: Bytes16,
     /// The member's human-readable name, unique among the members that are not removed.
@@ -107,14 +107,14 @@ pub struct MemberRecord {
     /// When the member joined, milliseconds since 1970. Set by apply.
     #[prost(uint64, tag = "11")]
     pub joined_ms: u64,
-    /// The public key (Ed25519, 32 bytes) that its certificate must carry. Empty in records of earlier releases, until the
-    /// node's next start.
+    /// The public key (Ed25519, 32 bytes) that the member's certificate must carry. Empty in records of earlier
+    /// releases, until the node next starts.
     #[prost(bytes = "vec", tag = "12")]
     pub public_key: Vec<u8>,
-    /// The root credential and region of its last start; `None` if it does not serve S3.
+    /// The root credential and region with which the member last started; `None` if it does not serve S3.
     #[prost(message, optional, tag = "13")]
     pub signing: Option<SigningRecord>,
-    /// The member's drives, including removed ones. Empty until its first start.
+    /// The member's drives, including removed ones. Empty until the member first starts.
     #[prost(message, repeated, tag = "14")]
     pub drives: Vec<DriveRecord>,
     /// Whether the member replaces another member and has not served yet. Set by apply.
@@ -124,8 +124,8 @@ pub struct MemberRecord {
     /// cannot connect until an operator readmits it.
     #[prost(bool, tag = "16")]
     pub is_detached: bool,
-    /// While `is_replacement` is set, the number of drives that the replaced member had, which this
-    /// member is expected to bring. Set by apply. Since generation 8.
+    /// While `is_replacement` is set, the number of drives that the replaced member had. This member is expected to
+    /// bring the same number. Set by apply. Since generation 8.
     #[prost(uint32, tag = "17")]
     pub expected_drives: u32,
     /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
@@ -134,7 +134,8 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
-    /// Whether the holder of this public key acts as the member: the key is pinned, and the member was not removed.
+    /// Whether the holder of this public key may act as the member. The key must be the pinned key, and the member must
+    /// not have been removed.
     pub fn admits(&self, public_key: &[u8]) -> bool {
         self.state() != MemberState::Removed && self.public_key == public_key
     }
@@ -173,7 +174,8 @@ pub struct SigningRecord {
     /// The region.
     #[prost(string, tag = "2")]
     pub region: String,
-    /// Whether the fingerprint derives from the root secret by Argon2, and not by one hash. Since generation 10.
+    /// Whether the fingerprint was derived from the root secret with Argon2 instead of a single hash. Since generation
+    /// 10.
     #[prost(bool, tag = "3")]
     pub is_stretched: bool,
 }
