@@ -139,7 +139,7 @@ impl Metadata {
                 tracing::warn!(
                     blob = %data_id,
                     %error,
-                    "cannot delete an uncommitted blob; the next start deletes it"
+                    "cannot delete an uncommitted blob; it will be deleted at the next startup"
                 );
                 drive.disk().note_orphans();
             }

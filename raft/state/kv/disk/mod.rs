@@ -184,7 +184,7 @@ fn remove_tree(path: &Path) {
     if let Err(error) = std::fs::remove_dir_all(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, "cannot remove {}; the next start tries again", path.display());
+        tracing::warn!(%error, "cannot remove {}; retrying at the next startup", path.display());
     }
 }
 
