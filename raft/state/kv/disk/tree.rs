@@ -95,7 +95,7 @@ struct State {
     /// See [`Kv::wanted_room_bytes`](crate::state::kv::Kv::wanted_room_bytes).
     wanted_room_bytes: AtomicU64,
     /// Whether the flushing thread's last attempt to flush failed.
-    lacks_space: AtomicBool,
+    is_out_of_space: AtomicBool,
     filter: MergeFilter,
     is_stopping: AtomicBool,
     files: Arc<Files>,
@@ -169,7 +169,7 @@ impl Tree {
             changes: AtomicU64::new(0),
             tombstones: AtomicU64::new(tombstones::load_count(path)),
             wanted_room_bytes: AtomicU64::new(0),
-            lacks_space: AtomicBool::new(false),
+            is_out_of_space: AtomicBool::new(false),
             filter,
             is_stopping: AtomicBool::new(false),
             files,
@@ -359,7 +359,7 @@ impl State {
         // for a while.
         let buffer_bytes = self.buffer_bytes_max;
         let mut buffered_bytes_max = buffer_bytes * 5 / 2;
-        if self.lacks_space.load(Ordering::Relaxed) {
+        if self.is_out_of_space.load(Ordering::Relaxed) {
             buffered_bytes_max = buffered_bytes_max.max(6 * buffer_bytes.min(SMALL_BUFFER_BYTES));
         }
 
@@ -435,7 +435,7 @@ impl State {
         while self.is_running() {
             // A full disk is not logged here, because the node's monitor reports it.
             let is_done = self.flush_if_due(&mut activity).is_ok();
-            self.lacks_space.store(!is_done, Ordering::Relaxed);
+            self.is_out_of_space.store(!is_done, Ordering::Relaxed);
             let has_old_versions = self.release_unused();
             self.measure_wanted_room();
             park_timeout(if is_done && !has_old_versions {
