@@ -3,7 +3,8 @@
 //! The table of commands says which kinds are audited. The proposer attaches an [`AuditRecord`] to each such command,
 //! and apply stores the record in the same batch as the change. A record therefore exists if and only if its change
 //! took effect, whatever happens to the client or to the proposing node. The proposer writes the record's text, so
-//! rewording it does not change the behaviour of apply.
+//! rewording it does not change the behaviour of apply. The exception is the description of `CreateBucket`, which
+//! apply searches for when the bucket is deleted.
 //!
 //! - `record.rs` defines the record and its [`Actor`].
 //! - `details.rs` defines which values of each command appear in its record.

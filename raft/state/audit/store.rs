@@ -293,6 +293,7 @@ impl<R: Reader> Transaction<'_, R> {
             })
         })?;
 
+        // This depends on the wording of the description of `CreateBucket`.
         for id in ids {
             let record = self.record::<AuditRecord>(&key::audit_record(id))?;
             if record.is_some_and(|record| {
