@@ -1,9 +1,9 @@
-//! Removes the bytes of earlier records from the log's files. A purge alone does not do that: purged entries stay in the
-//! active segment, in spare segments, and in the unused end of a recycled one.
+//! Erases the bytes of earlier records from the log's files. A purge alone does not erase them: purged entries remain
+//! in the active segment, in spare segments, and in the unused end of a recycled segment.
 //!
-//! An erasure divides the segments into *old* ones, which existed when it began, and those that follow. Writes move on to
-//! a new segment, and the old ones are removed, or zeroed before they are recycled, once their entries are purged. The log
-//! stays complete at every step. A restart forgets the erasure, so the caller must begin it again.
+//! The segments that exist when an erasure begins are called *old*. Writes switch to a new segment. Once the entries of
+//! an old segment are purged, the segment is either removed, or zeroed before it is recycled. The log stays complete at
+//! every step. The state of an erasure does not survive a restart, so the caller must then begin it again.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use engine::io::sleep;
 use super::segment::Verification;
 use super::{LogState, MAX_SPARES, Wal};
 
-/// How often to look whether a segment has been prepared or removed.
+/// Interval between checks of whether a segment has been prepared or removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of the latest erasure.
@@ -32,9 +32,9 @@ impl Erasure {
 }
 
 impl LogState {
-    /// Whether the oldest spare segment is to be removed.
+    /// Whether the oldest spare segment should be removed.
     pub(super) fn has_surplus_spare(&self) -> bool {
-        // A startup reads the spares too, and would take a damaged one for damage to the log.
+        // Startup reads the spare segments too, and would mistake a damaged spare for damage to the log.
         let has_damaged_spare = self
             .spares
             .iter()
@@ -56,14 +56,17 @@ impl LogState {
 }
 
 impl Wal {
-    /// Begins to erase all records that were appended so far. Returns once later records go to a new segment.
+    /// Begins erasing all records that have been appended so far. Returns once later records are written to a new
+    /// segment.
     ///
     /// # Errors
-    /// The log has failed, or was abandoned. Abandoning it also ends a wait for disk space.
+    /// Fails if the log has failed or has been abandoned. Abandoning the log also interrupts a wait for disk space.
     pub async fn begin_erasure(&self) -> io::Result<()> {
         self.flush().await?;
+
         {
-            // A segment that is being prepared may be a recycled one.
+            // A segment that is being prepared counts as old, because it may be a recycled segment that has not been
+            // zeroed.
             let mut state = self.usable()?;
             state.erasure = Erasure {
                 first_new_id: state.next_id + u64::from(self.0.preparing.get()),
@@ -71,7 +74,8 @@ impl Wal {
             };
         }
 
-        // Each batch leaves an old segment if the next one is ready. The commit marker makes a batch in an idle log.
+        // A batch switches away from an old segment if the next segment is ready. If the log is idle, rewriting the
+        // commit marker forces a batch.
         while !self.usable()?.writes_to_new_segment() {
             if self.usable()?.next.is_some() {
                 self.usable()?.committed_dirty = true;
@@ -91,10 +95,10 @@ impl Wal {
         old.map(|segment| segment.max_index).max().unwrap_or(0)
     }
 
-    /// Removes the old segments, and returns when that is durable.
+    /// Removes the old segments, and returns once their removal is durable.
     ///
     /// # Errors
-    /// As for [`Wal::begin_erasure`], or an old segment has entries that are not purged.
+    /// Fails like [`Wal::begin_erasure`]. Also fails if an old segment has entries that have not been purged.
     pub async fn finish_erasure(&self) -> io::Result<()> {
         self.usable()?.erasure.removes_spares = true;
         self.release_purged();
@@ -110,7 +114,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Gives the preparation and the removal of segments some time.
+    /// Starts the preparation and removal of segments, and waits briefly for them to make progress.
     async fn wait_for_files(&self) -> io::Result<()> {
         self.check_nothing_lost()?;
         self.prepare_next();

@@ -38,6 +38,7 @@ impl Wal {
                 } else {
                     self.write_batch(&batch).await.map_err(write_failure)
                 };
+
                 if let Err(why) = &result {
                     self.fail(why);
                 }
@@ -52,7 +53,8 @@ impl Wal {
         }
     }
 
-    /// Waits until one of the log's files was removed or replaced. Never returns once the log is closing, which checks itself.
+    /// Waits until one of the log's files has been removed or replaced. Never returns once the log is closing, because
+    /// [`Wal::close`] checks the files itself.
     pub async fn wait_for_lost_file(&self) -> io::Error {
         while !self.0.is_closing.get() {
             sleep(FILE_CHECK_INTERVAL).await;
@@ -68,12 +70,13 @@ impl Wal {
     /// Returns an error if one of the log's files was removed or replaced.
     pub(crate) async fn check_files(&self) -> io::Result<()> {
         self.check_nothing_lost()?;
+
         for (id, file) in self.files_in_use() {
             let path = segment::path(&self.0.config.directory, id);
             let is_in_place = file.is_at(&path).await;
             let path = path.display();
             match is_in_place {
-                // A segment that was purged meanwhile has another name.
+                // Ignore a segment that was purged during the check, because recycling renames it.
                 Ok(false) if self.files_in_use().contains_key(&id) => {
                     self.note_lost(path);
                 }
@@ -83,6 +86,7 @@ impl Wal {
                 }
             }
         }
+
         self.check_nothing_lost()
     }
 
@@ -90,7 +94,7 @@ impl Wal {
         self.0.lost_file.get_or_init(|| file.to_string());
     }
 
-    /// Returns an error if a file was ever found missing, even if it is back.
+    /// Returns an error if a file was ever found missing, even if the file has since been put back.
     pub(super) fn check_nothing_lost(&self) -> io::Result<()> {
         match self.0.lost_file.get() {
             Some(file) => Err(io::Error::new(
@@ -103,7 +107,7 @@ impl Wal {
         }
     }
 
-    /// Returns the segments that hold entries, and the one that is prepared, by id.
+    /// Returns the files of the segments that hold entries, and of the prepared segment, by segment id.
     fn files_in_use(&self) -> BTreeMap<u64, Rc<File>> {
         let state = self.0.state.borrow();
         let written = state
@@ -128,6 +132,7 @@ impl Wal {
             state.failed = Some(why.to_owned());
             std::mem::take(&mut state.pending)
         };
+
         (self.0.on_fatal)(why);
         for pending in pending {
             if let Queued::Waiter(waiter) = pending {
@@ -143,6 +148,7 @@ impl Wal {
         if state.pending.is_empty() || state.failed.is_some() {
             return None;
         }
+
         let mut batch = Batch {
             records: Vec::with_capacity(state.pending.len()),
             bytes: 0,
@@ -151,6 +157,9 @@ impl Wal {
         if std::mem::take(&mut state.committed_dirty) {
             batch.push(LogRecord::Committed(state.index.committed));
         }
+
+        // Take records up to the size limit, and at least one. Waiters are taken in queue order too, so a waiter is
+        // notified only when all records before it are durable.
         while let Some(pending) = state.pending.pop_front() {
             match pending {
                 Queued::Waiter(waiter) => batch.waiters.push(waiter),
@@ -169,6 +178,7 @@ impl Wal {
     async fn write_batch(&self, batch: &Batch) -> io::Result<()> {
         let started = now();
         let is_new_segment = self.make_room(batch.bytes).await?;
+
         let (file, id, header, position) = {
             let state = self.0.state.borrow();
             let Some(active) = state.segments.back() else {
@@ -180,6 +190,8 @@ impl Wal {
             };
             (active.file.clone(), active.id, header, state.position)
         };
+
+        // Encode the batch. A new segment starts with its header, and a copy of the vote and the markers.
         let checkpoint = if is_new_segment {
             self.checkpoint()
         } else {
@@ -193,6 +205,7 @@ impl Wal {
             position,
             is_new_segment,
         );
+
         let len = buf.len() as u64;
         let start = if is_new_segment { 0 } else { position };
         debug_assert_eq!(
@@ -204,9 +217,12 @@ impl Wal {
             len <= MAX_BATCH_BYTES,
             "recovery reads and zeroes no longer batch"
         );
+
         let disk = &self.0.config.disk;
         disk.track(IoSource::RaftLog, file.write_synced(buf, start))
             .await?;
+
+        // The batch is durable. Only now advance the position, and record the locations of the entries.
         let state = &mut *self.0.state.borrow_mut();
         debug_assert_eq!(
             state.sequence, header.first_sequence,
@@ -218,6 +234,7 @@ impl Wal {
         for (log_id, location) in locations {
             state.index.mark_durable(log_id, location);
         }
+
         for record in &batch.records {
             match (record, state.segments.back_mut()) {
                 (LogRecord::Entry(entry), Some(active)) => {
@@ -236,6 +253,7 @@ impl Wal {
             }
         }
         state.index.evict();
+
         let stats = &mut state.stats;
         stats.batches += 1;
         stats.syncs += 1;
@@ -245,7 +263,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns the records that start each segment: the vote and the purge and commit markers.
+    /// Returns the records at the start of each segment: the vote, and the purge and commit markers.
     fn checkpoint(&self) -> Vec<LogRecord> {
         let state = self.0.state.borrow();
         let index = &state.index;
@@ -263,7 +281,8 @@ impl Wal {
             let state = self.0.state.borrow();
             let end = state.position + align_up(bytes as u64);
             let active = state.segments.back();
-            // A segment that is being erased or is damaged is left early, so that it can be purged. No write waits for that.
+            // Switch away early from a segment that is being erased or is damaged, so that it can be purged. Do this
+            // only if the next segment is ready, so that no write has to wait.
             let is_left = |active: &Segment| {
                 let is_damaged = active.verification == Verification::Failed;
                 (is_damaged || state.erasure.is_old(active.id)) && state.next.is_some()
@@ -274,6 +293,7 @@ impl Wal {
             return Ok(false);
         }
 
+        // Wait for the next segment. On a full disk, keep retrying until space is freed.
         let mut waited = false;
         let blank = loop {
             let blank = self.usable()?.next.take();
@@ -311,7 +331,8 @@ impl Wal {
         Ok(true)
     }
 
-    /// Starts preparing the next segment and removing surplus ones, unless that is done or under way.
+    /// Starts preparing the next segment and removing surplus segments, unless that work is already done or in
+    /// progress.
     pub(super) fn prepare_next(&self) {
         let nothing_to_do = {
             let state = self.0.state.borrow();
@@ -320,12 +341,14 @@ impl Wal {
         if nothing_to_do || self.0.preparing.replace(true) {
             return;
         }
+
         let wal = self.clone();
         spawn(async move {
             let result = wal.prepare().await;
             wal.0.preparing.set(false);
             let has_succeeded = result.is_ok();
             let was_full = wal.0.disk_full.replace(false);
+
             match result {
                 // Space may be freed later; `make_room` retries.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -337,7 +360,7 @@ impl Wal {
                     }
                     wal.0.disk_full.set(true);
                 }
-                // The next check stops the node in an orderly way.
+                // A file has disappeared. The next call of `check_files` stops the node in an orderly way.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     let directory = wal.0.config.directory.display();
                     wal.note_lost(format_args!("a file in the directory {directory}"));
@@ -348,18 +371,19 @@ impl Wal {
             }
             wal.0.prepared.notify();
 
-            // A purge may have left a surplus segment meanwhile.
+            // A purge may have created a surplus segment in the meantime.
             if has_succeeded {
                 wal.prepare_next();
             }
         });
     }
 
-    /// Removes surplus segments and prepares the next one. Handles one file at a time, oldest first, so that the files
-    /// left by a crash have consecutive ids.
+    /// Removes surplus segments and prepares the next segment. Handles one file at a time, oldest first, so that the
+    /// files left by a crash have consecutive ids.
     async fn prepare(&self) -> io::Result<()> {
-        // Going on would leave a gap behind a file that the operator puts back.
+        // Stop if a file is lost. Continuing could leave a gap in the ids after a file that the operator puts back.
         self.check_nothing_lost()?;
+
         let config = &self.0.config;
         loop {
             let surplus = {
@@ -376,11 +400,13 @@ impl Wal {
             remove_file(&segment::path(&config.directory, surplus.id)).await?;
             sync_dir(&config.directory).await?;
         }
+
         if self.0.state.borrow().next.is_some() {
             return Ok(());
         }
         let id = self.0.state.borrow().next_id;
         let blank = self.create_or_recycle(id).await?;
+
         let mut state = self.0.state.borrow_mut();
         // Advance the id only on success: a skipped id would look like a lost segment.
         state.next_id = id + 1;
@@ -388,12 +414,16 @@ impl Wal {
         Ok(())
     }
 
-    /// Recycles the oldest spare, unless the log has outgrown it and the disk has room for a longer segment.
+    /// Recycles the oldest spare segment. Creates a new segment instead if there is no spare, or if the log has
+    /// outgrown the spare and the disk has room for a longer segment.
     async fn create_or_recycle(&self, id: u64) -> io::Result<BlankSegment> {
         let config = &self.0.config;
-        // The limit and the reserve depend on the size of the disk, which a new node has not measured yet.
+        // Measure the disk first. The segment limit and the reserve depend on its size, which a new node does not know
+        // yet.
         config.disk.measure().await;
         let reserve = config.disk.metadata_store_reserve_bytes();
+
+        // The new segment should be as long as all segments in use together, within the limits and the free space.
         let (used_bytes, spare_bytes) = {
             let state = self.0.state.borrow();
             let used_bytes: u64 = state.segments.iter().map(|segment| segment.bytes).sum();
@@ -403,6 +433,7 @@ impl Wal {
         let bytes = used_bytes
             .min(free_bytes)
             .clamp(config.min_segment_bytes(), config.max_segment_bytes());
+
         if spare_bytes.is_none_or(|spare_bytes| spare_bytes < bytes)
             && let Some(growth) = config.disk.claim(bytes, reserve).await
         {
@@ -414,12 +445,15 @@ impl Wal {
                 created => return created,
             }
         }
+
         let spare = self.0.state.borrow_mut().spares.pop_front();
         let spare = spare.ok_or(io::ErrorKind::StorageFull)?;
         engine::reach!("wal-segment-recycled");
         let is_old = self.0.state.borrow().erasure.is_old(spare.id);
         summary::remove(&config.directory, spare.id).await?;
         let blank = segment::recycle(&config.directory, spare, id).await?;
+
+        // A spare that is being erased must be zeroed before it is reused.
         if is_old {
             segment::zero(&blank.file, 0, blank.bytes).await?;
             blank.file.sync_data().await?;
@@ -427,7 +461,7 @@ impl Wal {
         Ok(blank)
     }
 
-    /// Retires segments that hold only purged entries, oldest first.
+    /// Turns the segments that hold only purged entries into spares, oldest first.
     pub(super) fn release_purged(&self) {
         {
             let state = &mut *self.0.state.borrow_mut();
@@ -459,7 +493,7 @@ impl Batch {
 }
 
 fn write_failure(error: io::Error) -> String {
-    // Segments are allocated ahead of use, so only copy-on-write makes a write need space.
+    // Segments are allocated before they are used, so a write needs new space only on a copy-on-write file system.
     let advice = match error.kind() {
         io::ErrorKind::StorageFull => {
             ": free some space, such as that of snapshots, and start the node"
@@ -485,6 +519,7 @@ fn encode_batch(
     let mut locations = Vec::with_capacity(records.len());
     let salt = segment::salt(header.log_salt, segment);
     let record_count = checkpoint.len() + records.len();
+
     for (number, record) in all_records.enumerate() {
         let start = bytes.len();
         record.encode(
@@ -506,6 +541,7 @@ fn encode_batch(
             ));
         }
     }
+
     let header_bytes = if is_new_segment { ALIGNMENT } else { 0 };
     let mut buf = Buf::with_capacity(header_bytes + bytes.len());
     if is_new_segment {

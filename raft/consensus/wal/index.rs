@@ -7,7 +7,7 @@ use super::RecordLocation;
 use super::record::LogRecord;
 use crate::consensus::types::{Entry, LogId, Payload, Vote};
 
-/// Memory charged per entry besides its command's bytes.
+/// The memory that is counted for each cached entry in addition to the bytes of its commands.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 struct Slot {
@@ -41,10 +41,10 @@ pub enum Lookup {
 /// The indexes of the log's entries are not consecutive.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexGap {
-    /// An entry does not follow the one before it.
+    /// An entry does not follow the previous entry.
     #[error("found entry {index} where entry {expected} belongs")]
     Misplaced { index: u64, expected: u64 },
-    /// The entries between the last purged one and `first` are missing.
+    /// The entries between the last purged entry and `first` are missing.
     #[error("the log starts at entry {first}, not at {expected}")]
     LateStart { first: u64, expected: u64 },
 }
@@ -83,6 +83,7 @@ impl WalIndex {
         {
             return Some(purged);
         }
+
         let offset = index.checked_sub(self.first_index()?)?;
         let slot = self.slots.get(usize::try_from(offset).ok()?)?;
         Some(slot.log_id)
@@ -94,7 +95,8 @@ impl WalIndex {
         self.slots.get(usize::try_from(offset).ok()?)?.location
     }
 
-    /// Returns the index at which the durable entries from `from` on have exceeded `bytes`, or the log has ended.
+    /// Returns the end (exclusive) of a range of entries that starts at `from`. The range ends once its durable entries
+    /// total at least `bytes`, or at the end of the log.
     pub fn end_within(&self, from: u64, bytes: u32) -> u64 {
         let offset = from.saturating_sub(self.first_index().unwrap_or(0));
         let mut total = 0;
@@ -113,15 +115,16 @@ impl WalIndex {
     /// Adds an entry; `location` is `None` if it is not durable yet.
     ///
     /// # Errors
-    /// The entry does not follow the last entry.
+    /// Fails if the entry does not follow the last entry.
     pub fn push(&mut self, entry: Entry, location: Option<RecordLocation>) -> Result<(), IndexGap> {
         let index = entry.log_id.index;
         let expected = self.last().map_or(0, |last| last.index + 1);
-        // After a restart the purge marker may be older than the first entry that is still kept.
+        // During replay, the latest purge marker read so far may be older than the first entry that is still kept.
         let may_skip_ahead = self.slots.is_empty() && location.is_some() && index > expected;
         if index != expected && !may_skip_ahead {
             return Err(IndexGap::Misplaced { index, expected });
         }
+
         self.slots.push_back(Slot {
             log_id: entry.log_id,
             location,
@@ -133,7 +136,8 @@ impl WalIndex {
         Ok(())
     }
 
-    /// Records the location of an entry that is now durable, unless it was truncated or purged meanwhile.
+    /// Records the location of an entry that is now durable, unless the entry has been truncated or purged in the
+    /// meantime.
     pub fn mark_durable(&mut self, log_id: LogId, location: RecordLocation) {
         let Some(first) = self.first_index() else {
             return;
@@ -141,6 +145,7 @@ impl WalIndex {
         let Some(offset) = log_id.index.checked_sub(first) else {
             return;
         };
+
         let slot = usize::try_from(offset)
             .ok()
             .and_then(|offset| self.slots.get_mut(offset));
@@ -189,6 +194,7 @@ impl WalIndex {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
+
         self.purged = Some(upto);
         while self
             .slots
@@ -211,6 +217,7 @@ impl WalIndex {
         let Some(first) = self.first_index() else {
             return Vec::new();
         };
+
         let end = first + self.slots.len() as u64;
         let first_cached = end - self.recent.len() as u64;
         (from.max(first)..to.min(end))
@@ -232,11 +239,11 @@ impl WalIndex {
     /// Replays a record during recovery.
     ///
     /// # Errors
-    /// An entry does not follow the previous entry.
+    /// Fails if an entry does not follow the previous entry.
     pub fn replay(&mut self, record: LogRecord, location: RecordLocation) -> Result<(), IndexGap> {
         match record {
             LogRecord::Entry(entry) => {
-                // From a segment that is due to be recycled: its entries are purged already.
+                // Skip an entry that is already purged. It comes from a segment that is due to be recycled.
                 if self
                     .purged
                     .is_some_and(|purged| entry.log_id.index <= purged.index)
@@ -256,7 +263,7 @@ impl WalIndex {
     /// Checks the index after all records are replayed.
     ///
     /// # Errors
-    /// Entries after the last purge are missing.
+    /// Fails if entries after the last purge are missing.
     pub fn finish_replay(&mut self) -> Result<(), IndexGap> {
         let expected = self.purged.map_or(0, |purged| purged.index + 1);
         if let Some(first) = self.first_index()
@@ -264,6 +271,7 @@ impl WalIndex {
         {
             return Err(IndexGap::LateStart { first, expected });
         }
+
         // The commit marker may be ahead of entries whose batch was torn.
         let last = self.last();
         if self.committed.map(|id| id.index) > last.map(|id| id.index) {
@@ -273,16 +281,17 @@ impl WalIndex {
         Ok(())
     }
 
-    /// Size of the entries kept in memory, bytes.
+    /// Returns the size of the entries that are kept in memory, in bytes.
     pub fn cached_bytes(&self) -> usize {
         self.recent_bytes
     }
 
-    /// Checks what every change preserves and every lookup relies on. Does nothing in a release build.
+    /// Checks the invariants that every change preserves and every lookup relies on. Does nothing in a release build.
     fn assert_invariants(&self) {
         if !cfg!(debug_assertions) {
             return;
         }
+
         assert!(
             self.recent.len() <= self.slots.len(),
             "only entries of the log are cached"
@@ -292,6 +301,7 @@ impl WalIndex {
             self.recent_bytes == 0,
             "the cache's size counts its entries"
         );
+
         let (Some(first), Some(last)) = (self.slots.front(), self.slots.back()) else {
             return;
         };

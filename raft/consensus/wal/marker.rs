@@ -1,12 +1,11 @@
-//! The sync marker: a file beside the segments that says how far the log is known to have been synced.
+//! The sync marker: a file next to the segments that records how far the log is known to have been synced.
 //!
-//! A torn last write and a corrupt last batch look alike, but only the corrupt batch was
-//! acknowledged. The marker tells them apart (Alagappan et al., "Protocol-Aware Recovery for
-//! Consensus-Based Storage", FAST '18). Nothing waits for it, so it is a lower bound: a crash can leave
-//! it behind the log, never ahead of it.
+//! A torn last write and a corrupt last batch look alike, but only the corrupt batch was acknowledged. The marker
+//! distinguishes the two (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18). No write
+//! waits for the marker, so it is a lower bound: after a crash it may be behind the log, but never ahead of it.
 //!
-//! The marker is written 5 ms after the first batch that it does not cover, so that the batches of a busy
-//! log share a write. That is how much of the log's end can vanish unnoticed after a crash.
+//! The marker is written 5 ms after the first batch that it does not cover, so that the batches of a busy log share one
+//! marker write. After a crash, the loss of the batches from those last 5 ms can therefore go unnoticed.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -33,9 +32,11 @@ pub const FILE_NAME: &str = "synced";
 const PREFIX: [u8; 8] = *b"HWSM\x01\0\0\0";
 /// The time from the sync of a batch to the write of the marker.
 const WRITE_DELAY: Duration = Duration::from_millis(5);
-/// The marker is synced once the log has been idle for this long. Until then each sync of the log flushes the disk's cache.
+/// The marker is synced once the log has been idle for this long. While the log is busy, each sync of the log also
+/// flushes the disk's cache.
 const IDLE_BEFORE_SYNC: Duration = Duration::from_millis(100);
-/// While the log is busy, the marker is synced at this interval, because without direct I/O it stays in the page cache.
+/// While the log is busy, the marker is still synced at this interval, because without direct I/O it would stay in the
+/// page cache.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The contents of the marker.
@@ -75,6 +76,7 @@ impl Marker {
         if u32::from_le_bytes(*rest.first_chunk()?) != crc32c(&page[..24]) {
             return None;
         }
+
         Some(Marker {
             log_salt: u64::from_le_bytes(*log_salt),
             next_sequence: u64::from_le_bytes(*next_sequence),
@@ -94,16 +96,17 @@ impl Marker {
 }
 
 impl Wal {
-    /// Keeps the marker up to date until the log is closed. `marked_sequence` is the sequence
-    /// number that the file holds.
+    /// Keeps the marker up to date until the log is closed. `marked_sequence` is the sequence number that the file
+    /// currently contains.
     pub(super) async fn mark_loop(self, mut marked_sequence: u64) {
         let mut file = None;
         let mut is_failing = false;
         loop {
+            // Read the flag before writing, so that one complete round runs after the log has begun to close.
             let is_last_round = self.0.is_closing.get();
             match self.mark_until_idle(&mut file, &mut marked_sequence).await {
                 Ok(()) => is_failing = false,
-                // The log itself is intact, and a later marker may succeed.
+                // Only warn, and only once: the log itself is intact, and a later write of the marker may succeed.
                 Err(error) if !is_failing => {
                     tracing::warn!(
                         %error,
@@ -113,6 +116,7 @@ impl Wal {
                 }
                 Err(_) => {}
             }
+
             if is_last_round {
                 return;
             }
@@ -122,7 +126,7 @@ impl Wal {
         }
     }
 
-    /// Writes the marker behind the batches, and syncs it once the log is idle.
+    /// Rewrites the marker as batches are synced, and syncs the marker once the log is idle.
     async fn mark_until_idle(
         &self,
         file: &mut Option<File>,
@@ -133,15 +137,18 @@ impl Wal {
                 Some(marker_file) => marker_file,
                 None => file.insert(open_or_create(&self.0.config.directory).await?),
             };
+
             let started = now();
             loop {
                 if !self.0.is_closing.get() {
                     sleep(WRITE_DELAY).await;
                 }
+
                 let marker = self.marker();
                 marker_file.write_at(marker.encode(), 0).await?;
                 *marked_sequence = marker.next_sequence;
                 self.0.state.borrow_mut().stats.markers += 1;
+
                 if self.0.is_closing.get()
                     || started.elapsed() > SYNC_INTERVAL
                     || timeout(IDLE_BEFORE_SYNC, self.wait_for_batch(*marked_sequence))
@@ -151,6 +158,7 @@ impl Wal {
                     break;
                 }
             }
+
             marker_file.sync_data().await?;
         }
         Ok(())
@@ -178,6 +186,7 @@ async fn open_or_create(directory: &Path) -> io::Result<File> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => return opened,
     }
+
     let file = File::create(&path).await?;
     sync_dir(directory).await?;
     Ok(file)

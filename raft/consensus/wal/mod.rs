@@ -1,17 +1,21 @@
 //! The Raft write-ahead log: one ordered stream of entries, votes, and commit, truncate and purge markers, stored in
 //! segment files.
 //!
-//! Writes use group commit: [`Wal::append`] only buffers, and one task writes and syncs the pending records and then
-//! notifies all waiters, so the number of syncs does not grow with the number of writers. Each batch starts on a new
-//! page: a synced page is never written again. A batch is replayed completely or not at all. After a failed write or
-//! sync nothing more is acknowledged, `on_fatal` is called, and the process must end: the state on disk is unknown
-//! until a restart reads it.
+//! Writes use group commit. [`Wal::append`] only buffers its entries. One task writes and syncs all pending records as
+//! a *batch* and then notifies all waiters, so the number of syncs does not grow with the number of writers.
 //!
-//! Segments are zeroed ahead of use (syncing never-written blocks costs up to 50 times as much as syncing written
-//! blocks). The next segment is prepared while the active one fills. It is as long as those in use
-//! together, within limits, so a short log takes little space. Segments that hold only purged entries are
-//! recycled, oldest first, so that a crash leaves consecutive ids. Each segment starts with a copy of the vote and the
-//! purge and commit markers, so that recycling never loses them.
+//! Invariants:
+//! - Each batch starts on a new page, so a synced page is never written again.
+//! - A batch is replayed either completely or not at all.
+//! - After a failed write or sync, nothing more is acknowledged, `on_fatal` is called, and the process must exit. The
+//!   state on disk is unknown until a restart reads it.
+//! - Each segment starts with a copy of the vote and of the purge and commit markers, so that recycling never loses
+//!   them.
+//!
+//! Segments are zeroed before they are used, because syncing blocks that were never written costs up to 50 times as
+//! much as syncing written blocks. The next segment is prepared while the active segment fills. Within limits, a new
+//! segment is as long as all segments in use together, so a short log takes little space. Segments that hold only
+//! purged entries become *spares* and are recycled, oldest first, so that a crash leaves consecutive ids.
 
 mod erasure;
 mod flush;
@@ -48,13 +52,13 @@ use crate::limits::MIN_SEGMENT_BYTES;
 
 /// Upper bound on the size of a batch, and so on the range that a torn write can affect.
 const MAX_BATCH_BYTES: u64 = 4 << 20;
-/// A segment takes at most one in this many bytes of its file system.
+/// A segment is limited to the size of its file system divided by this number.
 const SEGMENTS_PER_DISK: u64 = 64;
-/// Segments kept for reuse; more are removed.
+/// The number of spare segments that are kept for reuse. Any further spares are removed.
 const MAX_SPARES: usize = 2;
 /// Entries that begin within this many bytes are read together.
 const READ_BYTES: u32 = 1 << 20;
-/// Interval between checks of whether an abandoned log's tasks have ended.
+/// Interval between checks of whether the tasks of an abandoned log have finished.
 const ABANDON_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The location of a record in the segment files.
@@ -72,15 +76,15 @@ pub struct WalConfig {
     pub directory: PathBuf,
     /// The free-space accounting of the file system, shared by the whole node.
     pub disk: Arc<Disk>,
-    /// The greatest length of a segment, bytes; a multiple of 4096, and 64 KiB or more.
+    /// The maximum length of a segment, in bytes. It must be a multiple of 4096, and at least 64 KiB.
     pub segment_bytes: u64,
-    /// Entries kept in memory for readers, bytes.
+    /// The total size of the entries that are kept in memory for readers, in bytes.
     pub cache_bytes: usize,
 }
 
 impl WalConfig {
-    /// Returns the defaults: segments of up to 32 MiB, which a startup reads quickly, and 4 MiB of cached entries (about 10,000; apply needs the last few
-    /// hundred).
+    /// Returns the defaults: segments of up to 32 MiB, which startup can read quickly, and 4 MiB of cached entries.
+    /// That cache holds about 10,000 entries, of which apply needs the last few hundred.
     pub fn new(directory: PathBuf, disk: Arc<Disk>) -> WalConfig {
         WalConfig {
             directory,
@@ -94,7 +98,7 @@ impl WalConfig {
         self.segment_bytes.min(MIN_SEGMENT_BYTES)
     }
 
-    /// Returns the length to which segments grow on this disk, bytes.
+    /// Returns the length to which segments grow on this disk, in bytes.
     pub fn max_segment_bytes(&self) -> u64 {
         match self.disk.total_bytes() {
             // The disk's size is not known.
@@ -118,7 +122,7 @@ pub struct WalStats {
     pub syncs: u64,
     /// Writes of the sync marker.
     pub markers: u64,
-    /// Time that writes and syncs took together, microseconds.
+    /// The total time spent in writes and syncs, in microseconds.
     pub flush_us: u64,
     /// How often the next segment was not ready when it was needed.
     pub segment_waits: u64,
@@ -126,7 +130,7 @@ pub struct WalStats {
     pub segments: usize,
     /// The disk had no space for the next segment.
     pub disk_full: bool,
-    /// Entries in memory, bytes.
+    /// The size of the entries that are kept in memory, in bytes.
     pub cached_bytes: usize,
 }
 
@@ -155,7 +159,7 @@ enum Queued {
 struct LogState {
     index: WalIndex,
     pending: VecDeque<Queued>,
-    /// What [`Wal::last`] would be after a power failure.
+    /// The entry that [`Wal::last`] would return after a power failure.
     durable: Option<LogId>,
     /// The commit marker has changed since it was last written.
     committed_dirty: bool,
@@ -190,7 +194,7 @@ struct OpenLog {
     work: Event,
     /// Woken when entries are appended.
     appended: WaitQueue,
-    /// Notified when the preparation of the next segment ends.
+    /// Notified when the preparation of the next segment has finished.
     prepared: Event,
     preparing: Cell<bool>,
     /// Notified when the sync marker should be written.
@@ -203,7 +207,7 @@ struct OpenLog {
     /// The disk had no space for the next segment.
     disk_full: Cell<bool>,
     expects_purges: Cell<bool>,
-    /// The room of all [claims](Wal::claim_room).
+    /// The total size of all outstanding [claims](Wal::claim_room).
     claimed_bytes: Cell<u64>,
     on_fatal: Box<dyn Fn(&str)>,
 }
@@ -216,15 +220,19 @@ impl Wal {
     /// Opens or creates the log in a directory. `on_fatal` is called once if the log fails.
     ///
     /// # Errors
-    /// The directory is unusable, or the log is damaged. Damage has the kind `InvalidData`.
+    /// Fails if the directory is unusable, or if the log is damaged. An error caused by damage has the kind
+    /// `InvalidData`.
     pub async fn open(config: WalConfig, on_fatal: impl Fn(&str) + 'static) -> io::Result<Wal> {
         assert!(
             config.segment_bytes >= 64 << 10
                 && config.segment_bytes.is_multiple_of(ALIGNMENT as u64)
         );
+
         let recovered = recovery::recover(&config).await?;
         let last_id = recovered.segments.last().map_or(0, |segment| segment.id);
-        // At most one segment is ever prepared; a blank segment with a non-consecutive id would leave a gap.
+
+        // At most one segment is ever prepared. Remove any other blank segment, because using its non-consecutive id
+        // would leave a gap.
         let (next, surplus): (Vec<_>, Vec<_>) = recovered
             .blanks
             .into_iter()
@@ -235,6 +243,7 @@ impl Wal {
         }
         let next = next.into_iter().next();
         let next_id = last_id + 1 + u64::from(next.is_some());
+
         let state = LogState {
             durable: recovered.index.last(),
             index: recovered.index,
@@ -267,6 +276,7 @@ impl Wal {
             claimed_bytes: Cell::new(0),
             on_fatal: Box::new(on_fatal),
         };
+
         let wal = Wal(Rc::new(inner));
         wal.release_purged();
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
@@ -282,7 +292,8 @@ impl Wal {
         self.0.state.borrow().index.last()
     }
 
-    /// Like [`Wal::last`], but leaves out what is not durable yet. A follower applies entries beyond this one.
+    /// Like [`Wal::last`], but ignores entries that are not durable yet. A follower may apply entries beyond the last
+    /// durable entry.
     pub fn last_durable(&self) -> Option<LogId> {
         self.0.state.borrow().durable.min(self.last())
     }
@@ -310,7 +321,7 @@ impl Wal {
     /// Appends entries; `done` is called when they are durable. Readers see them immediately.
     ///
     /// # Errors
-    /// An entry does not follow the one before it, or the log has failed.
+    /// Fails if an entry does not follow the previous entry, or if the log has failed.
     pub fn append(
         &self,
         entries: impl IntoIterator<Item = Entry>,
@@ -329,18 +340,20 @@ impl Wal {
                 .pending
                 .push_back(Queued::Waiter(Waiter::Openraft(done)));
         }
+
         self.0.work.notify();
         self.0.appended.wake_all();
         Ok(())
     }
 
-    /// Waits until entries were appended, so that the log no longer ends at `last`.
+    /// Waits until entries have been appended, so that the log no longer ends at `last`.
     pub async fn wait_for_more(&self, last: Option<LogId>) {
         let has_changed = || (self.last() != last).then_some(());
         self.0.appended.wait_for(has_changed).await;
     }
 
-    /// Whether the log has this entry or has just purged it; for `None`, whether it has purged nothing.
+    /// Whether the log can be replayed from `previous` without a gap. That is the case if `previous` is in the log or
+    /// is the last purged entry. For `None`, it is the case if nothing has been purged.
     pub fn continues(&self, previous: Option<LogId>) -> bool {
         match previous {
             Some(id) => self.id_at(id.index) == previous,
@@ -348,31 +361,33 @@ impl Wal {
         }
     }
 
-    /// Returns the disk space of the entries after `index`, bytes.
+    /// Returns the disk space that the entries after `index` take, in bytes.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.0.state.borrow();
         let Some(first) = state.index.location_after(index) else {
             return 0;
         };
+
         let filled = state.segments.iter().rev().skip(1);
         let filled = filled.take_while(|segment| segment.id >= first.segment);
         let end = filled.map(|segment| segment.bytes).sum::<u64>() + state.position;
         end.saturating_sub(first.offset.into())
     }
 
-    /// Like [`Wal::bytes_after`], but leaves out the padding of the batches. It is an estimate.
+    /// Like [`Wal::bytes_after`], but without the padding of the batches. The result is an estimate.
     pub fn entry_bytes_after(&self, index: u64) -> u64 {
         let state = self.0.state.borrow();
         let Some(first) = state.index.location_after(index) else {
             return 0;
         };
+
         let later = state
             .segments
             .iter()
             .filter(|segment| segment.id >= first.segment);
         let entry_bytes: u64 = later.map(|segment| segment.entry_bytes).sum();
 
-        // The first of those segments also has earlier entries.
+        // The first of those segments also has earlier entries, so scale the total down accordingly.
         let disk_bytes = self.bytes_after(index);
         let share = disk_bytes as f64 / (disk_bytes + u64::from(first.offset)) as f64;
         (entry_bytes as f64 * share) as u64
@@ -383,7 +398,7 @@ impl Wal {
         &self.0.config
     }
 
-    /// Fails all writes that have not begun, and ends the log's tasks.
+    /// Fails all writes that have not started, and stops the log's tasks.
     pub fn abandon(&self) {
         self.0.is_closing.set(true);
         self.fail("the log was closed");
@@ -391,7 +406,8 @@ impl Wal {
         self.0.synced.notify();
     }
 
-    /// Abandons the log, and waits until nothing uses its files. On a hung disk, that lasts as long as the hang.
+    /// Abandons the log, and waits until its files are no longer in use. If the disk hangs, this waits for as long as
+    /// the hang lasts.
     pub async fn release(self) {
         self.abandon();
         while Rc::strong_count(&self.0) > 1 {
@@ -399,62 +415,56 @@ impl Wal {
         }
     }
 
-    /// Saves the vote; returns when it is durable.
-    ///
-    /// # Errors
-    /// The log has failed.
+    /// Saves the vote, and returns once it is durable.
     pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
         self.usable()?.index.vote = Some(vote);
         self.write(Some(LogRecord::Vote(vote))).await
     }
 
-    /// Records the commit index. The marker is written with the next batch, and needs no write of its own.
+    /// Records the commit index. The commit marker is written with the next batch, so it needs no write of its own.
     pub fn save_committed(&self, committed: Option<LogId>) {
         let mut state = self.0.state.borrow_mut();
         state.index.committed = committed;
         state.committed_dirty = true;
     }
 
-    /// Drops the entries after `last`; returns when that is durable.
-    ///
-    /// # Errors
-    /// The log has failed.
+    /// Drops the entries after `last`, and returns once the truncation is durable.
     pub async fn truncate_after(&self, last: Option<LogId>) -> io::Result<()> {
         self.usable()?.index.truncate_after(last);
         self.write(Some(LogRecord::Truncate(last))).await
     }
 
-    /// Drops the entries up to `upto`, which a snapshot covers; returns when that is durable.
-    ///
-    /// # Errors
-    /// The log has failed.
+    /// Drops the entries up to `upto`, which a snapshot covers, and returns once the purge is durable.
     pub async fn purge(&self, upto: LogId) -> io::Result<()> {
         engine::reach!("wal-purged");
         self.usable()?.index.purge(upto);
         self.write(Some(LogRecord::Purge(upto))).await?;
+
+        // Recycle segments only after the purge marker is durable. Otherwise a crash could leave a log whose first
+        // entries are missing.
         self.release_purged();
         Ok(())
     }
 
     /// Waits until all queued records are durable.
-    ///
-    /// # Errors
-    /// The log has failed.
     pub async fn flush(&self) -> io::Result<()> {
         self.write(None).await
     }
 
-    /// Flushes the log and its sync marker, and waits for segment preparation to end. Nothing may be written afterwards.
+    /// Flushes the log and its sync marker, and waits for the preparation of segments to finish. Nothing may be written
+    /// afterwards.
     ///
     /// # Errors
-    /// The log has failed, or one of its files was removed.
+    /// Fails if the log has failed, or if one of its files has been removed.
     pub async fn close(self) -> io::Result<()> {
         self.flush().await?;
+
         self.0.is_closing.set(true);
         self.0.synced.notify();
         if let Some(marking) = self.0.marking.take() {
             marking.await;
         }
+
         while self.0.preparing.get() {
             self.0.prepared.wait().await;
         }
@@ -472,6 +482,7 @@ impl Wal {
                 .pending
                 .push_back(Queued::Waiter(Waiter::Task(sender)));
         }
+
         self.0.work.notify();
         match receiver.await {
             Ok(result) => result.map_err(io::Error::other),
@@ -490,7 +501,7 @@ impl Wal {
     /// Reads the existing entries from `from` (inclusive) to `to` (exclusive).
     ///
     /// # Errors
-    /// An entry can't be read back from its segment.
+    /// Fails if an entry cannot be read back from its segment.
     pub async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let lookups = self.0.state.borrow().index.range(from, to);
         let mut cached = Vec::with_capacity(lookups.len());
@@ -504,6 +515,8 @@ impl Wal {
         if on_disk.is_empty() {
             return Ok(cached);
         }
+
+        // The entries on disk precede the cached entries. Read them in runs of neighbouring records.
         let mut entries = Vec::with_capacity(on_disk.len() + cached.len());
         while let Some(&(log_id, location)) = on_disk.get(entries.len()) {
             engine::reach!("wal-entry-read-back");
@@ -514,6 +527,7 @@ impl Wal {
                 let segment = segment.ok_or_else(|| entry_damaged(log_id))?;
                 (segment.file.clone(), state.salt)
             };
+
             match read_records(&file, salt, &on_disk[entries.len()..]).await {
                 Ok(more) => entries.extend(more),
                 Err(error) => {
@@ -522,6 +536,7 @@ impl Wal {
                 }
             }
         }
+
         entries.extend(cached);
         debug_assert!(
             entries.is_sorted_by(|a, b| a.log_id.index + 1 == b.log_id.index),
@@ -533,10 +548,11 @@ impl Wal {
     /// Like [`Wal::read`], but returns only about a megabyte of entries.
     ///
     /// # Errors
-    /// As for [`Wal::read`], or the log lacks the entry `from`.
+    /// Fails like [`Wal::read`]. Also fails if the log does not have the entry at `from`.
     pub async fn read_some(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let end = self.0.state.borrow().index.end_within(from, READ_BYTES);
         let entries = self.read(from, to.min(end)).await?;
+
         if entries
             .first()
             .is_none_or(|first| first.log_id.index != from)
@@ -559,7 +575,7 @@ impl Wal {
     }
 }
 
-/// Reads the first of some entries from its segment, together with those that closely follow it there.
+/// Reads the first of the `slots` from its segment, together with the slots that closely follow it in the same segment.
 async fn read_records(
     file: &File,
     log_salt: u64,
@@ -570,10 +586,12 @@ async fn read_records(
         location.segment == first.segment && location.offset - first.offset < READ_BYTES
     };
     let slots = &slots[..slots.iter().take_while(is_near).count()];
+
     let (_, last) = slots[slots.len() - 1];
     let start = first.offset as usize / ALIGNMENT * ALIGNMENT;
     let end = (last.offset as usize + last.len as usize).next_multiple_of(ALIGNMENT);
     let bytes = file.read_at(start as u64, end - start).await?;
+
     let salt = segment::salt(log_salt, first.segment);
     let decode = |log_id, location: RecordLocation| {
         let record = bytes.get(location.offset as usize - start..)?;
@@ -583,6 +601,7 @@ async fn read_records(
             _ => None,
         }
     };
+
     let mut entries = Vec::with_capacity(slots.len());
     for &(log_id, location) in slots {
         entries.push(decode(log_id, location).ok_or_else(|| entry_damaged(log_id))?);

@@ -1,4 +1,4 @@
-//! Crash recovery of the Raft log: replays its segments at start-up and discards a torn last write.
+//! Crash recovery of the Raft log: replays its segments at startup, and discards a torn last write.
 //!
 //! The states that recovery may find, and its action for each:
 //!
@@ -27,13 +27,15 @@
 //! | L21 | fewer batches than the sync marker names        | an acknowledged end was damaged or cut off        | refuse                                    |
 //! | L22 | no sync marker, or an unreadable one            | a crash before its first write, or during a write | go by the segments alone                  |
 //!
-//! A sealed segment that has a [summary](super::summary) is not read, so damage inside it (L16, L17) is found only later.
+//! A sealed segment that has a [summary](super::summary) is not read, so damage inside that segment (L16, L17) is found
+//! only later.
 //!
-//! L21 takes precedence over the rows that discard a torn write. Without a marker, an end that is missing is detected only by
-//! comparing the log with the store's applied state (`reconcile/mod.rs`).
+//! L21 takes precedence over the rows that discard a torn write. Without a sync marker, a missing end of the log is
+//! detected only by comparing the log with the store's applied state (`reconcile/mod.rs`).
 //!
-//! Only one batch is in flight at a time and each starts on a new page, so a torn write damages only the last batch,
-//! which was not acknowledged. Its remains are zeroed before anything is written after them.
+//! Only one batch is in flight at a time, and each batch starts on a new page. A torn write therefore damages only the
+//! last batch, which was never acknowledged. The remains of that batch are zeroed before anything else is written to
+//! the log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -51,8 +53,8 @@ use super::summary::{self, Sealed};
 use super::{MAX_BATCH_BYTES, RecordLocation, WalConfig};
 
 const READ_BYTES: usize = 1 << 20;
-/// If the log ends where the sync marker says, the search for a later batch covers only this many bytes. Such a batch was written in the
-/// last moment before a crash.
+/// If the log ends exactly where the sync marker says, the search for a later batch covers only this many bytes. Any
+/// later batch must have been written in the last moment before a crash, and so cannot be far away.
 const MARKED_SEARCH_BYTES: u64 = 2 * MAX_BATCH_BYTES;
 
 /// The log as recovery found it.
@@ -61,9 +63,9 @@ pub struct Recovered {
     pub index: WalIndex,
     /// Used segments, oldest first.
     pub segments: Vec<Segment>,
-    /// The log's salt, if a header has it.
+    /// The log's salt; `None` if no segment has a header.
     pub salt: Option<u64>,
-    /// Where the next batch goes in the last segment.
+    /// The offset of the next batch in the last segment.
     pub position: u64,
     /// The sequence number of the next batch.
     pub sequence: u64,
@@ -91,11 +93,11 @@ struct SegmentFile {
     header: Option<Header>,
 }
 
-/// Opens the segments of a log in their order, and removes the files that a crash has left behind.
+/// Opens the segments of a log in order, and removes the leftover files of a crash.
 async fn open_segments(directory: &Path) -> io::Result<Vec<SegmentFile>> {
     let paths = list_or_create_dir(directory).await?;
-    // A killed process may have renamed a segment without a sync. If a power loss undid that after recovery has zeroed the file, the
-    // old name would return with damaged contents.
+    // Sync the directory first, because a killed process may have renamed a segment without syncing. If a power loss
+    // undid that rename after recovery has zeroed the file, the old name would return with damaged contents.
     sync_dir(directory).await?;
 
     let mut segments = Vec::new();
@@ -117,6 +119,7 @@ async fn open_segments(directory: &Path) -> io::Result<Vec<SegmentFile>> {
         }
     }
 
+    // Remove the summaries of segments that no longer exist.
     for id in paths.iter().filter_map(|path| summary::id_of(path)) {
         if segments.binary_search_by_key(&id, |it| it.id).is_err() {
             summary::remove(directory, id).await?;
@@ -125,7 +128,7 @@ async fn open_segments(directory: &Path) -> io::Result<Vec<SegmentFile>> {
     Ok(segments)
 }
 
-/// Reads the log.
+/// Reads the log, and repairs it according to the table at the top of this module.
 pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     let directory = &*config.directory;
     let mut recovered = Recovered {
@@ -148,7 +151,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
 
         let Some(header) = found.header else {
             engine::reach!("wal-blank-found");
-            // The header and the first batch are one write, and only that write may have been torn.
+            // The segment has no header. The header and the first batch are one write, so that write may have been
+            // torn, but no later batch may exist.
             is_dirty = check_no_later_batch(found, &recovered, marker, &mut window, 0).await?;
             engine::reach!("wal-blank-was-used-before", is_dirty);
             if len < bytes {
@@ -164,7 +168,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         recovered.salt = Some(header.log_salt);
         let mut used_segment = Segment::new(id, found.file.clone(), bytes, header.first_sequence);
 
-        // Skip a sealed segment if it has a summary.
+        // If a sealed segment has a summary, replay the summary instead of reading the segment.
         if let Some(next_header) = files.get(position + 1).and_then(|next| next.header)
             && let next_sequence = next_header.first_sequence
             && let Some(summary) = (Sealed {
@@ -208,6 +212,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         recovered.segments.push(used_segment);
     }
 
+    // Check the end of the log against the sync marker before that end is zeroed, so that a damaged end is left as it
+    // was found.
     note_sync_marker(directory, marker, &mut recovered);
     if recovered.sequence < recovered.marked_sequence {
         engine::reach!("wal-end-lost");
@@ -217,11 +223,12 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             format!("the end of the log is damaged or missing (synced writes lost: {lost})"),
         ));
     }
+
     finish_recovery(directory, is_dirty, &mut recovered).await?;
     Ok(recovered)
 }
 
-/// Refuses a used segment that does not continue those before it.
+/// Fails if a used segment does not continue the segments before it.
 fn check_succession(
     directory: &Path,
     found: &SegmentFile,
@@ -310,18 +317,21 @@ impl Window {
         Ok(())
     }
 
-    /// Returns the bytes from `offset` on: at least the longest batch, unless the file ends. Offsets must not decrease.
+    /// Returns the bytes from `offset` on. The slice is at least as long as the longest batch, unless the file ends
+    /// earlier. Offsets must not decrease from one call to the next.
     pub(super) async fn at(&mut self, offset: usize) -> io::Result<&[u8]> {
         let consumed_bytes = (offset - self.start).min(self.bytes.len());
         if consumed_bytes as u64 >= MAX_BATCH_BYTES / 2 {
             self.bytes.drain(..consumed_bytes);
             self.start += consumed_bytes;
         }
+
         loop {
             let end = (self.start + self.bytes.len()) as u64;
             if end >= self.len.min(offset as u64 + MAX_BATCH_BYTES) {
                 return Ok(self.bytes.get(offset - self.start..).unwrap_or_default());
             }
+
             let file = self.file.clone();
             let read = file.read_at(end, READ_BYTES);
             let part = if !self.skips_bad_sectors {
@@ -333,6 +343,7 @@ impl Window {
                 self.read_page_by_page(end).await?;
                 continue;
             };
+
             if part.is_empty() {
                 self.len = end;
             }
@@ -341,7 +352,7 @@ impl Window {
     }
 }
 
-/// Replays a segment's complete batches; returns the offset after the last.
+/// Replays the complete batches of a segment. Returns the offset after the last complete batch.
 async fn replay(
     path: &Path,
     salt: u64,
@@ -362,6 +373,7 @@ async fn replay(
         recovered.sequence += 1;
         position = end;
     }
+
     Ok(position as u64)
 }
 
@@ -416,6 +428,7 @@ pub(super) fn decode_batch(
                 ));
             }
         };
+
         let offset = u32::try_from(record_start)
             .map_err(|_| refused(path, "the segment is larger than 4 GiB"))?;
         let len = u32::try_from(record.len).unwrap_or(u32::MAX);
@@ -427,6 +440,7 @@ pub(super) fn decode_batch(
                 len,
             },
         ));
+
         record_start += record.len;
         if record.ends_batch {
             return Ok(Some((records, record_start.next_multiple_of(ALIGNMENT))));
@@ -434,7 +448,8 @@ pub(super) fn decode_batch(
     }
 }
 
-/// Refuses a segment in which another batch follows the incomplete batch at `end`. Returns whether any byte from there on is not zero.
+/// Fails if another batch follows the incomplete batch at `end`, because that means corruption and not a torn write.
+/// Returns whether any of the searched bytes from `end` on is non-zero.
 async fn check_no_later_batch(
     SegmentFile { id, path, .. }: &SegmentFile,
     recovered: &Recovered,
@@ -469,7 +484,7 @@ async fn check_no_later_batch(
     Ok(is_dirty)
 }
 
-/// Zeroes the remains of a torn write, in the active segment and in blank segments.
+/// Checks the replayed index, and zeroes the remains of a torn write in the active segment and in the blank segments.
 async fn finish_recovery(
     directory: &Path,
     is_dirty: bool,
@@ -479,6 +494,7 @@ async fn finish_recovery(
         .index
         .finish_replay()
         .map_err(|why| refused(directory, why))?;
+
     if let Some(active) = recovered.segments.last() {
         let from = recovered.position;
         let to = active.bytes.min(from + MAX_BATCH_BYTES);
@@ -490,6 +506,7 @@ async fn finish_recovery(
         // Sync even if nothing was zeroed: a killed process may have written its last batch without syncing it.
         active.file.sync_data().await?;
     }
+
     for blank in &recovered.blanks {
         segment::zero(
             &blank.file,

@@ -1,17 +1,18 @@
 //! Holds new entries back while the log cannot grow.
 //!
-//! On a full disk the log goes on by recycling its segments. But a purge frees a segment only once its own record is written,
-//! behind all earlier entries. If those had filled the last segment, the log would wait for ever. So an entry claims its room
-//! before Raft gets it, and some room stays for purges and votes.
+//! On a full disk, the log keeps working by recycling its segments. But a purge frees a segment only once the purge
+//! marker has been written, which happens after all earlier entries. If those entries had filled the last segment, the
+//! log would wait forever. An entry must therefore claim its room before it is passed to Raft, and some room is
+//! reserved for purges and votes.
 
 use engine::io::{ALIGNMENT, align_up};
 
 use super::Wal;
 
-/// The room that entries leave is this fraction of the shortest segment.
+/// The room that is reserved for purges and votes is the length of the shortest segment divided by this number.
 const RESERVE_DIVISOR: u64 = 4;
 
-/// Room for entries. Drop it once they are written or refused.
+/// Room that is claimed for entries. Drop the claim once the entries have been written or rejected.
 pub struct RoomClaim {
     wal: Wal,
     bytes: u64,
@@ -24,12 +25,13 @@ impl Drop for RoomClaim {
 }
 
 impl Wal {
-    /// Notes that a full log will be purged from now on. Until then, holding an entry back would make no room for it.
+    /// Records that a full log will be purged from now on. Before this call, entries are never held back, because
+    /// waiting would not make room for them.
     pub fn expect_purges(&self) {
         self.0.expects_purges.set(true);
     }
 
-    /// Whether the log is full, and relies on a purge.
+    /// Whether the log is full, and needs a purge to continue.
     pub fn awaits_purge(&self) -> bool {
         self.0.expects_purges.get() && self.0.disk_full.get()
     }
@@ -45,6 +47,7 @@ impl Wal {
         if self.0.expects_purges.get() && !self.can_grow() && !self.has_room_for(bytes) {
             return None;
         }
+
         self.0.claimed_bytes.update(|claimed| claimed + bytes);
         let wal = self.clone();
         Some(RoomClaim { wal, bytes })
@@ -60,17 +63,19 @@ impl Wal {
         let state = self.0.state.borrow();
         let claimed_bytes = self.0.claimed_bytes.get();
         let room = match (&state.next, state.segments.back()) {
-            // No purge would make more room.
+            // The next segment is ready and nothing is claimed, so no purge could make more room.
             (Some(_), _) if claimed_bytes == 0 => return true,
             (Some(next), _) => next.bytes,
             (None, Some(active)) => active.bytes.saturating_sub(state.position),
             (None, None) => 0,
         };
+
         let reserve = self.0.config.min_segment_bytes() / RESERVE_DIVISOR;
         let has_room = claimed_bytes + bytes + reserve <= room;
         drop(state);
+
         if !has_room {
-            // The operator may have freed space.
+            // Try to prepare a segment again, because the operator may have freed space.
             self.prepare_next();
         }
         has_room

@@ -1,7 +1,9 @@
-//! Reads whatever is intact in a log, for a recovery. It changes no file, and a bad sector costs only its batch.
+//! Reads the intact parts of a log, for a recovery. No file is modified, and a bad sector loses only the batch that it
+//! is in.
 //!
-//! The result is a list of *runs* of consecutive entries. A run ends at each damage, because the lost batch may have
-//! replaced the entries before it. A run can therefore continue only rows whose last entry it has itself.
+//! The result is a list of *runs* of consecutive entries. A run ends wherever the log is damaged, because the lost
+//! batch may have replaced the entries before it. A run can therefore be applied to a set of rows only if the run
+//! itself contains the last entry of those rows.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,11 +29,11 @@ pub struct SalvagedLog {
     pub runs: Vec<Run>,
     /// The last entry that was known to be committed.
     pub committed: Option<LogId>,
-    /// Whether the last run reaches the log's end, as far as the sync marker can tell.
+    /// Whether the last run reaches the end of the log, as far as the sync marker shows.
     pub has_its_end: bool,
     /// Whether a batch is known to be lost.
     pub is_damaged: bool,
-    /// The highest index of an entry that each master key encrypts, by the key's fingerprint.
+    /// For each master key, by fingerprint, the highest index of an entry that is encrypted with that key.
     master_keys: BTreeMap<u64, u64>,
     salt: u64,
     /// The sequence number of the next batch; 0 before the first.
@@ -43,7 +45,7 @@ pub struct SalvagedLog {
 /// Consecutive entries.
 #[derive(Default)]
 pub struct Run {
-    /// The purged entry before the first one, if it is known.
+    /// The purged entry that precedes the run's first entry, if it is known.
     after: Option<LogId>,
     entries: Vec<(LogId, RecordLocation)>,
 }
@@ -54,13 +56,15 @@ impl Run {
         self.entries.last().map(|(id, _)| *id).or(self.after)
     }
 
-    /// Returns the entries that are known to follow `previous`, or that begin the whole log.
+    /// Returns the entries of this run that are known to follow `previous`. For `None`, returns the run if it is the
+    /// start of the whole log.
     pub fn following(&self, previous: Option<LogId>) -> &[(LogId, RecordLocation)] {
         let next_index = previous.map_or(0, |id| id.index + 1);
         let split = self
             .entries
             .partition_point(|(id, _)| id.index < next_index);
         let (earlier, later) = self.entries.split_at(split);
+
         let own_previous = earlier.last().map(|(id, _)| *id).or(self.after);
         let is_next = later.first().is_some_and(|(id, _)| id.index == next_index);
         if own_previous == previous && is_next {
@@ -72,12 +76,13 @@ impl Run {
 }
 
 impl SalvagedLog {
-    /// Reads the log in `directory`, whose entries are `paths`.
+    /// Reads the log in `directory`. `paths` lists the files in that directory.
     ///
     /// # Errors
-    /// The disk hangs, or a later version wrote the log.
+    /// Fails if the disk hangs, or if the log was written by a later version.
     pub async fn read(directory: &Path, paths: &[PathBuf]) -> io::Result<SalvagedLog> {
         let marker = Marker::read(directory).await;
+
         let mut salt = None;
         let mut segments = Vec::new();
         for path in paths {
@@ -85,7 +90,7 @@ impl SalvagedLog {
                 continue;
             };
             let file = Rc::new(File::open(path).await?);
-            // The salt is in every header, and in the marker.
+            // Take the salt from the first intact header. If there is none, the marker has the salt too.
             if salt.is_none()
                 && let Ok(page) = file.read_at(0, ALIGNMENT).await
             {
@@ -94,6 +99,7 @@ impl SalvagedLog {
             }
             segments.push((id, file));
         }
+
         let mut log = SalvagedLog {
             directory: directory.to_owned(),
             salt: salt.or(marker.map(|marker| marker.log_salt)).unwrap_or(0),
@@ -102,22 +108,24 @@ impl SalvagedLog {
         for (id, file) in segments {
             log.read_segment(id, file).await?;
         }
+
+        // Decide whether the log is complete up to its end.
         if let Some(marker) = marker.filter(|marker| marker.log_salt == log.salt) {
             log.has_its_end = log.sequence >= marker.next_sequence;
             log.is_damaged |= !log.has_its_end;
         } else if Marker::is_torn(directory).await {
-            // As at a start (row L22), the segments alone count.
+            // As at startup (row L22 in `recovery.rs`), decide from the segments alone.
             log.has_its_end = !log.is_damaged && !log.runs.is_empty();
         }
         Ok(log)
     }
 
-    /// Like [`SalvagedLog::read`], but reads only the newest segments, which suffice to tell where the log ends.
+    /// Like [`SalvagedLog::read`], but reads only the newest segments, which is enough to find where the log ends.
     ///
     /// # Errors
-    /// As for [`SalvagedLog::read`].
+    /// Fails like [`SalvagedLog::read`].
     pub async fn read_end(directory: &Path, paths: &[PathBuf]) -> io::Result<SalvagedLog> {
-        /// The active segment, and up to two that are prepared (row L6).
+        /// The active segment, and up to two prepared segments (row L6 in `recovery.rs`).
         const NEWEST_SEGMENTS: usize = 3;
 
         let mut segments = paths.to_vec();
@@ -131,7 +139,8 @@ impl SalvagedLog {
         self.runs.iter().filter_map(Run::last).max()
     }
 
-    /// Returns the highest index of an entry that none of the `keys` decrypts, and the fingerprint of the key that does.
+    /// Returns the highest index of an entry that none of the `keys` decrypts, and the fingerprint of the key that the
+    /// entry needs.
     pub fn last_locked_entry(&self, keys: &KeyRing) -> Option<(u64, u64)> {
         let used = self.master_keys.iter();
         let missing = used.filter(|(key, _)| keys.get(**key).is_none());
@@ -143,6 +152,8 @@ impl SalvagedLog {
         let salt = segment::salt(self.salt, id);
         let len = file.len().await?;
         let mut window = Window::new(file, len).skipping_bad_sectors();
+
+        // Every batch starts on a new page, so after damage, try each following page.
         let mut position = HEADER_PAGE as usize;
         while (position as u64) < len {
             let bytes = window.at(position).await?;
@@ -150,13 +161,15 @@ impl SalvagedLog {
                 && let Some((records, end)) =
                     decode_batch(&path, id, salt, sequence, bytes, position)?
             {
-                // After skipped pages, this may be only the rest of a batch.
+                // Start a new run after any gap. If pages were skipped, these records may be only the remainder of a
+                // batch.
                 let is_first_in_segment = position == HEADER_PAGE as usize;
                 let is_adjacent = is_first_in_segment || position == self.end;
                 if sequence != self.sequence || !is_adjacent || self.runs.is_empty() {
                     self.is_damaged |= !self.runs.is_empty() || !is_adjacent;
                     self.runs.push(Run::default());
                 }
+
                 self.sequence = sequence + 1;
                 self.end = end;
                 for (record, location) in records {
@@ -174,6 +187,7 @@ impl SalvagedLog {
         let Some(run) = self.runs.last_mut() else {
             return;
         };
+
         match record {
             LogRecord::Entry(entry) => {
                 let log_id = entry.log_id;
@@ -198,7 +212,7 @@ impl SalvagedLog {
                     run.entries.retain(|(id, _)| Some(id.index) <= last_index);
                 }
             }
-            // Purged entries stay, because an older checkpoint may need them.
+            // Keep purged entries, because an older checkpoint may need them.
             LogRecord::Purge(upto) if run.last() < Some(upto) => self.runs.push(Run {
                 after: Some(upto),
                 entries: Vec::new(),
@@ -214,10 +228,10 @@ impl SalvagedLog {
         }
     }
 
-    /// Reads the first of these entries, and as many of the next as one read returns.
+    /// Reads the first of these entries, and as many of the following entries as fit into the same read.
     ///
     /// # Errors
-    /// They are no longer intact.
+    /// Fails if the entries are no longer intact.
     pub async fn entries(&self, slots: &[(LogId, RecordLocation)]) -> io::Result<Vec<Entry>> {
         let Some((_, first)) = slots.first() else {
             return Ok(Vec::new());

@@ -39,23 +39,23 @@ pub struct Segment {
     /// The segment's id. Ids are never reused.
     pub id: u64,
     pub file: Rc<File>,
-    /// The file's length, bytes.
+    /// The file's length, in bytes.
     pub bytes: u64,
     /// The highest index of an entry in the segment; 0 if it holds no entries.
     pub max_index: u64,
     /// The sequence number of its first batch.
     pub first_sequence: u64,
-    /// The size of its entries without the padding of their batches, bytes.
+    /// The size of the segment's entries without the padding of their batches, in bytes.
     pub entry_bytes: u64,
     pub verification: Verification,
 }
 
-/// Whether a segment has been read back. See `summary.rs`.
+/// Whether a segment has been read back and verified. See `summary.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verification {
-    /// It has no summary yet.
+    /// The segment has no summary yet.
     Due,
-    /// The startup has read only its summary.
+    /// Startup has read only the segment's summary.
     Skipped,
     Passed,
     Failed,
@@ -75,7 +75,7 @@ impl Segment {
         }
     }
 
-    /// Notes a durable truncation, so that the dropped entries do not keep the segment from being recycled.
+    /// Records a durable truncation, so that the dropped entries do not prevent the segment from being recycled.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         self.max_index = self.max_index.min(last.map_or(0, |last| last.index));
     }
@@ -86,7 +86,7 @@ pub struct BlankSegment {
     /// The id that the segment will have.
     pub id: u64,
     pub file: Rc<File>,
-    /// The file's length, bytes.
+    /// The file's length, in bytes.
     pub bytes: u64,
 }
 
@@ -136,7 +136,7 @@ pub fn header(id: u64, header: Header) -> [u8; ALIGNMENT] {
 /// Decodes a header page; `None` for a blank segment.
 ///
 /// # Errors
-/// A later version of this program wrote the segment.
+/// Fails if the segment was written by a later version of this program.
 pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str> {
     let Some(fields) = page.get(..36) else {
         return Ok(None);
@@ -144,6 +144,7 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
     if fields[..4] != MAGIC || u64_at(fields, 8) != id {
         return Ok(None);
     }
+
     let version = u16::from_le_bytes([fields[4], fields[5]]);
     let (log_salt, crc_offset) = if version == VERSION_UNSALTED {
         (0, 24)
@@ -153,6 +154,8 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
     if fields[crc_offset..crc_offset + 4] != crc32c(&fields[..crc_offset]).to_le_bytes() {
         return Ok(None);
     }
+
+    // Check the version only after the checksum, so that a torn header counts as blank, and not as a later version.
     if version > VERSION {
         return Err("this segment was written by a later version of Hamster");
     }
@@ -191,6 +194,7 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSe
         zero(&file, 0, bytes).await?;
         file.sync_data().await
     };
+
     if let Err(error) = filled.await {
         // Do not leave a partial segment on a nearly full disk.
         if let Err(error) = remove_file(&temp).await
@@ -204,6 +208,8 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSe
         }
         return Err(error);
     }
+
+    // Rename only after the sync, so that a crash cannot leave a partly zeroed file under the final name.
     rename(&temp, &path(directory, id)).await?;
     sync_dir(directory).await?;
     Ok(BlankSegment {

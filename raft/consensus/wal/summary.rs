@@ -1,13 +1,16 @@
-//! Summaries of sealed segments, which let a startup skip those segments.
+//! Summaries of sealed segments, which allow startup to skip reading those segments.
 //!
-//! A segment is *sealed* once a later one has a batch, and then never changes. A background task reads each sealed segment back,
-//! and writes its summary into a file beside it. After a startup, the task reads the summarised segments too, slowly.
+//! A segment is *sealed* once a later segment has a batch, and never changes after that. A background task reads each
+//! sealed segment back, and writes its summary to a file next to the segment. After startup, the same task slowly
+//! verifies the segments that startup skipped.
 //!
-//! A summary is only a cache: it is not synced, and a startup that cannot use it reads the segment. So the summary of a damaged
-//! segment is removed, and the next startup meets the damage as it would without summaries.
+//! A summary is only a cache. It is not synced, and if startup cannot use a summary, it reads the segment instead. The
+//! summary of a damaged segment is removed, so that the next startup finds the damage just as it would without
+//! summaries.
 //!
-//! The file is one batch of [records](super::record) with the salt of the segment. It has the segment's records in their order,
-//! but its entries have no payload, and only the last commit marker is kept. Numbers are little-endian:
+//! The file is one batch of [records](super::record) with the salt of the segment. It contains the segment's records in
+//! their original order, except that entries have no payload, and only the last commit marker is kept. Numbers are
+//! little-endian:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -36,14 +39,14 @@ use crate::consensus::types::Payload;
 
 const MAGIC: &[u8; 4] = b"HWLI";
 const EXTENSION: &str = "summary";
-/// A summary is read and written in parts of this size, bytes.
+/// A summary is read and written in parts of this many bytes.
 const PART_BYTES: usize = 1 << 20;
 
-/// What a startup needs to know of a sealed segment.
+/// The information that startup needs about a sealed segment.
 pub struct Summary {
     /// The offset at which the segment's last batch ends.
     pub end: u64,
-    /// The entries among them have no payload.
+    /// The segment's records and their locations. Entries have no payload.
     pub records: Vec<(LogRecord, RecordLocation)>,
 }
 
@@ -81,7 +84,7 @@ impl Sealed {
         segment::salt(self.header.log_salt, self.id)
     }
 
-    /// Reads the segment's summary; `None` if it is missing, damaged, or that of other contents.
+    /// Reads the segment's summary; `None` if it is missing or damaged, or describes different contents.
     pub async fn read_summary(self, directory: &Path) -> Option<Summary> {
         let read = async {
             let file = File::open(&path(directory, self.id)).await?;
@@ -143,7 +146,8 @@ impl Sealed {
         file.close().await
     }
 
-    /// Reads the whole segment, and fails with [`io::ErrorKind::InvalidData`] unless it has all its batches.
+    /// Reads the whole segment and builds its summary. Fails with [`io::ErrorKind::InvalidData`] unless all its batches
+    /// are intact.
     async fn summarise(self, directory: &Path, file: Rc<File>) -> io::Result<Summary> {
         let path = segment::path(directory, self.id);
         let damaged = |offset| {
@@ -190,23 +194,20 @@ fn take_u32(cursor: &mut Cursor<'_>) -> Option<u32> {
 }
 
 impl Wal {
-    /// Reads back and summarises a sealed segment that has no summary yet. Returns false if there is none.
+    /// Reads back and summarises one sealed segment that has no summary yet. Returns false if there is no such segment.
     ///
     /// # Errors
-    /// The disk fails. Damage is not an error: see [`Wal::last_damaged_index`].
+    /// Fails on a disk error. Damage is not returned as an error: see [`Wal::last_damaged_index`].
     pub async fn summarise_next(&self) -> io::Result<bool> {
         self.verify_next_in(Verification::Due).await
     }
 
-    /// Like [`Wal::summarise_next`], for the segments that the startup has skipped.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Wal::summarise_next`], but verifies one of the segments that startup skipped.
     pub async fn verify_next(&self) -> io::Result<bool> {
         self.verify_next_in(Verification::Skipped).await
     }
 
-    /// Returns the last index in a segment that was found damaged and is still needed.
+    /// Returns the highest entry index in any segment that was found damaged and is still in use.
     pub fn last_damaged_index(&self) -> Option<u64> {
         let state = self.0.state.borrow();
         let damaged = state
@@ -216,10 +217,7 @@ impl Wal {
         damaged.map(|segment| segment.max_index).max()
     }
 
-    /// Makes the next startup read all segments.
-    ///
-    /// # Errors
-    /// The disk fails.
+    /// Removes all summaries, so that the next startup reads all segments.
     pub async fn remove_summaries(&self) -> io::Result<()> {
         let ids: Vec<u64> = self
             .0
@@ -235,7 +233,8 @@ impl Wal {
         sync_dir(&self.0.config.directory).await
     }
 
-    /// Notes that a segment cannot be read back. Does nothing if the segment was purged and recycled during that read.
+    /// Records that a segment cannot be read back, and removes its summary. Does nothing if the segment was purged and
+    /// recycled during the read.
     pub(super) async fn note_damage(&self, id: u64, error: &io::Error) {
         let is_damage = error.kind() == io::ErrorKind::InvalidData || is_unreadable(error);
         if !is_damage || !self.set_verification(id, Verification::Failed) {
@@ -299,7 +298,8 @@ impl Wal {
         Some((sealed, segment.file.clone()))
     }
 
-    /// Returns false if the log no longer has the segment, or the segment has failed before.
+    /// Sets the verification state of a segment. Returns false if the log no longer has the segment, or if the segment
+    /// has already failed.
     fn set_verification(&self, id: u64, verification: Verification) -> bool {
         let mut state = self.0.state.borrow_mut();
         match state.segments.iter_mut().find(|segment| segment.id == id) {

@@ -14,7 +14,7 @@
 //! | 24 | | the payload |
 //!
 //! The salt makes the checksum fail for the old contents of a recycled file, and for client data that imitates a
-//! record: see `salt` in `segment.rs`.
+//! record. See `salt` in `segment.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +52,7 @@ pub enum LogRecord {
 pub struct DecodedRecord {
     /// The record.
     pub record: LogRecord,
-    /// The record's length in the file, bytes.
+    /// The record's length in the file, in bytes.
     pub len: usize,
     /// Whether the record is the last of its batch.
     pub ends_batch: bool,
@@ -78,7 +78,7 @@ impl LogRecord {
         }
     }
 
-    /// Returns the record's length in a segment, bytes.
+    /// Returns the record's length in a segment, in bytes.
     pub fn encoded_len(&self) -> usize {
         let payload = match self {
             LogRecord::Entry(entry) => entry_bytes(entry),
@@ -123,6 +123,8 @@ impl LogRecord {
             self.encoded_len(),
             "a record fits the room that its batch has reserved"
         );
+
+        // Fill in the length, and then the checksum, which covers the length.
         let len = out.len() - start - HEADER_BYTES;
         assert!(
             len <= MAX_PAYLOAD_BYTES,
@@ -137,7 +139,7 @@ impl LogRecord {
     /// Decodes the record of batch `sequence` at the start of `bytes`.
     ///
     /// # Errors
-    /// There is no such record, or its format is unknown.
+    /// Fails if there is no such record, or if its format is unknown.
     pub fn decode(salt: u64, sequence: u64, bytes: &[u8]) -> Result<DecodedRecord, RecordError> {
         let (found_sequence, len) = frame(salt, bytes).ok_or(RecordError::Absent)?;
         if found_sequence != sequence {
@@ -146,6 +148,7 @@ impl LogRecord {
         if bytes[4] != VERSION {
             return Err(RecordError::Unknown("an unknown version"));
         }
+
         let record = decode_payload(bytes[5], &bytes[HEADER_BYTES..len])
             .ok_or(RecordError::Unknown("an unknown kind or payload"))?;
         let flags = u16::from_le_bytes([bytes[6], bytes[7]]);
@@ -169,21 +172,25 @@ pub fn frame(salt: u64, bytes: &[u8]) -> Option<(u64, usize)> {
     if header[..4] != MAGIC {
         return None;
     }
+
     let payload = usize::try_from(u32::from_le_bytes(header[8..12].try_into().ok()?)).ok()?;
     if payload > MAX_PAYLOAD_BYTES {
         return None;
     }
+
     let whole = bytes.get(..HEADER_BYTES + payload)?;
     let crc = u32::from_le_bytes(header[12..16].try_into().ok()?);
     if checksum(salt, whole) != crc {
         return None;
     }
+
     let sequence = u64::from_le_bytes(header[16..24].try_into().ok()?);
     Some((sequence, whole.len()))
 }
 
 fn checksum(salt: u64, record: &[u8]) -> u32 {
-    // Each update has a fixed cost that exceeds that of these few bytes, so they are joined.
+    // Join the salt and the start of the header, because the fixed cost of a checksum update exceeds the cost of these
+    // few bytes.
     let mut start = [0; 20];
     start[..8].copy_from_slice(&salt.to_le_bytes());
     start[8..].copy_from_slice(&record[..12]);
@@ -321,6 +328,7 @@ pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
             out.extend_from_slice(&voter.to_le_bytes());
         }
     }
+
     put_count(out, membership.nodes().count());
     for (id, node) in membership.nodes() {
         out.extend_from_slice(&id.to_le_bytes());
@@ -339,6 +347,7 @@ pub fn take_membership(cursor: &mut Cursor<'_>) -> Option<Membership> {
         }
         configs.push(voters);
     }
+
     let mut nodes = BTreeMap::new();
     for _ in 0..cursor.count()? {
         let id = cursor.u64()?;
@@ -346,6 +355,7 @@ pub fn take_membership(cursor: &mut Cursor<'_>) -> Option<Membership> {
         let addr = String::from_utf8(cursor.take(len)?.to_vec()).ok()?;
         nodes.insert(id, openraft::BasicNode { addr });
     }
+
     if configs.is_empty() && nodes.is_empty() {
         return Some(Membership::default());
     }
