@@ -1,18 +1,20 @@
-//! Checks the rows, and writes the checkpoints. One pass over the rows does both.
+//! Checks the metadata rows for consistency, and writes the checkpoints. One pass over the rows does both.
 //!
-//! A check is due when the log has outgrown the last checkpoint, when that checkpoint is too old, for a scrub, and
-//! when a mirror is renewed. The node then asks all members to check their rows at one entry. Without a quorum it checks only its own.
+//! A *check* recounts and hashes the rows. It is due when the log has outgrown the last checkpoint, when that
+//! checkpoint is too old, when a scrub is requested, and when a mirror is renewed. The node then asks all members to
+//! check their rows at the same log entry, and compares the hashes. Without a quorum, the node checks only its own
+//! rows.
 //!
 //! A check is [paced](super::pace) unless it is urgent.
 //!
-//! The node keeps a spare checkpoint, and the log since that checkpoint. It gives both up, and writes the next checkpoint early, before
-//! its disk becomes so full that it would refuse new objects.
+//! The node keeps an older, *spare* checkpoint, and the log since that checkpoint. Before its disk becomes so full that
+//! new objects would be rejected, the node deletes both, and writes the next checkpoint early.
 //!
-//! | result | first time | after a rebuild |
+//! | result of the check | the first time | after a rebuild |
 //! |---|---|---|
-//! | the recount holds, and the others agree or are silent | save the checkpoint | the same |
-//! | a majority has other rows | rebuild | get the metadata from the leader again |
-//! | the recount fails or the members disagree, without a majority | rebuild | report it; delete no shard; refuse requests |
+//! | the recount is correct, and the other members agree or do not report | save the checkpoint | the same |
+//! | a majority has different rows | rebuild | fetch the metadata from the leader again |
+//! | the recount fails or the members disagree, without a majority | rebuild | report it; delete no shard; reject requests |
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -45,24 +47,27 @@ use crate::state::record::BackupRecord;
 use crate::state::{key, read};
 use crate::{Error, Result};
 
-/// An empty file beside the log, which exists while the rows have failed their last check.
+/// An empty file next to the log. It exists if the rows failed their last check.
 const SUSPECT_FILE: &str = "suspect";
-/// A follower waits this long for the leader to begin a check, so that the members do not each begin their own.
+/// A follower waits this long for the leader to begin a check, so that the members do not each begin a separate check.
 const FOLLOWER_DELAY: Duration = DURABILITY_INTERVAL.saturating_mul(4);
 /// How often to poll for the beginning of a check, and for the other members' results.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// During an upgrade, this many segments of the log are kept for the store of the earlier version.
+/// During an upgrade, this many log segments are kept, because the store of the earlier version needs them after a
+/// rollback.
 const ROLLBACK_SEGMENTS: usize = 32;
-/// A checkpoint is due once the entries after the last one are as large as its uncompressed rows. It is also due once the log takes this
-/// many times as much on the disk. A lone write takes a whole page there, and so causes less than 1 KiB of compressed checkpoint.
+/// A checkpoint is due once the entries after the last checkpoint are as large as that checkpoint's uncompressed rows.
+/// It is also due once the log on disk is this many times as large as those rows. A single write takes a whole page of
+/// the log, and so causes less than 1 KiB of compressed checkpoint to be written.
 const LOG_BYTES_PER_ROW_BYTE: u64 = 2;
 /// A check becomes urgent once the log has grown to this multiple of the length at which the check was due.
 const URGENT_GROWTH: f64 = 1.5;
-/// The time from the startup to the verification of older files, which leaves the disk to the startup.
+/// How long after startup the verification of older files begins, so that it does not compete with startup for the
+/// disk.
 const VERIFICATION_DELAY: Duration = Duration::from_secs(5);
-/// A smaller checkpoint is verified without that delay, bytes.
+/// A checkpoint of at most this many bytes is verified without [`VERIFICATION_DELAY`].
 const SMALL_CHECKPOINT_BYTES: u64 = 4 << 20;
-/// After reading an old segment of the log, the task rests this many times as long as that took.
+/// After reading an old log segment, the task pauses for this many times the duration of the read.
 const VERIFICATION_PAUSE_FACTOR: u32 = 4;
 
 /// The task that checks the rows.
@@ -78,15 +83,15 @@ pub struct Checker {
     pub state: CheckerState,
 }
 
-/// What a [`Checker`] remembers.
+/// The mutable state of a [`Checker`].
 #[derive(Default)]
 pub struct CheckerState {
     /// When the checkpoints of earlier processes were verified.
     loaded_at: Cell<Option<Instant>>,
     due_since: Cell<Option<Instant>>,
-    /// Until then, only a scrub begins a check.
+    /// Before this time, only a scrub can begin a check.
     retry_at: Cell<Instant>,
-    /// Until then, a suspicion of damage (`wants_check`) begins no check.
+    /// Before this time, suspected damage (`wants_check`) does not begin a check.
     rested_at: Cell<Instant>,
     /// Whether a rebuild was tried since the rows last passed a check.
     has_tried_rebuild: Cell<bool>,
@@ -95,7 +100,7 @@ pub struct CheckerState {
     stats: RefCell<DurabilityStats>,
 }
 
-/// Whether all members check the same rows.
+/// Which members take part in a check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Participants {
     AllMembers,
@@ -106,7 +111,7 @@ enum Participants {
 struct Pass {
     exported: Exported,
     scrub_request: u64,
-    /// The checkpoint, which has no name yet, or why it could not be written.
+    /// The checkpoint's file, which has no name yet, or the error that prevented writing it.
     file: io::Result<Spool>,
 }
 
@@ -116,6 +121,7 @@ pub async fn initial_trust(wal: &Wal) -> io::Result<Trust> {
     let mut indexes = paths.iter().filter_map(|path| checkpoint::index_of(path));
     let has_base = wal.continues(None) || indexes.any(|index| wal.id_at(index).is_some());
     let is_suspect = paths.iter().any(|path| path.ends_with(SUSPECT_FILE));
+
     if is_suspect {
         Ok(Trust::Suspect("it failed its last check".to_owned()))
     } else if has_base {
@@ -166,7 +172,8 @@ impl Checker {
         let may_roll_back = self.signals().lock().settings.generation() < CHECK_GENERATION;
         let has_failed = self.state.stats.borrow().checkpoint_error.is_some();
         match &self.checkpoints.borrow()[..] {
-            // Only deletes can free space, and they need the log.
+            // The disk is full and no checkpoint can be written. Only deletes can free space, and they need room in the
+            // log, so purge everything that is applied.
             _ if log.disk_full && has_failed => self.rebuilder.progress.applied(),
             [.., newest] if log.disk_full => newest.last.index,
             [.., newest] if self.raft.wal.last_damaged_index().is_some() => newest.last.index,
@@ -201,7 +208,8 @@ impl Checker {
         }
     }
 
-    /// Tells the work on checkpoints whether it is urgent, and the drives how much room to keep, until Raft stops.
+    /// Periodically publishes whether the work on checkpoints is urgent, and how much room the drives must reserve.
+    /// Runs until Raft stops.
     async fn publish_needs(self: Rc<Self>) {
         while self.raft.is_running() {
             let is_urgent = self.is_urgent_here() || self.signals().lock().is_check_awaited;
@@ -211,7 +219,7 @@ impl Checker {
         }
     }
 
-    /// Whether something on this node waits for a check or its checkpoint.
+    /// Returns whether anything on this node is waiting for a check or for its checkpoint.
     fn is_urgent_here(&self) -> bool {
         let newest_index = self.newest().map_or(0, |newest| newest.last.index);
         let is_awaited = {
@@ -221,7 +229,8 @@ impl Checker {
         is_awaited || self.is_in_trouble()
     }
 
-    /// Whether this node cannot wait for members that pace their checks. A node that has only just joined can.
+    /// Returns whether this node cannot afford to wait while the other members pace their checks. A node that has only
+    /// just joined can afford to wait.
     fn is_in_trouble(&self) -> bool {
         let is_loaded = self.state.loaded_at.get().is_some();
         self.signals().has_failed_check()
@@ -235,13 +244,13 @@ impl Checker {
         self.raft.wal.stats().disk_full || self.raft.wal.last_damaged_index().is_some()
     }
 
-    /// Whether a new checkpoint would let the log shrink by more than that checkpoint takes.
+    /// Returns whether a new checkpoint would free more space in the log than the checkpoint itself takes.
     fn would_free_room(&self) -> bool {
         let Some(newest) = self.newest() else {
             return false;
         };
 
-        // The log cannot give up its active segment.
+        // The active segment of the log cannot be freed.
         let wal = &self.raft.wal;
         wal.bytes_after(newest.last.index) > newest.bytes + wal.config().max_segment_bytes()
     }
@@ -252,12 +261,12 @@ impl Checker {
         checkpoints.last().map_or(0, |newest| newest.bytes)
     }
 
-    /// Keeps new data out of the room for the next checkpoint, and for the store's largest merge.
+    /// Reserves room for the next checkpoint and for the store's largest merge, so that new data cannot use that room.
     async fn reserve_room(&self) {
-        // What a checkpoint in progress has written is already missing from the free bytes.
+        // The bytes that a checkpoint in progress has already written are no longer free, so they need not be reserved.
         let draft = self.state.draft.borrow().clone();
         let written_bytes = match draft {
-            // After an error all room stays reserved, and the writer reports the fault of the disk.
+            // On an error, reserve room for the whole checkpoint. The writer reports the fault of the disk.
             Some(draft) => draft.len().await.unwrap_or(0),
             None => 0,
         };
@@ -281,7 +290,7 @@ impl Checker {
         }
     }
 
-    /// Removes all checkpoints but the newest one that the log continues.
+    /// Removes all checkpoints except the newest one from which the log continues.
     async fn remove_spare(&self) -> io::Result<()> {
         let mut kept = self.checkpoints.borrow().clone();
         kept.retain(|checkpoint| self.raft.wal.continues(Some(checkpoint.last)));
@@ -291,7 +300,8 @@ impl Checker {
         checkpoint::retain(self.directory(), &kept).await
     }
 
-    /// Summarises each segment of the log once it is sealed, and reads those that the startup has skipped, until Raft stops.
+    /// Writes a summary of each log segment once it is sealed, and verifies the segments that startup did not read.
+    /// Runs until Raft stops.
     async fn verify_log(self: Rc<Self>) {
         let wal = &self.raft.wal;
         let mut rested_at = now() + VERIFICATION_DELAY;
@@ -315,8 +325,8 @@ impl Checker {
         }
     }
 
-    /// Forgets that a member waits for this node's check, unless another check is pinned. A check that apply is about to pin
-    /// may lose its urgency, which only makes that check slower.
+    /// Clears the flag that says that a member is waiting for this node's check, unless rows are pinned for another
+    /// check. A check that apply is just about to pin may lose its urgency, which only makes that check slower.
     fn end_hurry(&self) {
         let mut shared = self.signals().lock();
         shared.is_check_awaited &= shared.pinned.is_some();
@@ -328,7 +338,7 @@ impl Checker {
         self.state.retry_at.set(after_a_rest(began));
     }
 
-    /// Verifies the two newest checkpoints that earlier processes have left.
+    /// Verifies the two newest checkpoints that earlier processes have left in the data directory.
     async fn load(&self) -> io::Result<()> {
         let indexes = checkpoint::list(self.directory()).await?;
         let urgency = &self.signals().urgency;
@@ -391,7 +401,8 @@ impl Checker {
 
         let is_doubted = shared.wants_check && now() >= self.state.rested_at.get();
         let newest_index = self.newest().map_or(0, |newest| newest.last.index);
-        // A checkpoint also replaces a damaged part of the log.
+
+        // A checkpoint is also wanted to replace a damaged part of the log.
         let wanted_indexes = [
             Some(shared.wanted_checkpoint),
             self.raft.wal.last_damaged_index(),
@@ -401,6 +412,7 @@ impl Checker {
             .into_iter()
             .flatten()
             .any(|index| newest_index < index && index <= applied_index);
+
         is_old
             || is_doubted
             || is_wanted
@@ -423,7 +435,8 @@ impl Checker {
         is_full || is_in_the_way || self.log_growth() >= 1.0
     }
 
-    /// Returns the length of the log after the newest checkpoint, as a multiple of the length at which the next one is due.
+    /// Returns the length of the log after the newest checkpoint, as a multiple of the length at which the next
+    /// checkpoint is due.
     fn log_growth(&self) -> f64 {
         let wal = &self.raft.wal;
         let newest = self.newest();
@@ -431,7 +444,7 @@ impl Checker {
         let row_bytes = newest.map_or(0, |newest| newest.row_bytes);
         let ratio = |amount: u64, limit: u64| amount as f64 / limit.max(1) as f64;
 
-        // A small store waits for a full segment, or for many entries.
+        // Even for a small store, wait for a full segment or for many entries.
         let log_bytes = wal.bytes_after(index);
         let entries = self.rebuilder.progress.applied().saturating_sub(index);
         let of_minimum = ratio(log_bytes, wal.config().max_segment_bytes())
@@ -442,7 +455,7 @@ impl Checker {
         of_minimum.min(of_entries.max(of_log))
     }
 
-    /// Joins a check that another member has begun, or begins one if it is due.
+    /// Joins a check that another member has begun, or begins a check if one is due.
     async fn step(&self) -> Result<()> {
         let mut pinned = self.signals().lock().pinned.take();
         if pinned.is_none() {
@@ -470,7 +483,8 @@ impl Checker {
         }
     }
 
-    /// Returns whether the command was committed in time.
+    /// Proposes a command that begins a check, or reports this node's `result`. Returns whether the command was
+    /// committed in time.
     async fn propose(&self, result: Option<CheckRecord>) -> bool {
         let node = self.raft.id as u32;
         let is_urgent = self.is_in_trouble();
@@ -490,10 +504,10 @@ impl Checker {
         generation >= CHECK_GENERATION && !self.other_members().is_empty()
     }
 
-    /// Asks all members to check their rows, and returns this node's at that entry.
+    /// Asks all members to check their rows, and returns this node's rows at the entry that begins the check.
     async fn begin_on_all_members(&self) -> Option<Snapshot> {
-        // On a full disk, every new entry makes a check due, so the check must not write an entry itself. The
-        // exception is rows that have failed a check, because only the other members can clear them.
+        // On a full disk, every new entry makes a check due, so the check itself must not write an entry. Rows that
+        // have failed a check are an exception, because only a comparison with the other members can clear them.
         let must_not_write = self.raft.wal.stats().disk_full && !self.signals().has_failed_check();
         if must_not_write || !self.can_compare() || !self.propose(None).await {
             return None;
@@ -516,7 +530,7 @@ impl Checker {
             .collect()
     }
 
-    /// Checks the `rows`, and acts on the result by the table at the top of this module.
+    /// Checks the `rows`, and acts on the result according to the table at the top of this module.
     async fn check(&self, rows: Snapshot, participants: Participants) -> Result<()> {
         let began = now();
         self.signals().lock().wants_check = false;
@@ -548,7 +562,7 @@ impl Checker {
             (_, Agreement::Outvoted | Agreement::Disputed, _) => Some(format!(
                 "it differs from that of other members at log entry {index}"
             )),
-            // Silence does not clear rows that have failed before.
+            // Rows that have failed before remain suspect if no other member has confirmed them.
             (_, Agreement::Unopposed, Trust::Suspect(why) | Trust::Inconsistent(why)) => {
                 Some(why.clone())
             }
@@ -560,7 +574,7 @@ impl Checker {
             self.signals().lock().failed_checks += 1;
             self.remember_failure().await;
 
-            // After the first failure, rebuild the store and check again at once.
+            // After the first failure, rebuild the store and check again immediately.
             let cause = Error::Inconsistent(why.clone());
             let is_first = !self.state.has_tried_rebuild.replace(true);
             if is_first && find_base(&self.raft.wal, &cause).await.is_ok() {
@@ -596,8 +610,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Records on disk that the rows have failed, so that a restarted node deletes no shard before it checks them
-    /// again.
+    /// Records on disk that the rows have failed their check, so that after a restart the node deletes no shard until
+    /// it has checked them again.
     async fn remember_failure(&self) {
         let created = async {
             File::create(&self.suspect_file()).await?.close().await?;
@@ -608,7 +622,8 @@ impl Checker {
         }
     }
 
-    /// Creates the file of a checkpoint, if the disk has room for one.
+    /// Creates the file for a checkpoint, if the disk has room for it. Removes the spare checkpoint if that is
+    /// necessary.
     async fn create_file(&self) -> io::Result<Spool> {
         let bytes = self.checkpoint_bytes();
         let needed = bytes + bytes.min(self.drives.system.metadata_store_reserve_bytes());
@@ -625,7 +640,8 @@ impl Checker {
         Ok(file)
     }
 
-    /// Reads all rows. They are checked even if no checkpoint can be written.
+    /// Reads all rows, checks them, and writes them to a new checkpoint file. The rows are checked even if the file
+    /// cannot be written.
     async fn export(&self, rows: Snapshot) -> Result<Pass> {
         let file = self.create_file().await;
         let description = BackupRecord {
@@ -657,8 +673,9 @@ impl Checker {
         pass.await
     }
 
-    /// Commits this node's hash, and waits for those of the others. `paced_duration` is the time that this node's pass takes when it
-    /// is paced, as theirs may be.
+    /// Commits this node's hash, and waits for the hashes of the other members. `paced_duration` is how long this
+    /// node's pass takes when it is paced. It is used to estimate how long the other members need, since their passes
+    /// may be paced.
     async fn compare(
         &self,
         index: u64,
@@ -669,7 +686,7 @@ impl Checker {
             self.propose(Some(CheckRecord { index, hash })).await;
         }
 
-        // The others may have had to finish an earlier checkpoint first.
+        // Allow time for two passes, because the other members may have to finish an earlier checkpoint first.
         let began = now();
         let deadline = began + 2 * (COMMAND_TIMEOUT + paced_duration);
         loop {
@@ -691,7 +708,8 @@ impl Checker {
                 .iter()
                 .all(|record| record.is_some_and(|record| record.index >= index));
 
-            // Silence would end with the same result, and the log cannot wait for that.
+            // Stop waiting early if the log must be purged. If the other members stay silent, the result is the same
+            // anyway.
             let gives_up_early = agreement == Agreement::Unopposed
                 && began.elapsed() >= 2 * COMMAND_TIMEOUT
                 && self.must_purge_log()
@@ -703,16 +721,18 @@ impl Checker {
         }
     }
 
-    /// Trusts the rows at `index`, and lets their checkpoint replace the oldest one.
+    /// Marks the rows at `index` as sound, and saves their checkpoint in place of the oldest checkpoint.
     async fn accept(&self, file: io::Result<Spool>, index: u64) -> io::Result<()> {
         let wal = &self.raft.wal;
-        // A snapshot from the leader may have replaced those rows meanwhile.
+        // Mark the rows as sound only if they are still current: a snapshot from the leader may have replaced them
+        // during the check.
         if wal.id_at(index).is_some() || wal.stats().disk_full {
             self.signals().set_trust(Trust::Sound);
             checkpoint::remove_if_present(&self.suspect_file()).await?;
         }
 
-        // A follower applies entries before they are durable in its own log.
+        // Flush the log before saving the checkpoint, because a follower applies entries before they are durable in its
+        // own log.
         wal.flush().await?;
 
         let _no_rebuild = self.rebuilder.lock.acquire(1).await;
@@ -727,7 +747,7 @@ impl Checker {
         .await?;
         engine::reach!("checkpoint-written");
 
-        // Keep the new checkpoint, and the newest older one that the log continues.
+        // Keep the new checkpoint, and the newest older checkpoint from which the log continues.
         let old = self.checkpoints.take();
         let older = old
             .into_iter()

@@ -1,4 +1,5 @@
-//! Checkpoint files: backup streams that lie beside a log, and are named after the index of their last entry.
+//! Checkpoint files. A checkpoint has the format of a backup, is stored next to a log, and is named after the index of
+//! the last entry that it includes.
 
 use std::cell::RefCell;
 use std::io;
@@ -23,7 +24,7 @@ const SUFFIX: &str = ".checkpoint";
 const DRAFT_NAME: &str = "checkpoint.new";
 const COPY_BYTES: usize = 1 << 20;
 
-/// A checkpoint that was read back from its disk.
+/// A checkpoint that has been read back from disk and verified.
 #[derive(Clone)]
 pub struct Checkpoint {
     pub path: PathBuf,
@@ -34,13 +35,13 @@ pub struct Checkpoint {
     /// The size of its uncompressed rows, on which the cost of the next checkpoint depends.
     pub row_bytes: u64,
     pub description: BackupRecord,
-    /// The latest request for a scrub in its rows.
+    /// The latest scrub request that its rows contain.
     pub scrub_request: u64,
     /// The epoch in its rows, which each recovery raises.
     pub epoch: u32,
     /// The number of [erasures](crate::state::record::SettingsRecord::erasures) in its rows.
     pub erasures: u64,
-    /// The fingerprint of the master key that encrypts it. Only the checkpoint of a mirror can have one.
+    /// The fingerprint of the master key that encrypts the file. Only the checkpoint of a mirror can be encrypted.
     pub master_key: Option<u64>,
 }
 
@@ -58,7 +59,7 @@ pub fn index_of(path: &Path) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()
 }
 
-/// Lists a directory in the order of the names; one that does not exist is empty.
+/// Lists the files in a directory, sorted by name. A directory that does not exist counts as empty.
 pub async fn list_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match list_inodes(directory).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -78,7 +79,7 @@ pub async fn list(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(paths.iter().filter_map(|path| index_of(path)).collect())
 }
 
-/// Removes the checkpoints of a directory, except those that are `kept`.
+/// Removes all checkpoints in a directory except those in `kept`.
 pub async fn retain(directory: &Path, kept: &[Checkpoint]) -> io::Result<()> {
     for index in list(directory).await? {
         if kept.iter().all(|kept| kept.last.index != index) {
@@ -112,7 +113,8 @@ pub async fn decrypt(file: Spool, keys: &KeyRing) -> io::Result<(Source, Option<
 }
 
 impl Checkpoint {
-    /// Reads and verifies a whole file of the data directory, which is never encrypted, at full speed.
+    /// Reads and verifies a whole checkpoint file without pacing. The file must be unencrypted, as all checkpoints in
+    /// the data directory are.
     pub async fn verify(path: &Path) -> io::Result<Checkpoint> {
         Checkpoint::verify_with(path, &KeyRing::default(), &Urgency::always()).await
     }
@@ -149,7 +151,7 @@ impl Checkpoint {
         verified.await.map_err(io::Error::other)
     }
 
-    /// Durably saves a new file of `directory` as the checkpoint at `index`, and verifies it.
+    /// Durably saves `file`, a temporary file in `directory`, as the checkpoint at `index`, and verifies it.
     pub async fn save(
         file: &Spool,
         directory: &Path,
@@ -161,7 +163,8 @@ impl Checkpoint {
         remove_if_present(&draft).await?;
         file.save(&draft).await?;
 
-        // Read the draft back before it gets its name, so that every named checkpoint was once intact.
+        // Read the draft back before renaming it, so that every file with a checkpoint's name was intact when it got
+        // that name.
         let verified = Checkpoint::verify_with(&draft, keys, urgency).await;
         if verified.is_err() {
             remove_if_present(&draft).await?;
@@ -176,7 +179,7 @@ impl Checkpoint {
         Ok(saved)
     }
 
-    /// Copies this plain checkpoint into another directory. With a `master_key`, the copy is encrypted.
+    /// Copies this unencrypted checkpoint into another directory. If a `master_key` is given, the copy is encrypted.
     pub async fn copy_to(
         &self,
         directory: &Path,

@@ -1,12 +1,13 @@
-//! Encrypts the mirrors of a cluster that encrypts at rest, because their entries and checkpoints hold the names of objects.
+//! Encrypts the mirrors of a cluster that uses encryption at rest, because their entries and checkpoints contain the
+//! names of objects.
 //!
-//! Only the commands of an entry and the rows of a checkpoint are encrypted. The log's framing, the ids of its entries and
-//! the header of a checkpoint stay readable, and have checksums of their own. So no key is needed to tell how far a mirror
-//! reaches, and a missing key never looks like damage.
+//! Only the commands of an entry and the rows of a checkpoint are encrypted. The log's framing, the ids of its entries
+//! and the header of a checkpoint stay readable, and have their own checksums. No key is therefore needed to find a
+//! mirror's last entry, and a missing key never looks like damage.
 //!
-//! Each checkpoint, and each run of a mirror's task, draws a new data key, which is stored with the ciphertext and wrapped
-//! by the master key. The nonce is a counter that only the [`Encryptor`] of that data key holds. No restart, truncation or
-//! torn write can therefore repeat a nonce.
+//! A new data key is generated for each checkpoint, and for each run of a mirror's task. The data key is wrapped by the
+//! master key, and stored with the ciphertext. The nonce is a counter that exists only in the [`Encryptor`] of that
+//! data key, so no restart, truncation or torn write can repeat a nonce.
 //!
 //! An encrypted entry has these bytes in place of its commands, with numbers in little-endian:
 //!
@@ -39,9 +40,9 @@ use crate::{Error, Result};
 
 /// The first byte of an encrypted entry.
 const ENCRYPTED_ENTRY: u8 = 0xec;
-/// Stands for the blob's id, to which data keys and blocks are bound.
+/// Data keys and blocks are normally bound to the id of their blob. This constant takes the place of that id.
 const CONTEXT: DataId = DataId(*b"hamster metadata");
-/// The plain text in each block of a checkpoint but the last, bytes.
+/// The length of the plaintext in each block of a checkpoint except the last, in bytes.
 const BLOCK_BYTES: usize = 1 << 20;
 
 /// Encrypts the entries of one mirror with one data key.
@@ -92,10 +93,11 @@ pub fn master_key_of(entry: &Entry) -> Option<u64> {
     Cursor(proposal.bytes().strip_prefix(&[ENCRYPTED_ENTRY])?).u64()
 }
 
-/// Decrypts those of the entries that are encrypted.
+/// Decrypts the encrypted entries in place, and leaves the other entries unchanged.
 ///
 /// # Errors
-/// [`Error::MissingMasterKey`], or [`Error::Corrupt`] if an entry was altered together with its checksum.
+/// Returns [`Error::MissingMasterKey`] if `keys` does not contain an entry's master key, and [`Error::Corrupt`] if an
+/// entry was altered together with its checksum.
 pub fn decrypt_entries(entries: &mut [Entry], keys: &KeyRing) -> Result<()> {
     for entry in entries {
         if let Some(fingerprint) = master_key_of(entry)
@@ -120,7 +122,7 @@ fn decrypt_commands(bytes: &[u8], master_key: &WrappingKey) -> Option<Vec<u8>> {
     Some(commands)
 }
 
-/// Replaces a ciphertext and its tag with the plain text; `None` if the authentication fails.
+/// Replaces a ciphertext and its tag with the plaintext. Returns `None` if authentication fails.
 fn decrypt_block(
     master_key: &WrappingKey,
     wrapped_key: &[u8],
@@ -142,7 +144,7 @@ pub fn find_key(keys: &KeyRing, fingerprint: u64) -> Result<&WrappingKey> {
         .ok_or(Error::MissingMasterKey(fingerprint))
 }
 
-/// What an encrypted checkpoint says about itself without a key. Field numbers are frozen.
+/// The header of an encrypted checkpoint, which can be read without a key. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CheckpointHeader {
     /// The fingerprint of the master key.
@@ -150,7 +152,7 @@ pub struct CheckpointHeader {
     pub master_key: u64,
     #[prost(bytes = "vec", tag = "2")]
     wrapped_key: Vec<u8>,
-    /// The length of the plain text.
+    /// The length of the plaintext.
     #[prost(uint64, tag = "3")]
     plain_bytes: u64,
     /// The cluster's id, which is the salt of a master key's passphrase.
@@ -175,7 +177,7 @@ impl CheckpointHeader {
     /// Reads the header of a checkpoint; `None` if the checkpoint is not encrypted.
     ///
     /// # Errors
-    /// The header is damaged, or cannot be read.
+    /// Fails if the header is damaged, or cannot be read.
     pub async fn read(file: &Spool) -> io::Result<Option<CheckpointHeader>> {
         let page = file.read_at(0, ALIGNMENT).await?;
         if !page.starts_with(CheckpointHeader::MAGIC) {
@@ -191,10 +193,10 @@ impl CheckpointHeader {
         log_id(self.last_term, self.last_leader, self.last_index)
     }
 
-    /// Returns the plain text of the `file` that begins with this header.
+    /// Returns a reader for the plaintext of `file`, which must begin with this header.
     ///
     /// # Errors
-    /// [`Error::MissingMasterKey`].
+    /// Returns [`Error::MissingMasterKey`] if `keys` does not contain the checkpoint's master key.
     pub fn decrypt(self, file: Spool, keys: &KeyRing) -> Result<Source> {
         Ok(Box::new(CheckpointReader {
             master_key: find_key(keys, self.master_key)?.clone(),
@@ -206,10 +208,7 @@ impl CheckpointHeader {
     }
 }
 
-/// Writes the plain checkpoint `original`, whose file is `source`, to the empty file `target`.
-///
-/// # Errors
-/// One of the files fails.
+/// Encrypts the checkpoint `original`, whose file is `source`, into the empty file `target`.
 pub async fn encrypt_checkpoint(
     original: &Checkpoint,
     source: &Spool,
@@ -248,13 +247,13 @@ fn position_of(block: u64) -> u64 {
     ALIGNMENT as u64 + block * (BLOCK_BYTES + size_of::<Tag>()) as u64
 }
 
-/// Reads the plain text of an encrypted checkpoint. It blocks, and can seek only to the start.
+/// Reads the plaintext of an encrypted checkpoint. Reads block, and the reader can seek only to the start.
 struct CheckpointReader {
     file: Spool,
     header: CheckpointHeader,
     master_key: WrappingKey,
     next_block: u64,
-    /// The plain text of the block before `next_block`.
+    /// The plaintext of the block before `next_block`.
     block: io::Cursor<Vec<u8>>,
 }
 

@@ -1,17 +1,18 @@
 //! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
 //! The [`freshness`](crate::consensus::recovery::freshness) table decides whether the directory can be
-//! trusted. If the directory is stale, the process ends, and the node refuses to start again.
+//! trusted. If the directory is stale, the process exits, and the node refuses to start again.
 //!
-//! A new or copied directory is *unconfirmed*: it may be stale, although nothing proves it. The
-//! node takes no part in Raft until it has heard from enough voters to intersect every quorum that
-//! it may have been part of. Their highest vote and log entry are its [`Floor`], and it acts as if
-//! it had cast that vote and held that log. This follows the recovery protocol of Liskov and
-//! Cowling, "Viewstamped Replication Revisited", section 4.3. The directory is confirmed once the
-//! node has applied its own start.
+//! A new or copied directory is *unconfirmed*: it may be stale, although nothing proves it. The node takes no part in
+//! Raft until it has heard from enough voters to intersect every quorum that it may have been part of. The highest vote
+//! and log entry among those voters are the node's [`Floor`], and the node acts as if it had cast that vote and held
+//! that log. This follows the recovery protocol of Liskov and Cowling, "Viewstamped Replication Revisited", section
+//! 4.3. The directory is confirmed once the node has applied its own *start*, the command that commits its new
+//! incarnation.
 //!
-//! A node that *resynchronises* has given up a damaged log or store. It is unconfirmed too, and its short log is not a sign of
-//! staleness. Until that log has reached the floor it may name an earlier set of voters, so the node does not campaign.
+//! A node that *resynchronises* has discarded a damaged log or store. It is unconfirmed too, and its short log is not a
+//! sign of staleness. Until its log has reached the floor, the log may list an earlier set of voters, so the node does
+//! not campaign.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -52,8 +53,8 @@ pub struct Fence {
     resyncs: bool,
     /// Whether the node is resynchronising, and its log has not reached the floor yet.
     is_catching_up: Cell<bool>,
-    /// False if the incarnation log was lost with the log. Apply then accepts this node's start without
-    /// checking that the directory knows the previous one.
+    /// False if the incarnation log was lost together with the Raft log. Apply then accepts this node's start without
+    /// checking that the directory knows the previous start.
     knows_starts: bool,
     on_fatal: OnFatal,
 }
@@ -65,10 +66,10 @@ fn disk_failed(error: &io::Error) -> Error {
 }
 
 impl Fence {
-    /// Reads the incarnation log in the log's directory.
+    /// Reads the incarnation log from the directory of the Raft log.
     ///
     /// # Errors
-    /// The incarnation log can't be read, or says that the directory is stale.
+    /// Fails if the incarnation log cannot be read, or shows that the directory is stale.
     pub fn open(dir: PathBuf, resyncs: bool, on_fatal: OnFatal) -> Result<Fence> {
         let stored_history = IncarnationLog::read(&dir).map_err(|error| disk_failed(&error))?;
         let verdict = judge(Evidence::Start {
@@ -104,12 +105,12 @@ impl Fence {
         self.knows_starts
     }
 
-    /// Whether the node resynchronises, and its log has not reached the floor yet.
+    /// Whether the node is resynchronising, and its log has not reached the floor yet.
     pub fn is_catching_up(&self) -> bool {
         self.is_catching_up.get()
     }
 
-    /// Notes that the node's log ends with `last`. Returns whether it has just caught up.
+    /// Records that the node's log ends with `last`. Returns whether the node has just caught up.
     pub fn note_log(&self, last: Option<LogId>) -> bool {
         if !self.allows_log(last) {
             return false;
@@ -146,8 +147,8 @@ impl Fence {
             .is_some_and(|floor| Some(vote.leader_id) >= floor.vote)
     }
 
-    /// Whether the node may campaign for `vote`. The floor's own vote is excluded: the node may already have led under
-    /// it.
+    /// Whether the node may campaign for `vote`. The floor's own vote is excluded, because the node may already have
+    /// been the leader under that vote.
     pub fn allows_campaign(&self, vote: &Vote) -> bool {
         self.floor
             .get()
@@ -164,12 +165,13 @@ impl Fence {
         self.resyncs
     }
 
-    /// Returns the incarnation log, unless it was lost with the log and so proves nothing.
+    /// Returns the incarnation log; `None` if it was lost together with the Raft log, and so proves nothing.
     pub fn reliable_incarnations(&self) -> Option<IncarnationLog> {
         (self.knows_starts || self.is_confirmed()).then(|| self.incarnations.borrow().clone())
     }
 
-    /// Durably records an incarnation whose start is about to be proposed. Returns the nonces of all recorded ones.
+    /// Durably records an incarnation whose start is about to be proposed. Returns the nonces of all recorded
+    /// incarnations.
     pub async fn record_start(&self, nonce: u64) -> Result<Vec<u64>> {
         self.incarnations.borrow_mut().record(nonce, 0);
         self.save().await?;
@@ -184,8 +186,8 @@ impl Fence {
         self.save().await
     }
 
-    /// Gives the incarnation log a new file identity, so that earlier copies of the directory stay recognisable when they are written
-    /// over it in place, as by `cp -a backup/. data/`.
+    /// Rewrites the incarnation log, which gives it a new file identity. An earlier copy of the directory is then still
+    /// recognised as a copy if it is written over the directory in place, as by `cp -a backup/. data/`.
     pub async fn invalidate_copies(&self) -> Result<()> {
         self.save().await
     }
@@ -194,25 +196,27 @@ impl Fence {
     pub async fn mark_stale(&self, cause: Cause) -> Error {
         self.floor.set(None);
         self.incarnations.borrow_mut().stale = cause.to_string();
+
         let saved = timeout(RECORD_TIMEOUT, self.save()).await;
         if let Err(error) =
             saved.unwrap_or_else(|_| Err(disk_failed(&io::ErrorKind::TimedOut.into())))
         {
             tracing::error!("cannot record that the data directory is stale: {error}");
         }
+
         Error::stale(cause)
     }
 
-    /// Marks the directory as stale, and ends the process.
+    /// Marks the directory as stale, and terminates the process.
     pub async fn stop_as_stale(&self, cause: Cause) -> io::Error {
         let error = self.mark_stale(cause).await;
         (self.on_fatal)(&error.to_string());
         io::Error::other(error)
     }
 
-    /// Ends the process with `error`, unless this incarnation's start has been applied. After that,
-    /// the cluster's generation cannot rise above the generation that this node supports, so only a
-    /// faulty peer sends data that is too new.
+    /// Terminates the process with `error`, unless this incarnation's start has been applied. Once the start is
+    /// applied, the cluster's generation cannot rise above the generation that this node supports, so only a faulty
+    /// peer can send data that is too new.
     pub fn stop_unless_started(&self, error: &Error) {
         if self.started().is_none() {
             (self.on_fatal)(&error.to_string());
@@ -229,8 +233,8 @@ impl Fence {
     }
 }
 
-/// Returns the floor of an unconfirmed node; `None` until either all voters, or confirmed voters that intersect every
-/// quorum, have responded.
+/// Returns the floor of an unconfirmed node. Returns `None` until either all voters have responded, or enough confirmed
+/// voters to intersect every quorum.
 fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
     // Ignore nodes that are resynchronising: they cannot report the votes and entries they lost.
     let states: BTreeMap<&u64, &PeerState> = states
@@ -238,6 +242,7 @@ fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
         .filter(|(_, state)| !state.is_catching_up)
         .collect();
 
+    // Take the set of voters from the member with the latest log.
     let latest = states
         .values()
         .max_by_key(|state| state.last.map(LogId::from))?;
@@ -250,7 +255,8 @@ fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
         return None;
     }
 
-    // An entry that only learners hold was never committed, and it is possible that no candidate has it.
+    // Take the floor from the voters only. An entry that only learners have was never committed, and it is possible
+    // that no candidate has it.
     let voters = latest
         .voters
         .iter()

@@ -1,7 +1,7 @@
 //! The mirror manifest: a file on every working drive that says which drives hold current mirrors of the metadata.
 //!
-//! A mirror cannot tell that it was left behind while its drive hung or was missing. The manifests on the other
-//! drives show that, and the [newest] manifest counts.
+//! A mirror cannot detect by itself that it fell behind while its drive was hanging or missing. The manifests on the
+//! other drives show this, and the [newest] manifest is authoritative.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,14 @@ use super::checkpoint::list_files;
 use super::timeline::{LogTip, TimelineHistory};
 use super::twin_page::{self, TwinPageRecord};
 
-/// The directory of a drive that holds the manifest, and one directory per mirror.
+/// The directory on a drive that contains the manifest, and one subdirectory per mirror.
 pub const DIRECTORY: &str = "metadata";
 pub const FILE_NAME: &str = "roster";
 
-/// Says where a node keeps its metadata. Field numbers are frozen.
+/// Records where a node keeps its metadata. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct MirrorManifest {
-    /// Grows with each change.
+    /// Increases with each change.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// See [`super::Provenance::timeline`].
@@ -31,17 +31,17 @@ pub struct MirrorManifest {
     /// The numbers of the drives with a current mirror.
     #[prost(uint32, repeated, tag = "4")]
     pub copies: Vec<u32>,
-    /// The numbers of the working drives, to all of which the manifest was sent.
+    /// The numbers of the working drives. The manifest was sent to all of them.
     #[prost(uint32, repeated, tag = "5")]
     pub drives: Vec<u32>,
-    /// Whether the node is the only voter. Each mirror in `copies` then has every acknowledged write. The mirrors of
-    /// a cluster's member may trail its log.
+    /// Whether the node is the only voter. If so, each mirror in `copies` has every acknowledged write. Otherwise the
+    /// mirrors may lag behind the node's log.
     #[prost(bool, tag = "6")]
     pub is_only_voter: bool,
     /// See [`super::Provenance::node`].
     #[prost(bytes = "vec", tag = "7")]
     pub node: Vec<u8>,
-    /// The node had applied its log up to this index.
+    /// The index up to which the node had applied its log when it wrote the manifest.
     #[prost(uint64, tag = "8")]
     pub applied_index: u64,
     /// The numbers of the drives with a trailing mirror of the only voter. Commits do not wait for these mirrors, so
@@ -58,20 +58,18 @@ impl TwinPageRecord for MirrorManifest {
 }
 
 impl MirrorManifest {
-    /// Reads a drive's manifest; `None` if it has no intact one.
+    /// Reads a drive's manifest; `None` if the drive has no intact manifest.
     pub async fn read(drive: &Path) -> Option<MirrorManifest> {
         twin_page::read(&drive.join(DIRECTORY).join(FILE_NAME)).await
     }
 
     /// Durably writes the manifest to a drive.
-    ///
-    /// # Errors
-    /// The drive cannot be written.
     pub async fn write(&self, drive: &Path) -> io::Result<()> {
         let directory = drive.join(DIRECTORY);
         if list_files(&directory).await?.is_empty() {
             create_directory(drive, &directory).await?;
         }
+
         twin_page::write(&directory, FILE_NAME, self).await
     }
 
@@ -92,8 +90,8 @@ impl MirrorManifest {
     }
 }
 
-/// Returns the newest manifest: the one with the highest applied index among those that no operator has abandoned.
-/// The manifest's number only breaks ties, because it follows the clock.
+/// Returns the newest manifest, which is the one with the highest applied index among those that no operator has
+/// abandoned. The manifest's number only breaks ties, because it is derived from the wall clock.
 pub fn newest<'a>(
     manifests: impl Iterator<Item = &'a MirrorManifest> + Clone,
 ) -> Option<&'a MirrorManifest> {
@@ -114,16 +112,14 @@ pub fn mirror_directory(drive: &Path, timeline: u64) -> PathBuf {
 }
 
 /// Lists the timelines that have a directory on a drive.
-///
-/// # Errors
-/// The drive cannot be read.
 pub async fn timelines(drive: &Path) -> io::Result<Vec<u64>> {
     let paths = list_files(&drive.join(DIRECTORY)).await?;
     let timeline_of = |path: &PathBuf| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
     Ok(paths.iter().filter_map(timeline_of).collect())
 }
 
-/// Durably creates a directory for mirrors on a drive, unless the drive is empty, as a bare mount point is.
+/// Durably creates a directory for mirrors on a drive. Fails if the drive is empty, because it is then probably a mount
+/// point with nothing mounted.
 pub async fn create_directory(drive: &Path, directory: &Path) -> io::Result<()> {
     if list_files(drive).await?.is_empty() {
         return Err(io::Error::other("the drive is not mounted"));

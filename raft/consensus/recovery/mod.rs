@@ -1,25 +1,29 @@
-//! Keeps the metadata as safe as the objects, and brings it back after damage.
+//! Keeps the metadata as safe as the objects, and restores it after damage.
 //!
-//! The source of truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of
-//! those, and any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata
-//! ([checker]). The drives hold [mirrors] of the checkpoint and the log, and a [manifest] says which of them are
-//! current. With encryption at rest, the mirrors are [encrypted](encryption) too.
+//! The source of truth is a [checkpoint] together with all later entries of the Raft log. The metadata store is only a
+//! cache of that state, and any damage to the store leads to a [rebuild]. Writing a checkpoint also serves as the scrub
+//! of the metadata ([checker]). The drives hold [mirrors] of the checkpoint and the log, and a [manifest] records which
+//! mirrors are current. With encryption at rest, the mirrors are [encrypted](encryption) too.
 //!
 //! At startup, [reconcile] compares the log with the store, [timeline] compares the log with the drives, and
-//! [freshness] compares it with the other members. The [fence] keeps a node out of Raft while its log may be stale.
-//! For a stopped node, [survey] reads the drives, [salvage] builds a store from what is left, and [offline] founds
-//! the group again. The node crate's module `recovery` decides when to do what, and has the table of all detectors.
+//! [freshness] compares the log with the other members. The [fence] keeps a node out of Raft while its log may be
+//! stale.
+//!
+//! For a stopped node, [survey] reads the drives, [salvage] builds a store from the data that is left, and [offline]
+//! founds the group again. The `recovery` module of the node crate decides which step to take when, and has a table of
+//! all the mechanisms that detect stale metadata.
 //!
 //! Terms:
 //! - The *rows* are the key-value pairs in the metadata store.
 //! - The *only voter* is a node that is a quorum on its own, such as a single server.
-//! - The *tip* of a log is its last entry, together with the timeline history that led to it.
-//! - A log *continues* a checkpoint if it can be replayed from the checkpoint's last entry without a gap.
+//! - The *tip* of a log is its last entry, together with the timeline history that led to that entry.
+//! - A log *continues* a checkpoint if the log can be replayed from the checkpoint's last entry without a gap.
 //!
 //! Invariants:
-//! - The log is purged only up to the older of two verified checkpoints, unless its disk is full.
+//! - The log is purged only up to the older of two verified checkpoints, unless its disk is full or nearly full, or the
+//!   log is damaged.
 //! - Rows that fail a check never replace a checkpoint, and never cause a shard to be deleted.
-//! - The only voter applies an entry only when it is in every mirror that the manifest lists as current.
+//! - The only voter applies an entry only when the entry is in every mirror that the manifest lists as current.
 //! - A shard is deleted only when the entry that released it is in every mirror that the manifest lists.
 
 pub(crate) mod checker;
@@ -51,14 +55,16 @@ use crate::state::kv::Snapshot;
 use crate::state::record::{EncryptionRecord, Member, SettingsRecord};
 use crate::{Error, Result};
 
-/// What a node writes into its checkpoints and manifests, so that a recovery can tell whose they are.
+/// The identity that a node writes into its checkpoints and manifests, so that a recovery can tell which node and
+/// cluster they belong to.
 #[derive(Clone, Debug, Default)]
 pub struct Provenance {
     /// The cluster's id, 16 bytes.
     pub cluster: Vec<u8>,
     /// The cluster's name.
     pub cluster_name: String,
-    /// The random number that the last recovery drew, or 0. Each timeline has its own mirrors.
+    /// The random number that the last recovery generated; 0 if there was no recovery. Each timeline has its own
+    /// mirrors.
     pub timeline: u64,
     /// The node's description of itself, without secrets; at most 1 KiB.
     pub node: Vec<u8>,
@@ -75,60 +81,62 @@ pub struct DurabilityStats {
     pub wanted_copies: usize,
     /// The number of different disks that hold the data directory and the mirrors.
     pub disks: usize,
-    /// When the rows last passed a check, milliseconds since 1970.
+    /// When the rows last passed a check, in milliseconds since 1970.
     pub checked_ms: Option<u64>,
-    /// The last request for a scrub that a check has answered.
+    /// The last scrub request that a check has completed.
     pub scrub_request: u64,
-    /// What the last check found wrong.
+    /// The inconsistency that the last check found, if any.
     pub inconsistency: Option<String>,
     /// Why the last checkpoint could not be written.
     pub checkpoint_error: Option<String>,
-    /// How often the store was rebuilt since the node began to serve.
+    /// How many times the store has been rebuilt since the node began to serve.
     pub rebuilds: u64,
-    /// How often a mirror was found damaged since the node started.
+    /// How many times a mirror has been found damaged since the node started.
     pub damaged_mirrors: u64,
     /// The fingerprint of the master key with which the mirrors are written, if they are encrypted.
     pub master_key: Option<u64>,
-    /// The number of mirrors that still have files from before that key, or earlier ciphertexts of secrets.
+    /// The number of mirrors that still have files which are not encrypted with `master_key`, or which contain earlier
+    /// ciphertexts of secrets.
     pub outdated_mirrors: usize,
-    /// The drives of those outdated mirrors that have stopped, and so are not being renewed.
+    /// The drives whose outdated mirror has stopped, and is therefore not being renewed.
     pub stranded_mirrors: Vec<u16>,
 }
 
-/// What the rebuilder and the mirrors need to know about the Raft instance, which is itself built on them.
+/// The view of the Raft instance that the rebuilder and the mirrors need. It is a trait because the Raft instance is
+/// itself built on them.
 pub trait RaftStatus {
     /// Returns whether the local Raft instance is still running.
     fn is_running(&self) -> bool;
 
-    /// Returns whether this node is the only voter, and so a quorum on its own.
+    /// Returns whether this node is the only voter, and therefore a quorum on its own.
     fn is_only_voter(&self) -> bool;
 }
 
 /// Whether the rows can be trusted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// They came from another node or version, and have not been checked here.
+    /// The rows came from another node or version, and have not been checked on this node.
     #[default]
     Unchecked,
-    /// They have passed a check, or follow from rows that have.
+    /// The rows have passed a check, or were derived by apply from rows that have passed.
     Sound,
-    /// They have failed a check, and are checked again after a rebuild.
+    /// The rows have failed a check, and will be checked again after a rebuild.
     Suspect(String),
-    /// A rebuild has not helped.
+    /// The rows have failed a check, and a rebuild has not helped.
     Inconsistent(String),
 }
 
-/// What the apply thread, the cores and the tasks of this module tell each other.
+/// The state through which the apply thread, the cores and the tasks of this module communicate.
 #[derive(Default)]
 pub(crate) struct Signals {
     shared: Mutex<Shared>,
-    /// Follows [`Shared::trust`], so that requests take no lock.
+    /// Whether [`Shared::trust`] records a failed check. It is kept separately so that requests need not take the lock.
     has_failed_check: AtomicBool,
     /// The last log index that is in every mirror which a manifest may list, current or trailing.
     pub copied: Watermark,
-    /// Notified when someone waits for `copied`.
+    /// Notified when a task starts waiting for `copied`, so that the mirrors catch up immediately.
     pub copy_now: Notify,
-    /// Whether something waits for a checkpoint.
+    /// Whether anything is waiting for a checkpoint.
     pub urgency: pace::Urgency,
 }
 
@@ -141,13 +149,13 @@ pub(crate) struct Shared {
     pub pinned: Option<Snapshot>,
     /// Whether an error suggests that the rows, the log or a checkpoint may be damaged.
     pub wants_check: bool,
-    /// Whether a member waits for the pinned or running check.
+    /// Whether a member is waiting for the check that is pinned or running.
     pub is_check_awaited: bool,
     pub is_rebuilding: bool,
     pub members: Arc<Vec<Member>>,
     pub settings: SettingsRecord,
     pub encryption: Option<EncryptionRecord>,
-    /// A mirror waits for a checkpoint at this log index or later.
+    /// The lowest log index at which a mirror needs a checkpoint.
     pub wanted_checkpoint: u64,
 }
 
@@ -174,7 +182,7 @@ impl std::fmt::Debug for Signals {
     }
 }
 
-/// Starts blocking work on a thread of its own, and returns a future of its result.
+/// Starts blocking work on a new thread, and returns a future for its result.
 pub(crate) fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + 'static>(
     name: &'static str,
     work: impl FnOnce() -> F + Send + 'static,
@@ -200,7 +208,7 @@ pub(crate) fn is_unreadable(error: &io::Error) -> bool {
         .is_some_and(|code| DAMAGE.contains(&code))
 }
 
-/// Converts an error of reading the log or a file beside it. Damage becomes [`Error::Lost`].
+/// Converts an error from reading the log, or another file in its directory. Damage becomes [`Error::Lost`].
 pub(crate) fn log_error(error: io::Error) -> Error {
     if error.kind() == io::ErrorKind::InvalidData {
         Error::Lost(error.to_string())

@@ -42,14 +42,16 @@ pub fn has_checkpoint(directory: &std::path::Path) -> bool {
     })
 }
 
-/// Brings the store of node `id` up to the committed entries of its log, with a rebuild if need be. Opening the log
-/// repairs a torn last write. Returns the index of the log's last entry; `None` if the node has neither log nor
+/// Brings the store of node `id` up to the committed entries of its log, rebuilding the store if necessary. Opening the
+/// log repairs a torn last write. Returns the index of the log's last entry; `None` if the node has neither a log nor a
 /// store.
 ///
 /// # Errors
-/// [`Error::Lost`] if the log is damaged, or no rebuild is possible. Other errors do not indicate damage.
+/// Returns [`Error::Lost`] if the log is damaged, or if no rebuild is possible. Other errors do not indicate damage.
 pub async fn prepare<K: Kv>(config: &WalConfig, kv: &Arc<K>, id: u64) -> Result<Option<u64>> {
     IncarnationLog::read(&config.directory).map_err(log_error)?;
+
+    // Close the log even if the preparation fails.
     let wal = Wal::open(config.clone(), |_| ()).await.map_err(log_error)?;
     let prepared = prepare_with(&wal, kv, id).await;
     let last_index = wal.last().map_or(0, |last| last.index);
@@ -71,10 +73,12 @@ pub async fn is_log_damaged(config: &WalConfig) -> bool {
     }
 }
 
-/// Replays or rebuilds, as [`reconcile::decide`] says. Returns false if the node has neither log nor store.
+/// Replays the log or rebuilds the store, as [`reconcile::decide`] determines. Returns false if the node has neither a
+/// log nor a store.
 async fn prepare_with<K: Kv>(wal: &Wal, kv: &Arc<K>, id: u64) -> Result<bool> {
     let store = StoreContents::of(&**kv)?;
-    // The last commit marker may not have been written.
+    // The last commit marker may not have been written, so also count an entry as committed if the store has applied
+    // it.
     let once_applied = store
         .once_applied
         .last
@@ -96,16 +100,14 @@ async fn prepare_with<K: Kv>(wal: &Wal, kv: &Arc<K>, id: u64) -> Result<bool> {
 /// Returns the latest applied state that a store is known to have had.
 ///
 /// # Errors
-/// Another version wrote the store.
+/// Fails if the store was written by another version.
 pub fn once_applied(kv: &impl Kv) -> Result<AppliedState> {
     Ok(StoreContents::of(kv)?.once_applied)
 }
 
-/// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log with this `history` into the
-/// empty directory of `config`. It can be repeated after a crash, with an emptied directory.
-///
-/// # Errors
-/// The store or the log fails.
+/// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log with this timeline
+/// `history` into the directory of `config`, which must be empty. After a crash, empty the directory and call this
+/// again.
 pub async fn refound<K: Kv>(
     config: &WalConfig,
     kv: &K,
@@ -142,6 +144,7 @@ pub async fn refound<K: Kv>(
         last: Some(last),
         membership: StoredMembership::new(Some(last), membership),
     };
+
     batch.put(key::APPLIED, applied.to_row());
     kv.write(batch)?;
     kv.persist()?;

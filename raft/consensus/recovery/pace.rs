@@ -1,6 +1,6 @@
 //! Slows down the writing, copying and verification of checkpoints, so that clients hardly notice them.
 //!
-//! The work runs in short turns, and rests between them. It does not rest while something waits for a checkpoint.
+//! The work runs in short *turns*, and rests between them. It does not rest while anything is waiting for a checkpoint.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use engine::io::{Instant, now, sleep};
 
 use crate::limits::CHECKPOINT_PAUSE_FACTOR;
 
-/// The shortest turn.
+/// The minimum length of a turn.
 const TURN: Duration = Duration::from_millis(1);
-/// The longest rest. A turn that has waited for a slow disk has taken little from anyone.
+/// The maximum length of a rest. A turn that was long because it waited for a slow disk has hardly delayed other work.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// Work does not rest during this time at its beginning, so that a small store is not delayed.
+/// Work does not rest for this long after it starts, so that a small store is not delayed.
 const HEAD_START: Duration = Duration::from_millis(50);
 
-/// Says whether the work on checkpoints is urgent. Clones share that state.
+/// Indicates whether the work on checkpoints is urgent. Clones share that state.
 #[derive(Clone, Default)]
 pub struct Urgency(Arc<AtomicBool>);
 
 impl Urgency {
-    /// Returns an urgency of its own, for work that someone waits for.
+    /// Returns a new, independent urgency that is set. Use it for work that a caller is waiting for.
     pub fn always() -> Urgency {
         Urgency(Arc::new(AtomicBool::new(true)))
     }
@@ -80,7 +80,7 @@ impl Pace {
     }
 }
 
-/// A stream whose calls block to keep a pace. The time between two calls counts as work too.
+/// A stream that is paced by blocking in its reads and writes. The time between two calls also counts as work.
 pub struct Paced<S> {
     stream: S,
     pace: Pace,

@@ -1,7 +1,8 @@
 //! Rebuilds the metadata store from the newest intact checkpoint and the log.
 //!
-//! The log and the vote stay, so a rebuild needs no quorum. A running node rebuilds up to the entry that it had applied,
-//! and refuses requests meanwhile. After a crash, the store holds the old rows or the new ones as of some entry.
+//! The log and the vote are kept, so a rebuild needs no quorum. A running node rebuilds up to the entry that it had
+//! applied, and rejects requests in the meantime. After a crash during a rebuild, the store contains either the old
+//! rows, or the new rows as of some entry.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,7 +26,7 @@ pub fn next_index(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| last.index + 1)
 }
 
-/// Applies the entries after `last`, up to `target`, to a store that nothing else uses.
+/// Applies the entries after `last`, up to `target`, to a store that has no other user.
 pub async fn replay(
     wal: &Wal,
     store: Arc<dyn Store>,
@@ -52,7 +53,7 @@ pub async fn replay(
 /// Finds the newest intact checkpoint that the log continues; `None` if the log is complete without one.
 ///
 /// # Errors
-/// [`Error::Lost`] if there is no such checkpoint, or the log after it is damaged.
+/// Returns [`Error::Lost`] if there is no such checkpoint, or if the log after it is damaged.
 pub async fn find_base(wal: &Wal, cause: &Error) -> Result<Option<Checkpoint>> {
     let directory = &wal.config().directory;
     let mut indexes = checkpoint::list(directory).await.map_err(log_error)?;
@@ -88,10 +89,10 @@ pub async fn find_base(wal: &Wal, cause: &Error) -> Result<Option<Checkpoint>> {
     Ok(base)
 }
 
-/// Rebuilds a store that nothing else uses, at least up to `target`.
+/// Rebuilds a store that has no other user, at least up to `target`.
 ///
 /// # Errors
-/// As for [`find_base`], which leaves the store unchanged; or the disk fails.
+/// Fails like [`find_base`], in which case the store is unchanged. Also fails on a disk error.
 pub async fn rebuild(
     wal: &Wal,
     store: Arc<dyn Store>,
@@ -139,8 +140,8 @@ impl Rebuilder {
         self.applier.reopen().await
     }
 
-    /// Rebuilds the store if it is damaged, and ends the process if that fails. No other rebuild begins until the
-    /// result is dropped.
+    /// Rebuilds the store if it is damaged, and terminates the process if the rebuild fails. No other rebuild begins
+    /// until the returned permit is dropped.
     pub async fn heal(&self) -> Result<Permit> {
         let permit = self.lock.acquire(1).await;
         let Some(cause) = self.applier.damage() else {

@@ -1,11 +1,11 @@
-//! Builds the latest possible metadata from what is left on the disks of a stopped node, for a recovery.
+//! Builds the latest possible metadata from the data that is left on the disks of a stopped node, for a recovery.
 //!
-//! Any intact store, checkpoint or backup can be the base. The intact parts of all logs continue it, so one log can bridge
-//! a bad sector in another. One of the logs must [contain](super::timeline::LogTip::contains) all others, because only then
-//! do equal entry ids mean equal entries.
+//! Any intact store, checkpoint or backup can be the *base*. The intact parts of all logs are then applied to the base,
+//! so one log can bridge a bad sector in another. One of the logs must [contain](super::timeline::LogTip::contains) all
+//! the others, because only then do equal entry ids mean equal entries.
 //!
-//! An encrypted mirror counts whether or not its master key is given. If the result would be worse without that mirror,
-//! the salvage fails and names the key. It never settles for older metadata.
+//! An encrypted mirror is taken into account even if its master key is not given. If the result would be worse without
+//! that mirror, the salvage fails and reports which key is missing. It never falls back to older metadata.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -43,13 +43,13 @@ pub struct Sources {
     pub directories: Vec<PathBuf>,
     /// How far the node is known to have applied its log.
     pub applied: AppliedState,
-    /// A backup that must be the base.
+    /// A backup to use as the base, instead of any store or checkpoint.
     pub backup: Option<Source>,
     /// The master keys, for encrypted mirrors.
     pub master_keys: Arc<KeyRing>,
 }
 
-/// What a salvage has found.
+/// The results of a salvage.
 #[derive(Clone, Debug, Default)]
 pub struct Findings {
     /// The index of the last log entry in the result.
@@ -61,16 +61,17 @@ pub struct Findings {
     pub revived: Vec<CommandKind>,
     /// The directories whose logs are intact at their end, and have no entry beyond the result.
     pub exhausted: Vec<PathBuf>,
-    /// Those of the `exhausted` directories whose logs end exactly where the result does.
+    /// The subset of `exhausted` whose logs end at exactly the same entry as the result.
     pub complete: Vec<PathBuf>,
-    /// The description in one of the checkpoints, which names the cluster.
+    /// The description from one of the checkpoints, which identifies the cluster.
     pub description: Option<BackupRecord>,
-    /// What was wrong with the rows before their index was rebuilt. Objects may then be missing.
+    /// The inconsistency that was found in the rows before their index was rebuilt. If there is one, objects may be
+    /// missing.
     pub inconsistency: Option<String>,
 }
 
 impl Findings {
-    /// Notes whether a log has, or had, entries after `end`.
+    /// Records whether a log has, or may have had, entries after `end`, the last entry of the result.
     fn note_end(&mut self, log: &SalvagedLog, end: Option<LogId>) {
         let path = log.directory.display();
         if let Some(log_end) = log.last().filter(|log_end| Some(*log_end) > end) {
@@ -109,12 +110,12 @@ enum BaseRows {
 /// Consecutive entries of one log.
 type Link<'a> = (&'a SalvagedLog, &'a [(LogId, RecordLocation)]);
 
-/// Fills an empty store with the latest metadata that the sources allow, which may be none. It blocks its core, and
-/// changes no source.
+/// Fills an empty store with the latest metadata that can be built from the sources. The store stays empty if there is
+/// none. This function blocks its core, and does not modify any source.
 ///
 /// # Errors
-/// The store fails, a backup that must be used is damaged, an entry cannot be applied, or a master key is missing
-/// ([`Error::MissingMasterKey`]).
+/// Fails if the store fails, if the given backup is damaged, or if an entry cannot be applied. Returns
+/// [`Error::MissingMasterKey`] if a master key is missing.
 pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Findings> {
     let mut findings = Findings::default();
     let keys = &*sources.master_keys;
@@ -136,7 +137,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         }
     }
 
-    // Among logs that reach equally far, `chain` takes the first, which should need no missing key.
+    // Among logs that reach equally far, `chain` takes the first. Put the logs that need no missing key first.
     logs.sort_by_key(|log| log.last_locked_entry(keys));
 
     // Collect the bases, which are the rows that the logs might continue.
@@ -145,7 +146,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
             let rows = snapshot::summary(&mut backup)?.snapshot();
             let epochs = epochs(&sources.stores, &logs, &files, keys).await;
             if !epochs.is_empty() && !epochs.contains(&read::settings(&rows)?.epoch) {
-                // A recovery lies between the backup and the logs, so equal entry ids do not mean equal entries.
+                // The backup and the logs are separated by a recovery, so equal entry ids do not mean equal entries.
                 logs.clear();
             }
             vec![Base {
@@ -157,7 +158,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         None => find_bases(sources.stores, &files, keys, &mut findings).await?,
     };
 
-    // Start from the base that the logs take furthest. Among equals, a checkpoint is better than a store, because it
+    // Start from the base from which the logs reach furthest. In a tie, a checkpoint is better than a store, because it
     // has passed a check against the other members.
     let rank = |base: &Base| {
         let (links, end) = chain(&logs, base.last);
@@ -168,6 +169,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     let Some(base) = bases.into_iter().max_by_key(rank) else {
         return Ok(findings);
     };
+
     match base.rows {
         BaseRows::Empty => {}
         BaseRows::Store(rows) => copy_rows(&rows, &**target)?,
@@ -182,7 +184,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     let committed = committed.max(sources.applied.last);
     findings.revived = replay(links, committed, keys, target).await?;
 
-    // Note which logs were used to their end, and what is known to be lost.
+    // Record which logs were used up to their end, and which entries are known to be lost.
     for log in &logs {
         findings.note_end(log, end);
     }
@@ -195,7 +197,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
         findings.complete.clear();
     }
 
-    // Recount the result, and rebuild its index if the two disagree.
+    // Recount the resulting rows, and rebuild their index if it disagrees with them.
     match recount::check(&target.snapshot()) {
         Ok(_) => {}
         Err(Error::Inconsistent(why)) => {
@@ -209,8 +211,8 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     Ok(findings)
 }
 
-/// Returns the epochs of the intact stores that have rows, and of the intact checkpoints among `files`. A store that has
-/// fallen behind the start of the logs counts as lost, because it says nothing about their epoch.
+/// Returns the epochs of the intact, non-empty stores, and of the intact checkpoints among `files`. A store that ends
+/// before the start of the logs is ignored, because it says nothing about the epoch of those logs.
 async fn epochs(
     stores: &[Snapshot],
     logs: &[SalvagedLog],
@@ -244,7 +246,7 @@ async fn epochs(
     epochs
 }
 
-/// Verifies the stores, and the checkpoints among `files`.
+/// Verifies the stores, and the checkpoints among `files`, and returns the usable ones together with an empty base.
 async fn find_bases(
     stores: Vec<Snapshot>,
     files: &[PathBuf],
@@ -300,13 +302,15 @@ async fn find_bases(
     Ok(bases)
 }
 
-/// Returns the header of a checkpoint that none of the `keys` decrypts. The verification reports a damaged header.
+/// Returns the header of a checkpoint that needs a master key which is not among the `keys`. Returns `None` for a
+/// damaged header, which the later verification reports.
 async fn locked_header(path: &Path, keys: &KeyRing) -> Option<CheckpointHeader> {
     let header = checkpoint::read_header(path).await.ok()??;
     keys.get(header.master_key).is_none().then_some(header)
 }
 
-/// Returns the fingerprint of a master key that the base or the entries after it need, and that is not among the `keys`.
+/// Returns the fingerprint of a master key that is missing from `keys`, but is needed by the base or by the entries
+/// after it.
 fn missing_key(base: &Base, links: &[Link<'_>], keys: &KeyRing) -> Option<u64> {
     if let BaseRows::Locked(key) = base.rows {
         return Some(key);
@@ -330,7 +334,8 @@ pub async fn cluster_of_encrypted(directory: &Path) -> Option<Vec<u8>> {
     None
 }
 
-/// Chains the longest runs of entries that continue rows which end at `last`. Returns the runs, and where they end.
+/// Builds a chain of runs of entries that starts after `last`, always choosing the run that reaches furthest. Returns
+/// the runs, and the last entry of the chain.
 fn chain(logs: &[SalvagedLog], mut last: Option<LogId>) -> (Vec<Link<'_>>, Option<LogId>) {
     let mut links = Vec::new();
     loop {
@@ -346,6 +351,7 @@ fn chain(logs: &[SalvagedLog], mut last: Option<LogId>) -> (Vec<Link<'_>>, Optio
                 }
             }
         }
+
         match best {
             Some(link) => links.push(link),
             None => return (links, last),
@@ -365,7 +371,7 @@ fn copy_rows(rows: &impl Reader, target: &impl Kv) -> Result<()> {
     target.write(batch)
 }
 
-/// Applies the entries, and returns the commands of those after `committed`.
+/// Applies the entries. Returns the commands in the entries after `committed`, which were not known to be committed.
 async fn replay<K: Kv>(
     links: Vec<Link<'_>>,
     committed: Option<LogId>,
@@ -374,11 +380,13 @@ async fn replay<K: Kv>(
 ) -> Result<Vec<CommandKind>> {
     let mut revived = Vec::new();
     let mut replayer = Replayer::new(target.clone())?;
+
     for (log, mut slots) in links {
         while !slots.is_empty() {
             let mut entries = log.entries(slots).await.map_err(log_error)?;
             decrypt_entries(&mut entries, keys)?;
             slots = &slots[entries.len()..];
+
             for entry in entries
                 .iter()
                 .filter(|entry| Some(entry.log_id) > committed)
@@ -388,6 +396,7 @@ async fn replay<K: Kv>(
                     revived.extend(commands.into_iter().filter_map(|command| command.kind));
                 }
             }
+
             replayer.apply(&entries).await?;
         }
     }

@@ -1,4 +1,5 @@
-//! Reads what the drives of a stopped node say about its metadata, and judges whether they hold all of it.
+//! Reads the manifests and the mirrors on the drives of a stopped node, and decides whether they contain all of the
+//! node's metadata.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,9 +12,9 @@ use super::timeline::{LogTip, TimelineHistory};
 /// A directory with a log and its checkpoints.
 #[derive(Clone, Debug)]
 pub struct LogDirectory {
-    /// Its path.
+    /// The directory's path.
     pub path: PathBuf,
-    /// Where its log ends.
+    /// Where the log ends.
     pub tip: LogTip,
 }
 
@@ -26,7 +27,7 @@ pub struct DriveMetadata {
     pub path: PathBuf,
     /// The manifest, if it is intact.
     pub manifest: Option<MirrorManifest>,
-    /// The mirrors, current or not. There is at most one of each timeline.
+    /// The mirrors, whether or not they are current. There is at most one mirror for each timeline.
     pub mirrors: Vec<LogDirectory>,
 }
 
@@ -34,7 +35,7 @@ impl DriveMetadata {
     /// Reads the drive with this number and directory. The caller must set a deadline, because the drive may hang.
     ///
     /// # Errors
-    /// The mirrors cannot be listed.
+    /// Fails if the mirrors cannot be listed.
     pub async fn read(number: u32, path: &Path) -> io::Result<DriveMetadata> {
         let manifest = MirrorManifest::read(path).await;
         let recorded = manifest
@@ -48,11 +49,13 @@ impl DriveMetadata {
                 .filter(|history| history.timeline == timeline)
                 .cloned();
             let assumed = assumed.unwrap_or_else(|| TimelineHistory::of_timeline(timeline));
+
             let mut tip = match LogTip::read(&path, assumed).await {
                 Ok(Some(tip)) => tip,
                 Ok(None) => continue,
                 Err(error) => {
-                    // The manifest and the other mirrors still say which timelines the drive has seen.
+                    // Continue without this mirror. The manifest and the other mirrors still show which timelines the
+                    // drive has seen.
                     tracing::error!(%error, "cannot read {}; check the drive", path.display());
                     continue;
                 }
@@ -82,7 +85,7 @@ impl DriveMetadata {
     }
 }
 
-/// Why recovered metadata may lack acknowledged writes. Its text completes "writes may be lost, because ...".
+/// Why recovered metadata may be missing acknowledged writes. Its text completes "writes may be lost, because ...".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages explain the variants")]
 pub enum PossibleLoss {
@@ -113,7 +116,7 @@ pub enum PossibleLoss {
     Inconsistent(String),
 }
 
-/// The manifests and the mirrors on a node's drives. A drive that is not in it counts as absent.
+/// The manifests and the mirrors on a node's drives. A drive that is not in the survey counts as absent.
 #[derive(Clone, Debug, Default)]
 pub struct DriveSurvey {
     /// The drives. A drive and its clone have the same number.
@@ -142,15 +145,15 @@ impl DriveSurvey {
         self.drives.iter().flat_map(DriveMetadata::tips)
     }
 
-    /// Returns why a store that was salvaged up to `tip` may lack acknowledged writes; `None` if the drives prove that it
-    /// has them all.
+    /// Returns why a store that was salvaged up to `tip` may be missing acknowledged writes; `None` if the drives prove
+    /// that the store has all of them.
     pub fn possible_data_loss(&self, tip: &LogTip, findings: &Findings) -> Option<PossibleLoss> {
         let Some(manifest) = self.manifest().filter(|manifest| manifest.is_only_voter) else {
             return Some(PossibleLoss::NoManifest);
         };
 
-        // Require more than half of the manifest's drives, because a newer manifest would have been written to more
-        // than half of the drives that worked at that time.
+        // Require more than half of the manifest's drives, so that a newer manifest is not overlooked. Such a manifest
+        // would have been written to more than half of the drives that were working at that time.
         let witnesses = self.drives.iter().filter(|drive| drive.manifest.is_some());
         let witnesses: BTreeSet<u32> = witnesses.map(|drive| drive.number).collect();
         let total = manifest.drives.len();
@@ -175,7 +178,7 @@ impl DriveSurvey {
             });
         }
 
-        // No mirror or manifest may know of entries that the salvaged store is missing.
+        // Check that no mirror or manifest refers to entries that are missing from the salvaged store.
         if let Some(further) = self.tips().find(|other| !tip.supersedes(other)) {
             if further.last_index <= tip.last_index {
                 return Some(PossibleLoss::DivergentTimelines);
@@ -185,6 +188,7 @@ impl DriveSurvey {
                 reached_index: further.last_index,
             });
         }
+
         findings
             .inconsistency
             .clone()
@@ -201,7 +205,8 @@ impl DriveSurvey {
     ) -> Option<u32> {
         let listed_tip = manifest.tip();
         let is_intact = |mirror: &LogDirectory| {
-            // The mirror on an old clone of the drive is intact too, but ends before the manifest was written.
+            // Also compare the tips: the mirror on an old clone of the drive is intact too, but ends before the tip in
+            // the manifest.
             mirror.tip.history.timeline == manifest.timeline
                 && mirror.tip.contains(&listed_tip)
                 && findings.exhausted.contains(&mirror.path)

@@ -1,7 +1,8 @@
 //! A small record that is stored twice in one file, and overwritten in place.
 //!
-//! The file has two pages, which are overwritten in turn, so that it needs no free space and survives a torn write. A page
-//! holds the magic (8 bytes), the CRC-32C (4) and the length (4) of a protobuf message, that message, and zeros.
+//! The file has two pages, which are overwritten one after the other. An update therefore needs no free space, and
+//! survives a torn write. Each page holds the magic (8 bytes), the CRC-32C (4) and the length (4) of a protobuf
+//! message, then that message, and zeros.
 
 use std::io;
 use std::path::Path;
@@ -20,8 +21,8 @@ pub trait TwinPageRecord: Message + Default {
     const MAGIC: &'static [u8; 8];
 }
 
-/// Reads the first intact page. That page is written first, so it is never older than the second. Returns `None` if
-/// the file is missing or has no intact page.
+/// Reads the record from the first intact page. The first page is always written first, so it is never older than the
+/// second page. Returns `None` if the file is missing or has no intact page.
 pub async fn read<R: TwinPageRecord>(path: &Path) -> Option<R> {
     for offset in PAGE_OFFSETS {
         let page = async { File::open(path).await?.read_at(offset, ALIGNMENT).await };
@@ -43,13 +44,15 @@ pub async fn write(directory: &Path, name: &str, record: &impl TwinPageRecord) -
         opened => opened?,
     };
 
-    // Both pages get the new contents, so that a bad sector cannot uncover an old record.
+    // Write the new contents to both pages, so that a bad sector in the first page cannot expose an old record in the
+    // second.
     for offset in PAGE_OFFSETS {
         file.write_synced(encode(record), offset).await?;
     }
     file.close().await?;
 
-    // An earlier process may have created the file, and been killed before this step.
+    // Sync the directory even if the file already existed: an earlier process may have created the file, and been
+    // killed before this step.
     sync_dir(directory).await
 }
 

@@ -1,8 +1,8 @@
-//! Detects a replica whose applied entries have diverged from the leader's.
+//! Detects a member whose applied entries have diverged from the leader's.
 //!
-//! Every replica keeps a running hash of the stamped entries that it applies. The leader puts its latest hash into each
-//! entry's stamp, and apply compares it before it executes the entry. Every startup commits an entry, so a diverged
-//! replica stops at every startup.
+//! Every member keeps a running hash, its *digest*, of the stamped entries that it applies. The leader puts its latest
+//! digest into each entry's stamp, and apply compares that digest with its own before it executes the entry. Every
+//! startup commits an entry, so a member that has diverged stops again at every startup.
 
 use std::collections::VecDeque;
 
@@ -16,30 +16,30 @@ use crate::state::record::DigestRecord;
 use crate::state::{key, read};
 use crate::{Error, Result};
 
-/// Number of hashes kept. A stamp with an older hash is not compared.
+/// The number of digests that are kept. A stamp with an older digest is not compared.
 const MAX_DIGESTS: usize = 1024;
 
-/// The latest hashes of this replica, oldest first. The apply thread writes them, and the Raft core reads them.
+/// The latest digests of this member, oldest first. The apply thread writes them, and the Raft core reads them.
 #[derive(Debug, Default)]
 pub struct Digests(Mutex<VecDeque<DigestRecord>>);
 
 impl Digests {
-    /// Resumes from the hash saved in the store.
+    /// Resumes from the digest that is saved in the store.
     pub fn load(&self, rows: &impl Reader) -> Result<()> {
         let stored = read::record::<DigestRecord>(rows, key::DIGEST)?;
         *self.0.lock() = stored.into_iter().collect();
         Ok(())
     }
 
-    /// Returns the hash of all entries applied so far.
+    /// Returns the digest of all entries applied so far.
     pub fn latest(&self) -> Option<DigestRecord> {
         self.0.lock().back().copied()
     }
 
-    /// Hashes the entry at `index`. `leader` is the hash in its stamp.
+    /// Adds the entry at `index` to the digest. `leader` is the digest in the entry's stamp.
     ///
     /// # Errors
-    /// [`Error::Refused`] if this replica has diverged from the leader.
+    /// Returns [`Error::Refused`] if this member has diverged from the leader.
     pub fn add(&self, index: u64, entry: &[u8], leader: Option<DigestRecord>) -> Result<()> {
         let checksum = u64::from(crc32c(entry));
         let mut digests = self.0.lock();

@@ -1,16 +1,17 @@
 //! Records the incarnations (runs of the node) that used a data directory, to detect a directory that was emptied or
 //! copied.
 //!
-//! Each incarnation draws a nonce, records it in the incarnation log file, and then commits it through Raft. A directory that
-//! lacks a committed nonce was emptied or is an older copy: its log may lack entries that this node acknowledged, and
-//! votes that it cast.
+//! Each incarnation generates a random nonce, records it in the incarnation log file, and then commits it through Raft.
+//! If a directory does not have a committed nonce, it was emptied or is an older copy. Its Raft log may then be missing
+//! entries that this node acknowledged, and votes that this node cast.
 //!
-//! The file stores its own file system identity, which a copy does not share. Every write creates a new file, so a copy
-//! that is written back over the directory is detected too, provided that the file was written after the copy was made.
+//! The file stores its own file system identity, which a copy of the file does not share. Every write creates a new
+//! file. A copy that is written back over the directory is therefore detected too, provided that the file was rewritten
+//! after the copy was made.
 //!
-//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), an [`IncarnationLog`] as protobuf,
-//! zeros.
-//! Version 1 had a count and that many nonces instead of length and message. Numbers are little-endian.
+//! The file is one page: the magic (8 bytes), the CRC-32C of the rest (4), the length of the message (4), an
+//! [`IncarnationLog`] as a protobuf message, and zeros. Version 1 had a count and that many nonces instead of the
+//! length and the message. Numbers are little-endian.
 
 use std::io;
 use std::path::Path;
@@ -35,7 +36,7 @@ const MAX_STARTS: usize = 128;
 struct Start {
     #[prost(fixed64, tag = "1")]
     nonce: u64,
-    /// 0 until this node has seen the incarnation committed.
+    /// The incarnation number; 0 until this node has seen the incarnation committed.
     #[prost(uint32, tag = "2")]
     incarnation: u32,
 }
@@ -43,13 +44,13 @@ struct Start {
 /// The contents of the file. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct IncarnationLog {
-    /// Oldest first.
+    /// The recorded incarnations, oldest first.
     #[prost(message, repeated, tag = "1")]
     starts: Vec<Start>,
     /// The [`file_identity`] of the file when it was written.
     #[prost(message, optional, tag = "2")]
     file: Option<Bytes16>,
-    /// The directory is new or a copy, and has not caught up with the cluster since.
+    /// Whether the directory is new or a copy, and has not caught up with the cluster since.
     #[prost(bool, tag = "3")]
     pub unconfirmed: bool,
     /// Why the directory is stale; empty if it is not known to be stale.
@@ -61,7 +62,7 @@ impl IncarnationLog {
     /// Reads the incarnation log file in `dir`; returns `None` if it does not exist.
     ///
     /// # Errors
-    /// The file can't be read, or is damaged.
+    /// Fails if the file cannot be read, or is damaged.
     pub fn read(dir: &Path) -> io::Result<Option<IncarnationLog>> {
         let path = dir.join(FILE_NAME);
         if !file_exists(&path) {
@@ -74,16 +75,15 @@ impl IncarnationLog {
             ));
         };
 
+        // If the file's identity differs from the stored one, the file is a copy.
         let identity = Bytes16::from(file_identity(&path)?.to_be_bytes());
         incarnations.unconfirmed |= incarnations.file.is_some_and(|file| file != identity);
         Ok(Some(incarnations))
     }
 
     /// Replaces the incarnation log file atomically and durably.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub async fn write(mut self, dir: &Path) -> io::Result<()> {
+        // Store the identity of the temporary file, which the rename preserves.
         let temp = dir.join(FILE_NAME).with_extension("tmp");
         let path = dir.join(FILE_NAME);
         let file = File::create(&temp).await?;
@@ -111,7 +111,7 @@ impl IncarnationLog {
         self.starts.iter().map(|start| start.nonce).collect()
     }
 
-    /// Whether an incarnation was committed.
+    /// Whether any of the recorded incarnations was committed.
     pub fn has_served(&self) -> bool {
         self.starts.iter().any(|start| start.incarnation > 0)
     }
@@ -121,15 +121,15 @@ impl IncarnationLog {
         self.starts.retain(|start| start.nonce != nonce);
         self.starts.push(Start { nonce, incarnation });
         while self.starts.len() > MAX_STARTS {
-            // The latest committed incarnation stays, however many startups fail after it.
+            // Always keep the latest committed incarnation, no matter how many startups fail after it.
             let committed = self.starts.iter().rposition(|start| start.incarnation > 0);
             let evicted = if committed == Some(0) { 1 } else { 0 };
             self.starts.remove(evicted);
         }
     }
 
-    /// Returns whether this committed incarnation ran on another directory. False if it is older than all recorded
-    /// ones.
+    /// Returns whether a committed incarnation is missing from this log, which means that it ran on another directory.
+    /// Returns false if the incarnation is older than all recorded incarnations.
     pub fn lacks(&self, nonce: u64, incarnation: u32) -> bool {
         let committed = self
             .starts
@@ -139,7 +139,7 @@ impl IncarnationLog {
         let oldest = match committed.min() {
             Some(oldest) => oldest,
             None if self.starts.is_empty() => 1,
-            // Version 1 recorded no incarnations.
+            // Version 1 recorded no incarnation numbers.
             None => return false,
         };
 

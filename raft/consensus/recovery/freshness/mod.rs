@@ -5,30 +5,30 @@
 //! appear at several points while a node starts or runs, and [`judge`] evaluates each sign. The
 //! [fence](super::fence::Fence) enforces the verdict.
 //!
-//! |     | when            | evidence                                                        | verdict     |
-//! |-----|-----------------|-----------------------------------------------------------------|-------------|
-//! | F1  | no log          | the founder, neither just initialised nor resynchronising       | stale       |
-//! | F2  | no log          | any other node                                                  | unconfirmed |
-//! | F3  | startup         | the incarnation log says that the directory is stale            | stale       |
-//! | F4  | startup         | there is no incarnation log                                     | unconfirmed |
-//! | F5  | startup         | the incarnation log is a copy, or has not been confirmed since  | unconfirmed |
-//! | F6  | startup         | the node resynchronises                                         | unconfirmed |
-//! | F7  | startup         | none of these                                                   | fresh       |
-//! | F8  | peer connects   | it knows a committed incarnation that the incarnation log lacks | stale       |
-//! | F9  | peer connects   | it knows an acknowledged entry that the log lacks               | stale       |
-//! | F10 | peer connects   | it knows a later membership, and this node is the only voter    | stale       |
-//! | F11 | peer connects   | F8 or F9 from an unknown peer, while members may still answer   | disputed    |
-//! | F12 | peer connects   | F8 or F9, but the quorum confirms this incarnation              | disputed    |
-//! | F13 | peer connects   | none of these                                                   | fresh       |
-//! | F14 | leader appends  | its log contradicts an entry that this node knows as committed  | stale       |
-//! | F15 | entry applied   | the leader's digest of the log differs from this node's         | stale       |
-//! | F16 | start committed | apply refused it: the previous incarnation is not recorded      | stale       |
-//! | F17 | start committed | apply accepted it                                               | fresh       |
+//! |     | when            | evidence                                                           | verdict     |
+//! |-----|-----------------|--------------------------------------------------------------------|-------------|
+//! | F1  | no log          | the founder, unless it was just initialised or is resynchronising  | stale       |
+//! | F2  | no log          | any other node                                                     | unconfirmed |
+//! | F3  | startup         | the incarnation log says that the directory is stale               | stale       |
+//! | F4  | startup         | there is no incarnation log                                        | unconfirmed |
+//! | F5  | startup         | the incarnation log is a copy, or is still unconfirmed             | unconfirmed |
+//! | F6  | startup         | the node is resynchronising                                        | unconfirmed |
+//! | F7  | startup         | none of these                                                      | fresh       |
+//! | F8  | peer connects   | the peer knows a committed incarnation that is not recorded here   | stale       |
+//! | F9  | peer connects   | the peer knows an acknowledged entry that is missing from the log  | stale       |
+//! | F10 | peer connects   | the peer knows a later membership, and this node is the only voter | stale       |
+//! | F11 | peer connects   | F8 or F9 from an unknown peer, while members may still answer      | disputed    |
+//! | F12 | peer connects   | F8 or F9, but the quorum confirms this incarnation                 | disputed    |
+//! | F13 | peer connects   | none of these                                                      | fresh       |
+//! | F14 | leader appends  | the leader's log contradicts an entry known to be committed        | stale       |
+//! | F15 | entry applied   | the leader's digest of the log differs from this node's            | stale       |
+//! | F16 | start committed | apply rejected the start: the previous incarnation is not recorded | stale       |
+//! | F17 | start committed | apply accepted the start                                           | fresh       |
 //!
 //! An *incarnation* is one run of the node. Each incarnation commits a *start* entry through Raft.
 //!
-//! [`reconcile`](super::reconcile) checks that the log and the store belong to each other. The node crate's module
-//! `recovery` lists the other detectors.
+//! [`reconcile`](super::reconcile) checks that the log and the store belong together. The `recovery` module of the node
+//! crate lists the other detectors.
 
 pub(crate) mod digest;
 pub(crate) mod incarnations;
@@ -45,7 +45,8 @@ pub enum Evidence<'a> {
     /// The node has found neither a log nor a store.
     NoLog {
         is_founder: bool,
-        /// `hamster init` ran in this very directory, and no startup has completed since.
+        /// `hamster init` ran in this directory (not in one that it was copied from), and no startup has completed
+        /// since.
         founds: bool,
         resyncs: bool,
     },
@@ -54,7 +55,7 @@ pub enum Evidence<'a> {
         incarnations: Option<&'a IncarnationLog>,
         resyncs: bool,
     },
-    /// A peer has said what it last knew of this node.
+    /// A peer has reported its last known state of this node.
     Peer(PeerClaim, OwnState<'a>),
     /// The current leader's log contradicts the committed entry at this index.
     LeaderContradicts(u64),
@@ -71,7 +72,7 @@ pub enum Evidence<'a> {
     },
 }
 
-/// What a peer last knew of this node.
+/// A peer's last known state of this node.
 #[derive(Clone, Copy)]
 pub struct PeerClaim {
     /// Whether this node knows the peer as a member.
@@ -89,7 +90,7 @@ pub struct PeerClaim {
 /// The state against which a [`PeerClaim`] is checked.
 #[derive(Clone, Copy)]
 pub struct OwnState<'a> {
-    /// `None` if the incarnation log was lost with the log, and no incarnation has been committed since.
+    /// `None` if the incarnation log was lost together with the Raft log, and no incarnation has been committed since.
     pub incarnations: Option<&'a IncarnationLog>,
     /// The index at which the log ends.
     pub log_index: u64,
@@ -101,11 +102,11 @@ pub struct OwnState<'a> {
     pub resyncs: bool,
     /// Whether known members have answered, or may still do so.
     pub may_hear_members: bool,
-    /// Whether the node is current, and the cluster's record names this incarnation.
+    /// Whether the node is current, and the cluster's record of this node refers to this incarnation.
     pub is_confirmed_by_quorum: bool,
 }
 
-/// What follows from a piece of evidence.
+/// The conclusion from a piece of evidence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// There is no sign that the directory is stale.
@@ -115,7 +116,7 @@ pub enum Verdict {
     Unconfirmed,
     /// A peer claims that the directory is stale. This node rejects the claim and refuses the peer.
     Disputed(Dispute),
-    /// The process ends, and the node refuses to start again.
+    /// The directory is stale. The process exits, and the node refuses to start again.
     Stale(Cause),
 }
 
@@ -123,9 +124,9 @@ pub enum Verdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
     FounderWithoutLog,
-    /// The text that an earlier incarnation has recorded.
+    /// The cause that an earlier incarnation recorded, as text.
     Recorded(String),
-    /// This incarnation ran on another directory.
+    /// The incarnation with this number ran on another directory.
     RanElsewhere(u32),
     ShortLog {
         log_index: u64,
@@ -136,7 +137,7 @@ pub enum Cause {
     Diverged(u64),
 }
 
-/// Why a peer's claim is not believed.
+/// Why a peer's claim is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dispute {
     UnknownPeer,
@@ -229,7 +230,7 @@ fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
         });
     }
 
-    // No membership is committed without the only voter.
+    // While this node is the only voter, no membership can be committed without it.
     if own.is_only_voter && own.membership < Some(claim.membership) {
         return Some(Cause::ClusterGrew);
     }

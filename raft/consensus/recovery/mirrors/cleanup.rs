@@ -14,7 +14,7 @@ use crate::consensus::recovery::checkpoint::list_files;
 use crate::consensus::recovery::manifest::{self, MirrorManifest};
 use crate::consensus::recovery::timeline::{LogTip, TimelineHistory};
 
-/// Remembers which removals have begun.
+/// Tracks the removals that have been started.
 #[derive(Default)]
 pub struct Cleanup {
     /// The number of the last manifest for which mirrors were removed.
@@ -24,12 +24,12 @@ pub struct Cleanup {
 }
 
 impl Cleanup {
-    /// Whether files may still be removed from this drive, so that no mirror may start on it.
+    /// Whether files are still being removed from this drive. No mirror may start on the drive until that has finished.
     pub fn is_busy(&self, drive: u16) -> bool {
         self.busy_drives.borrow().contains(&drive)
     }
 
-    /// Starts to remove the mirrors that `manifest` does not list, unless that was done before.
+    /// Starts removing the mirrors that `manifest` does not list, unless that was already done for this manifest.
     pub fn start(&self, drives: &NodeDrives, manifest: &MirrorManifest) {
         if self.last_manifest.replace(manifest.number) == manifest.number {
             return;
@@ -68,8 +68,8 @@ pub async fn remove_mirror(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the obsolete mirrors from one drive. The only voter keeps a mirror of another timeline until its own log
-/// supersedes that mirror.
+/// Removes the obsolete mirrors from one drive. A mirror of another timeline is kept until this node's log supersedes
+/// that mirror.
 async fn remove_unlisted(number: u16, drive: &Path, manifest: &MirrorManifest) -> io::Result<()> {
     for timeline in manifest::timelines(drive).await? {
         let directory = manifest::mirror_directory(drive, timeline);

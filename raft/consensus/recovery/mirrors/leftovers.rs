@@ -1,7 +1,8 @@
-//! Finds the files of stopped mirrors that lack the cluster's [`Protection`].
+//! Finds the files of stopped mirrors that do not have the [`Protection`] that the cluster requires.
 //!
-//! A mirror stops when its drive fills up or fails, also in the middle of a renewal. Its files then stay until enough other
-//! mirrors are in place. They may hold plain names, and a restore from them needs the earlier master key.
+//! A mirror stops when its drive fills up or fails, which can also happen in the middle of a renewal. Its files then
+//! remain until enough other mirrors are in place. Those files may contain unencrypted object names, and restoring from
+//! them may need the earlier master key.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use engine::io::spawn;
 use super::renewal::Protection;
 use crate::consensus::recovery::checkpoint::list_files;
 
-/// What is known about the working drives that have no running mirror.
+/// The results of inspecting the working drives that have no running mirror.
 #[derive(Default)]
 pub struct Leftovers {
     by_drive: Rc<RefCell<BTreeMap<u16, Inspection>>>,
@@ -23,7 +24,7 @@ pub struct Leftovers {
 #[derive(Clone, Copy, Default)]
 struct Inspection {
     is_running: bool,
-    /// `None` until the first inspection has ended.
+    /// `None` until the first inspection has finished.
     found: Option<Found>,
 }
 
@@ -42,8 +43,8 @@ impl Found {
 }
 
 impl Leftovers {
-    /// Starts to inspect those of the mirrors' `directories`, by drive, that are not known to have this protection. Forgets
-    /// all other drives.
+    /// Starts inspecting the mirror `directories`, which are keyed by drive number, except those already known to have
+    /// this protection. Forgets the results for all other drives.
     pub fn inspect(&self, directories: BTreeMap<u16, PathBuf>, protection: Protection) {
         let mut by_drive = self.by_drive.borrow_mut();
         by_drive.retain(|drive, _| directories.contains_key(drive));
@@ -56,7 +57,7 @@ impl Leftovers {
             }
             inspection.is_running = true;
 
-            // A drive may hang, so each has a task of its own.
+            // A drive may hang, so each drive is inspected by a separate task.
             let by_drive = self.by_drive.clone();
             spawn(async move {
                 let found = find(&directory).await.unwrap_or_else(|error| {

@@ -1,8 +1,8 @@
 //! One mirror of the metadata on a drive. It consists of the newest checkpoint, and a log that follows the data
 //! directory's log as a Raft follower would.
 //!
-//! A mirror counts only while nothing is known to be wrong with it. Its checkpoint is read back when it is written.
-//! The whole mirror is read back at startup, after each new checkpoint, and for each scrub.
+//! A mirror counts only as long as no fault is known in it. Its checkpoint is read back and verified after it is
+//! written. The whole mirror is read back at startup, after each new checkpoint, and for each scrub.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -30,7 +30,8 @@ use crate::consensus::wal::salvage::SalvagedLog;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::DURABILITY_INTERVAL;
 
-/// A log has at most two spare segments, so a third read finds all files that it has listed.
+/// How often a read-back is attempted. A log has at most two spare segments that it can recycle during a read, so the
+/// third attempt finds all the files that it has listed.
 const READ_BACK_ATTEMPTS: u32 = 3;
 
 /// A mirror, and the task that keeps it up to date.
@@ -38,32 +39,32 @@ pub struct Mirror {
     /// The number of its drive.
     pub drive: u16,
     pub disk: Arc<Disk>,
-    /// The last entry that is durable in it.
+    /// The last entry that is durable in the mirror.
     pub durable: Cell<Option<LogId>>,
-    /// Whether it has the checkpoint that its log continues, or needs none.
+    /// Whether the mirror has the checkpoint that its log continues, or needs no checkpoint.
     has_base: Cell<bool>,
-    /// Whether it has caught up with the data directory's log, and has not stalled since.
+    /// Whether the mirror has caught up with the data directory's log, and has not stalled since.
     pub keeps_up: Cell<bool>,
-    /// Whether a manifest may list the mirror, so that deletes of shards must wait for it.
+    /// Whether a manifest may list the mirror. If so, deletes of shards must wait for the mirror.
     pub is_required: Cell<bool>,
-    /// Whether the only voter's manifest may list the mirror as current, so that commits must wait for it too.
+    /// Whether the only voter's manifest may list the mirror as current. If so, commits must wait for the mirror too.
     pub is_synchronous: Cell<bool>,
-    /// The last request for a scrub for which the mirror was read back.
+    /// The last scrub request for which the mirror was read back.
     pub scrub_request: Cell<u64>,
     pub is_stopped: Cell<bool>,
-    /// Whether its task has ended, and no longer uses any file.
+    /// Whether the mirror's task has finished, and no longer uses any file.
     pub has_ended: Cell<bool>,
-    /// The last round of catching up that it has begun.
+    /// The last round of catching up that the mirror has begun.
     pub round: Cell<u64>,
     log: RefCell<Option<Wal>>,
     /// `None` until the mirror is open.
     renewal: Cell<Option<Renewal>>,
-    /// Set once the mirror has got an encrypted entry.
+    /// Set once the mirror has received an encrypted entry.
     encryptor: RefCell<Option<EntryEncryptor>>,
 }
 
-/// Appends about a megabyte of the entries that are missing from `target`, and makes them durable. `convert`
-/// encrypts or decrypts them, with no wait before they are appended.
+/// Appends about a megabyte of the entries that are missing from `target`, and makes them durable. `convert` encrypts
+/// or decrypts the entries. There is no await between that call and the append.
 pub async fn copy_entries(
     source: &Wal,
     target: &Wal,
@@ -71,13 +72,17 @@ pub async fn copy_entries(
 ) -> io::Result<()> {
     let last = target.last();
     let mut entries = source.read_some(next_index(last), u64::MAX).await?;
-    // The source may have been truncated during the read.
+
+    // Check again that the source continues the target, because the source may have been truncated during the read.
     if source.continues(last) {
         convert(&mut entries).map_err(io::Error::other)?;
         target.append(entries, IOFlushed::noop())?;
+
+        // Never record an entry as committed before it is durable in the source.
         let committed = source.committed().min(source.last_durable());
         target.save_committed(committed.min(target.last()));
     }
+
     target.flush().await
 }
 
@@ -101,7 +106,7 @@ impl Mirror {
         }
     }
 
-    /// Whether a manifest may list the mirror, once it has the latest entries.
+    /// Whether the mirror is *fit*: a manifest may list it as soon as it has the latest entries.
     pub fn is_fit(&self) -> bool {
         self.has_base.get() && self.keeps_up.get() && !self.is_stopped.get()
     }
@@ -112,13 +117,13 @@ impl Mirror {
         durable.map_or(0, |id| id.index)
     }
 
-    /// Whether all of its files are known to have this protection.
+    /// Whether all files of the mirror are known to have this protection.
     pub fn has_protection(&self, protection: Protection) -> bool {
         let renewal = self.renewal.get();
         renewal.is_some_and(|renewal| renewal.has_reached(protection))
     }
 
-    /// Whether its log cannot grow.
+    /// Whether the mirror's log cannot grow, because its drive is full.
     pub fn is_full(&self) -> bool {
         self.log
             .borrow()
@@ -126,7 +131,7 @@ impl Mirror {
             .is_some_and(|log| log.stats().disk_full)
     }
 
-    /// Ends the task as soon as its calls in flight return.
+    /// Stops the mirror's task as soon as its calls in flight have returned.
     pub fn stop(&self) {
         self.is_stopped.set(true);
         if let Some(log) = self.log.take() {
@@ -165,6 +170,7 @@ impl Mirror {
                         .unwrap_or_else(fail)
                 };
                 future::zip(entries, checkpoints).await;
+
                 self.stop();
                 log.release().await;
             }
@@ -174,11 +180,13 @@ impl Mirror {
         self.has_ended.set(true);
     }
 
-    /// Opens the log, and starts a new one if it is damaged or has nothing in common with the data directory's.
+    /// Opens the mirror's log. Starts a new log if the old one is damaged, or has no entry in common with the data
+    /// directory's log.
     async fn open_or_reset(&self, mirrors: &Mirrors) -> io::Result<Wal> {
         let config = mirrors.config_for(&self.disk);
 
-        // On a branch that the data directory does not list, entries with equal ids may differ.
+        // If the mirror is on a branch that the data directory's timeline history does not list, entries with equal ids
+        // may differ.
         let history = TimelineHistory::read(&config.directory).await;
         let is_related = history.is_none_or(|history| mirrors.source.lists_branch_of(&history));
         let can_continue =
@@ -227,7 +235,7 @@ impl Mirror {
                         .inspect_err(|error| mirrors.source.request_check(error))?;
                 }
             } else if log.last().is_none() {
-                // The log's first entries are purged, so wait for a checkpoint to begin at.
+                // The first entries of the log have been purged, so wait for a checkpoint to start from.
                 sleep(DURABILITY_INTERVAL).await;
                 continue;
             } else {
@@ -273,12 +281,13 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies each new checkpoint, answers scrubs, renews the mirror, and checks that the files still exist, until the
-    /// mirror is stopped.
+    /// Maintains the mirror until it is stopped: copies each new checkpoint, reads the mirror back for scrubs, renews
+    /// it, and checks that its files still exist.
     async fn follow_checkpoints(&self, mirrors: &Mirrors, log: &Wal) -> io::Result<()> {
         let directory = &log.config().directory;
         let indexes = checkpoint::list(directory).await?;
-        // Writes need not wait until a large checkpoint is verified.
+        // Count a checkpoint that the log continues before it is verified, so that writes need not wait for the
+        // verification of a large checkpoint.
         if indexes.iter().any(|index| log.id_at(*index).is_some()) {
             self.has_base.set(true);
         }
@@ -335,7 +344,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Returns the checkpoint of the data directory that should replace the `held` one, if the mirror's log continues it.
+    /// Returns the data directory's checkpoint that should replace the `held` checkpoint, provided that the mirror's
+    /// log continues it.
     fn next_checkpoint(
         &self,
         mirrors: &Mirrors,
@@ -350,7 +360,7 @@ impl Mirror {
         (is_new && is_reached && log.continues(Some(newest.last))).then_some(newest)
     }
 
-    /// Makes sure that the mirror's `directory` has an intact copy of a checkpoint, which is encrypted as the cluster requires.
+    /// Ensures that the mirror's `directory` has an intact copy of a checkpoint, encrypted as the cluster requires.
     async fn obtain(
         &self,
         original: &Checkpoint,
@@ -364,7 +374,8 @@ impl Mirror {
         let master_key = wanted_key.map(|key| find_key(keys, key)).transpose();
         let master_key = master_key.map_err(io::Error::other)?;
 
-        // A file with another encryption is not damaged. It stays until its verified replacement takes its name.
+        // Reuse an existing file if it is intact. A file that is encrypted differently is not damaged, and stays until
+        // its verified replacement is renamed over it.
         let header = checkpoint::read_header(&path).await;
         let found_key = header.map(|header| header.map(|header| header.master_key));
         if !found_key.is_ok_and(|key| key != wanted_key) {
@@ -384,7 +395,7 @@ impl Mirror {
             .await;
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
 
-        // A mirror without a checkpoint protects nothing yet.
+        // A mirror without a checkpoint protects nothing yet, so copy its first checkpoint at full speed.
         let urgency = if self.has_base.get() {
             urgency
         } else {
@@ -411,14 +422,15 @@ async fn is_intact(checkpoint: &Checkpoint, mirrors: &Mirrors) -> io::Result<boo
     }
 }
 
-/// Reads a mirror's log back as a restore would, and fails unless it leads from its checkpoint to its committed entries.
+/// Reads a mirror's log back as a restore would. Fails unless the log is intact from the mirror's checkpoint up to its
+/// last committed entry.
 async fn read_back(log: &Wal) -> io::Result<()> {
     let directory = &log.config().directory;
     let base = log.purged();
     let committed = log.committed().min(log.last());
     log.flush().await?;
 
-    // The log may recycle its spare segments during the read.
+    // Retry if a file disappears, because the log may recycle its spare segments during the read.
     let mut attempts_left = READ_BACK_ATTEMPTS;
     let salvaged = loop {
         let paths = checkpoint::list_files(directory).await?;
@@ -433,7 +445,8 @@ async fn read_back(log: &Wal) -> io::Result<()> {
     let ends = runs.filter_map(|run| run.following(base).last().map(|(id, _)| *id));
     let reached = ends.max().or(base);
     if reached < committed {
-        // The next mirror on this drive must meet the damage when it opens the log, and so replace the files.
+        // Remove the summaries, so that the next mirror on this drive finds the damage when it opens the log, and
+        // replaces the files.
         log.remove_summaries().await?;
         let index = next_index(reached);
         return Err(io::Error::other(format!(

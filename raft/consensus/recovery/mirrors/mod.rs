@@ -1,20 +1,22 @@
-//! Keeps mirrors of the checkpoint and the log on the drives, so that the drives alone can bring a node back. The
-//! documentation and `status` call them copies of the metadata.
+//! Keeps mirrors of the checkpoint and the log on the drives, so that a node can be restored from its drives alone. The
+//! documentation and `status` call the mirrors "copies of the metadata".
 //!
-//! The only voter writes its *current*, or *synchronous*, mirrors in parallel with its own log, and applies an entry
-//! once they all have it. Its other mirrors are *trailing*: they catch up every [`DURABILITY_INTERVAL`]. All mirrors
-//! of a cluster's member catch up at that interval too.
+//! A node that is the only voter writes its *current* (or *synchronous*) mirrors in parallel with its own log, and
+//! applies an entry only when all of them have it. Its other mirrors are *trailing*: they catch up every
+//! [`DURABILITY_INTERVAL`]. On a node that is not the only voter, all mirrors catch up at that interval.
 //!
 //! Invariants:
-//! - Commits wait for every mirror that the only voter's manifest lists as current, and deletes of shards wait for every
-//!   mirror that a manifest lists. Start waiting before adding a mirror, and stop only after its removal is durable.
-//!   If most drives cannot be written, the wait ends all the same, and the node goes on without mirrors.
-//! - No drive records an entry as committed before the entry is durable in the data directory. So a drive that knows
-//!   of more committed entries proves that the data directory is outdated.
-//! - A mirror that stalls is left out of the manifest until it has caught up. If a drive fails, hangs or fills up,
-//!   its mirror moves to another drive.
-//! - A mirror of another timeline stays until this log contains it, or an operator has confirmed its loss.
-//! - A node without the master key that the mirrors need leaves them as they are, and lists none in its manifest.
+//! - Commits wait for every mirror that the only voter's manifest lists as current, and deletes of shards wait for
+//!   every mirror that a manifest lists. Start waiting before adding a mirror, and stop only after its removal is
+//!   durable. As an exception, if most drives cannot be written, the waiting stops anyway, and the node continues
+//!   without mirrors.
+//! - No drive records an entry as committed before the entry is durable in the data directory. A drive that has more
+//!   committed entries therefore proves that the data directory is outdated.
+//! - A mirror that stalls is left out of the manifest until it has caught up. If a drive fails, hangs or fills up, its
+//!   mirror moves to another drive.
+//! - A mirror of another timeline is kept until this node's log contains it, or an operator has confirmed its loss.
+//! - A node that does not have the master key for the mirrors leaves them unchanged, and lists none of them in its
+//!   manifest.
 
 mod cleanup;
 mod leftovers;
@@ -60,9 +62,10 @@ use crate::{Error, Result};
 
 /// How long the only voter waits for its mirrors before it serves without them.
 const START_TIMEOUT: Duration = MIRROR_STALL_TIMEOUT.saturating_mul(5);
-/// A drive on which a mirror has failed is not tried again for this long. It is also the interval between manifests.
+/// A drive on which a mirror has failed is not tried again for this long. This is also the interval at which an
+/// unchanged manifest is refreshed.
 const RETRY_DELAY: Duration = MIRROR_STALL_TIMEOUT.saturating_mul(5);
-/// The greatest length of a mirror's log segments. Its log is purged sooner than that of the data directory.
+/// The maximum length of a mirror's log segments. A mirror's log is purged sooner than the data directory's log.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The mirrors of a node, and the task that manages them.
@@ -93,11 +96,11 @@ struct Wakeups {
     work: WaitQueue,
     /// Woken when a mirror has advanced, or is no longer required.
     advanced: WaitQueue,
-    /// Notified when a mirror has become fit or has failed, so that the manifest may have to change.
+    /// Notified when a mirror has become fit or has failed, in which case the manifest may have to change.
     manager: Event,
 }
 
-/// The cluster's layout, and what it was derived from.
+/// The cluster's layout, and the members and settings from which it was derived.
 #[derive(Default)]
 struct Topology {
     members: Arc<Vec<Member>>,
@@ -138,13 +141,15 @@ impl Mirrors {
         })
     }
 
-    /// Reads the manifests before Raft starts. The only voter then takes over the entries that only its mirrors have.
-    /// A crash may have kept those entries from its log, but the log may also have lost a batch that was
-    /// acknowledged. The two cases look the same.
+    /// Reads the manifests before Raft starts.
+    ///
+    /// The only voter then copies into its log any entries that only its mirrors have. A crash may have happened before
+    /// those entries reached the log, but it is also possible that the log has lost an acknowledged batch. The two
+    /// cases cannot be distinguished.
     ///
     /// # Errors
-    /// [`Error::Lost`] if a manifest shows that the data directory is older than the drives, and
-    /// [`Error::MissingMasterKey`] if the entries to take over need a key that this node does not have.
+    /// Returns [`Error::Lost`] if a manifest shows that the data directory is older than the drives. Returns
+    /// [`Error::MissingMasterKey`] if the entries to be copied need a key that this node does not have.
     pub async fn load(&self, resyncs: bool) -> Result<()> {
         let source = &self.source;
         let directory = &source.log.config().directory;
@@ -158,7 +163,7 @@ impl Mirrors {
         let manifests = self.publisher.load().await;
         let newest = self.publisher.manifest.borrow().clone();
         if newest.is_only_voter && !resyncs && source.log.last().is_some() {
-            // Take over entries only from a branch in this log's own history, however far that branch goes.
+            // Copy entries only from a branch in this log's own timeline history, no matter how far that branch goes.
             let unbounded = source.tip_at(u64::MAX);
             if newest.timeline == timeline && unbounded.contains(&newest.tip()) {
                 self.take_over_entries(&newest).await?;
@@ -175,9 +180,10 @@ impl Mirrors {
         Ok(())
     }
 
-    /// Starts keeping the mirrors, for the process with this `nonce`, and publishes the first manifest. The only
+    /// Starts maintaining the mirrors for the process with this `nonce`, and publishes the first manifest. The only
     /// voter first waits up to [`START_TIMEOUT`] for its mirrors to catch up.
     pub async fn start(self: &Rc<Self>, raft: impl RaftStatus + 'static, nonce: u64) {
+        // Record the new branch in the data directory before any mirror receives an entry of that branch.
         let absent_drives =
             separate_drives(&self.drives).count() - working_drives(&self.drives).count();
         let source = &self.source;
@@ -200,7 +206,8 @@ impl Mirrors {
         spawn_urgent(self.clone().manage(raft, topology));
     }
 
-    /// Waits until the entry at `index` may be applied. The wait ends, because the manager leaves out a mirror that stalls.
+    /// Waits until the entry at `index` may be applied. The wait is bounded, because the manager removes a mirror that
+    /// stalls from the manifest.
     pub async fn wait_for(&self, index: u64) {
         let holds_up = |mirror: &Rc<Mirror>| {
             mirror.is_synchronous.get() && mirror.matched_index(&self.source.log) < index
@@ -209,7 +216,8 @@ impl Mirrors {
         self.wakeups.advanced.wait_for(may_apply).await;
     }
 
-    /// Brings the trailing mirrors up to date once Raft has stopped, and records that they are current too.
+    /// Brings the trailing mirrors up to date after Raft has stopped, and records in the manifest that they are now
+    /// current.
     pub async fn close(&self) {
         let closed = async {
             let _turn = self.publishing.acquire(1).await;
@@ -220,6 +228,7 @@ impl Mirrors {
             if manifest.history.as_ref() != Some(&self.source.history.borrow()) {
                 return;
             }
+
             let mirrors = self.mirrors.borrow().clone();
             let current = mirrors
                 .iter()
@@ -242,7 +251,7 @@ impl Mirrors {
         }
     }
 
-    /// Returns the last index that all running mirrors have. They still need the entries after it.
+    /// Returns the last index that all running mirrors have. The entries after that index must not be purged yet.
     pub fn needed_after(&self) -> Option<u64> {
         let mirrors = self.mirrors.borrow();
         let running = mirrors.iter().filter(|mirror| !mirror.is_stopped.get());
@@ -267,7 +276,7 @@ impl Mirrors {
                 continue;
             }
             stats.copies.push(mirror.drive);
-            // A scrub ends only when it has read the mirrors back.
+            // A scrub is finished only when the mirrors have been read back too.
             stats.scrub_request = stats.scrub_request.min(mirror.scrub_request.get());
             if !disks.iter().any(|disk| disk.shares_disk_with(&mirror.disk)) {
                 disks.push(mirror.disk.clone());
@@ -327,7 +336,8 @@ impl Mirrors {
             if !manifest.copies.contains(&drive.id.number().into()) {
                 continue;
             }
-            // The mirror's own task reports why it cannot be opened.
+
+            // Ignore errors here: the mirror's own task reports why the mirror cannot be opened.
             let opened = Wal::open(self.config_for(&drive.disk), |_| ());
             let Some(Ok(mirror)) = unless_faulty(&drive.disk, opened).await else {
                 continue;
@@ -340,6 +350,7 @@ impl Mirrors {
                 if let Some(vote) = mirror.vote().filter(|vote| Some(*vote) > own.vote()) {
                     own.save_vote(vote).await.map_err(log_error)?;
                 }
+
                 let copied = copy_entries(&mirror, own, |entries| {
                     decrypt_entries(entries, &self.master_keys)
                 });
@@ -361,7 +372,7 @@ impl Mirrors {
             );
             let _ = timeout(DURABILITY_INTERVAL, wakeup).await;
 
-            // After `close`, the manifest must stay as it is.
+            // Check again after taking the lock, because the manifest must not change after `close`.
             let _turn = self.publishing.acquire(1).await;
             if !raft.is_running() {
                 return;
@@ -369,7 +380,8 @@ impl Mirrors {
             self.assign(&mut topology);
             self.publish(&raft).await;
 
-            // Until all wanted mirrors are in place, an old one may be the best that is left.
+            // Remove old mirrors only when all wanted mirrors are in place. Until then, an old mirror may be the best
+            // one left.
             let manifest = self.publisher.manifest.borrow();
             let listed = manifest.copies.len() + manifest.trailing.len();
             let is_settled =
@@ -380,8 +392,8 @@ impl Mirrors {
         }
     }
 
-    /// Starts mirrors on the best drives. Stops the other mirrors once the new ones are fit, or at once if they are
-    /// unfit themselves.
+    /// Starts mirrors on the best drives. Stops the mirrors on other drives once the new mirrors are fit, or
+    /// immediately if they are not fit themselves.
     fn assign(self: &Rc<Self>, topology: &mut Topology) {
         topology.refresh(&self.source.progress);
         self.stop_failed_mirrors();
@@ -403,11 +415,12 @@ impl Mirrors {
                 mirror.stop();
             }
         }
+
         self.selection.replace(selection);
         self.inspect_leftovers();
     }
 
-    /// Forgets the mirrors that have ended, and stops those whose drive has failed or is full.
+    /// Forgets the mirrors whose task has finished, and stops the mirrors whose drive has failed or is full.
     fn stop_failed_mirrors(&self) {
         let is_in_use = |mirror: &Rc<Mirror>| mirror.is_required.get() || !mirror.has_ended.get();
         self.mirrors.borrow_mut().retain(is_in_use);
@@ -452,7 +465,8 @@ impl Mirrors {
                 && drives.any(|drive| topology.class_of(drive) == Some(*class))
         };
 
-        // A drive that hangs cannot be closed, so the node still has it after its removal.
+        // A drive that hangs cannot be closed, so it remains in the node's list after it has been removed. Do not count
+        // it.
         let drives = separate_drives(&self.drives)
             .filter(|drive| drive.disk.fault().is_none() || !topology.is_removed(drive));
         Demand {
@@ -528,11 +542,11 @@ impl Mirrors {
         })
     }
 
-    /// Lets the mirrors catch up, and writes a new manifest if the last one no longer describes them.
+    /// Lets the mirrors catch up, and writes a new manifest if the last manifest no longer describes them.
     async fn publish(&self, raft: &impl RaftStatus) {
         let is_only_voter = raft.is_only_voter();
 
-        // Put the mirrors in the order of the selection, because commits wait for the first ones.
+        // Sort the mirrors in the order of the selection, because commits wait for the first mirrors in that order.
         let selection = self.selection.borrow().clone();
         let mut mirrors = self.mirrors.borrow().clone();
         mirrors.sort_by_key(|mirror| {
@@ -565,7 +579,8 @@ impl Mirrors {
         self.note_progress();
     }
 
-    /// Returns the manifest that lists those of the `mirrors` which keep up. At most `synchronous` of them are current.
+    /// Returns a manifest that lists the `mirrors` that are required and fit. For the only voter, at most `synchronous`
+    /// of them are listed as current.
     fn next_manifest(
         &self,
         mirrors: &[Rc<Mirror>],
@@ -718,12 +733,12 @@ fn separate_drives(drives: &NodeDrives) -> impl Iterator<Item = &NodeDrive> {
         .filter(|drive| !Arc::ptr_eq(&drive.disk, &drives.system))
 }
 
-/// Returns those of the [`separate_drives`] that can be written.
+/// Returns the [`separate_drives`] that can be written.
 fn working_drives(drives: &NodeDrives) -> impl Iterator<Item = &NodeDrive> {
     separate_drives(drives).filter(|drive| !drive.is_gone() && drive.disk.fault().is_none())
 }
 
-/// Runs work on a drive; `None` if the drive's monitor finds a fault before the work ends.
+/// Runs `work` on a drive. Returns `None` if the drive's monitor finds a fault before the work has finished.
 async fn unless_faulty<T>(disk: &Disk, work: impl Future<Output = T>) -> Option<T> {
     let mut work = std::pin::pin!(work);
     while disk.fault().is_none() {

@@ -36,7 +36,7 @@ impl Publisher {
         }
     }
 
-    /// Takes over the newest of the drives' manifests, and returns them all.
+    /// Reads the manifests on the drives, adopts the newest one, and returns them all.
     pub async fn load(&self) -> Vec<MirrorManifest> {
         let found = self.read_all().await;
         let newest = manifest::newest(found.iter()).cloned();
@@ -44,8 +44,9 @@ impl Publisher {
         found
     }
 
-    /// Writes `next` if it differs from the last manifest in more than its `applied_index`. Otherwise, once per
-    /// [`RETRY_DELAY`], records the new `applied_index`, or retries the drives that failed.
+    /// Writes `next` if it differs from the last manifest in more than its `applied_index`. Otherwise writes at most
+    /// once per [`RETRY_DELAY`], either to record a new `applied_index` or to retry the drives on which the last write
+    /// failed.
     pub async fn publish(&self, next: MirrorManifest) {
         let last = self.manifest.borrow().clone();
         let only_advances = last
@@ -70,8 +71,9 @@ impl Publisher {
     pub async fn replace(&self, mut next: MirrorManifest) {
         let last = self.manifest.borrow().clone();
 
-        // Version 0.4 trusts the manifest with the highest number. So the number must exceed those on drives that
-        // have just returned. It follows the clock to exceed those on absent drives too.
+        // Version 0.4 trusts the manifest with the highest number, so the new number must exceed the numbers on any
+        // drives that have just returned. It is derived from the clock so that it also exceeds the numbers on absent
+        // drives.
         next.number = unix_ms().max(last.number + 1);
         let has_new_drive = next.drives.iter().any(|drive| !last.drives.contains(drive));
         if has_new_drive || self.written_at.get().is_none() {
@@ -101,8 +103,9 @@ impl Publisher {
         found
     }
 
-    /// Writes a manifest to the working drives that do not have it yet. Returns once all have answered, or soon after
-    /// more than half of them have it. Also returns, without a majority, if no write succeeds for [`DISK_TIMEOUT`].
+    /// Writes a manifest to the working drives that do not have it yet. Returns once all those drives have answered, or
+    /// shortly after more than half of the drives have the manifest. Also returns, without a majority, if no write
+    /// succeeds for [`DISK_TIMEOUT`].
     async fn write(&self, manifest: &MirrorManifest) {
         self.written_at.set(Some(now()));
 
@@ -149,7 +152,7 @@ impl Publisher {
                 manifest.write(disk.path()).await
             };
             match unless_faulty(&disk, write).await {
-                // The receiver is gone if enough drives were faster.
+                // The send fails if enough other drives were faster, and the receiver is gone.
                 Some(Ok(())) => _ = written.send(number),
                 Some(Err(error)) => {
                     let path = disk.path().display();

@@ -1,11 +1,12 @@
-//! Renews a mirror in place when its files hold what they should not: plain metadata after encryption was turned on,
-//! metadata under an earlier master key, or earlier ciphertexts of secrets.
+//! Renews a mirror in place when its files contain data that must be erased: unencrypted metadata after encryption was
+//! turned on, metadata under an earlier master key, or earlier ciphertexts of secrets.
 //!
-//! The mirror stays complete and current throughout, so a renewal costs no redundancy:
-//! 1. From the moment that the node knows the new [`Protection`], it writes entries and checkpoints with it.
-//! 2. The mirror catches up with the entries of that moment, and its log moves on to a new segment.
-//! 3. The node writes a checkpoint that covers the old segments, and the mirror copies it as it copies any other.
-//! 4. The old segments are removed, and a file records the protection. After a crash before that, the renewal begins again.
+//! The mirror stays complete and current throughout, so a renewal does not reduce redundancy:
+//! 1. As soon as the node knows the new [`Protection`], it writes all entries and checkpoints with that protection.
+//! 2. The mirror catches up with the entries that existed at that moment, and its log switches to a new segment.
+//! 3. The node writes a checkpoint that covers the old segments, and the mirror copies it like any other checkpoint.
+//! 4. The old segments are removed, and a file records the new protection. If the node crashes before this step, the
+//!    renewal starts again.
 
 use std::io;
 use std::path::Path;
@@ -17,23 +18,25 @@ use crate::consensus::recovery::checkpoint::{self, Checkpoint};
 use crate::consensus::recovery::twin_page::{self, TwinPageRecord};
 use crate::consensus::wal::Wal;
 
-/// The file in a mirror's directory that records its [`Protection`]. Without it, the mirror has the default one.
+/// The file in a mirror's directory that records its [`Protection`]. Without this file, the mirror has the default
+/// protection.
 const FILE_NAME: &str = "protection";
 
-/// What all files of a mirror comply with. Field numbers are frozen.
+/// The guarantees that hold for all files of a mirror. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Protection {
-    /// The fingerprint of the master key that encrypts the mirror, if one does.
+    /// The fingerprint of the master key that encrypts the mirror; `None` if the mirror is not encrypted.
     #[prost(fixed64, optional, tag = "1")]
     pub master_key: Option<u64>,
-    /// The mirror holds nothing from before this value of
+    /// The mirror contains no data from before this value of
     /// [`SettingsRecord::erasures`](crate::state::record::SettingsRecord::erasures).
     #[prost(uint64, tag = "2")]
     pub erasures: u64,
 }
 
 impl Protection {
-    /// Returns the protection of the mirror in a directory. A mirror whose renewal has not ended has the default one.
+    /// Returns the protection of the mirror in a directory. A mirror whose renewal has not finished has the default
+    /// protection.
     pub async fn read(directory: &Path) -> Protection {
         let stored = twin_page::read(&directory.join(FILE_NAME)).await;
         stored.unwrap_or_default()
@@ -44,7 +47,7 @@ impl TwinPageRecord for Protection {
     const MAGIC: &'static [u8; 8] = b"HAMPROT1";
 }
 
-/// How far a mirror is on its way to a protection.
+/// The progress of a mirror towards a protection, its goal.
 #[derive(Clone, Copy)]
 pub struct Renewal {
     goal: Protection,
@@ -53,23 +56,21 @@ pub struct Renewal {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The mirror copies the entries up to this index, at which the data directory's log ended when the goal was set.
+    /// The mirror is copying the entries up to this index, where the data directory's log ended when the goal was set.
     CatchingUp(u64),
-    /// The mirror waits for a checkpoint that covers this index and its old segments.
+    /// The mirror is waiting for a checkpoint that covers both this index and the mirror's old segments.
     AwaitingCheckpoint(u64),
     Done,
 }
 
 impl Renewal {
-    /// Finds the protection of a mirror that has just been opened. Call it before the mirror gets an entry.
-    ///
-    /// # Errors
-    /// The drive fails.
+    /// Determines the protection of a mirror that has just been opened. Call this before the mirror receives an entry.
     pub async fn load(source: &Source, log: &Wal) -> io::Result<Renewal> {
         let directory = &log.config().directory;
         let mut goal = Protection::read(directory).await;
 
-        // An empty mirror needs no renewal, if the checkpoint at which it begins has nothing to erase.
+        // An empty mirror needs no renewal, provided that the checkpoint from which it starts contains nothing to
+        // erase.
         let wanted = source.protection();
         let base = source.newest_checkpoint();
         if goal != wanted
@@ -90,11 +91,11 @@ impl Renewal {
         self.stage == Stage::Done && self.goal == protection
     }
 
-    /// Takes the next step, if one is due, and returns the new state. The mirror's `log` equals the data directory's up to
-    /// `matched_index`, and is purged up to the checkpoint that the mirror has `held`.
+    /// Takes the next step, if one is due, and returns the new state. The mirror's `log` equals the data directory's
+    /// log up to `matched_index`, and is purged up to `held`, the mirror's checkpoint.
     ///
     /// # Errors
-    /// The drive fails, or the mirror is stopped.
+    /// Fails if the drive fails, or the mirror has been stopped.
     pub async fn advance(
         self,
         source: &Source,
@@ -104,12 +105,14 @@ impl Renewal {
     ) -> io::Result<Renewal> {
         let directory = &log.config().directory;
         let goal = source.protection();
-        // The data directory's log may have been truncated since the goal was set.
+        // The data directory's log may have been truncated since the goal was set, so never wait for an index beyond
+        // its end.
         let last_index = source.last_index();
 
         let stage = match self.stage {
             _ if goal != self.goal => {
-                // The record would be wrong if the cluster returned to its protection before this renewal has ended.
+                // Remove the record of the old protection first. It would be wrong if the cluster returned to that
+                // protection before this renewal has finished.
                 checkpoint::remove_if_present(&directory.join(FILE_NAME)).await?;
                 sync_dir(directory).await?;
                 Stage::CatchingUp(last_index)

@@ -1,21 +1,22 @@
-//! Chooses the drives for the mirrors. Does no I/O.
+//! Chooses the drives for the mirrors. This module does no I/O.
 //!
-//! The drives alone must tolerate as many failures as the profile does, so a profile with m parity shards needs m+1
-//! mirrors. The data directory stands in for one only if it is a drive too. Each class of drives gets at least one.
+//! The metadata on the drives alone must survive as many failures as the objects do, so a profile with m parity shards
+//! needs m+1 mirrors. The data directory counts as one of those only if it is also a drive. Each class of drives gets
+//! at least one mirror.
 
 use engine::io::Instant;
 use engine::placement::layout::DriveClass;
 
-/// What decides how many mirrors a node needs.
+/// The inputs that determine how many mirrors a node needs.
 #[derive(Clone, Debug, Default)]
 pub struct Demand {
     /// The number of parity shards in the profile.
     pub parity: usize,
     /// The number of drives besides the data directory, working or not.
     pub drives: usize,
-    /// Whether the data directory holds shards, and is meant to go on doing so.
+    /// Whether the data directory holds shards, and is not being drained.
     pub is_data_dir_a_drive: bool,
-    /// The classes that hold shards, except that of a data directory which is a drive.
+    /// The classes of the drives that hold shards. If the data directory is a drive, its class is left out.
     pub classes: Vec<DriveClass>,
 }
 
@@ -25,7 +26,7 @@ impl Demand {
         self.parity.max(1).min(self.drives)
     }
 
-    /// The number of mirrors, apart from those that only a class needs.
+    /// The number of mirrors that the profile needs. Giving each class a mirror may require more.
     fn total(&self) -> usize {
         let on_drives = self.parity + 1 - usize::from(self.is_data_dir_a_drive);
         on_drives.clamp(self.synchronous(), self.drives)
@@ -40,8 +41,8 @@ pub struct Candidate {
     /// The numbers of the drives that share a disk with this one.
     pub disk_sharers: Vec<u16>,
     pub shares_system_disk: bool,
-    /// Whether the drive is under the data directory's parent. A container's volumes may share a disk and still be
-    /// lost one at a time, whereas directories side by side are lost together.
+    /// Whether the drive is under the data directory's parent directory. The volumes of a container may share a disk
+    /// and still be lost one at a time, whereas sibling directories are lost together.
     pub is_beside_data_dir: bool,
     /// Whether a new mirror would take space that is kept for repair.
     pub takes_room_of_repair: bool,
@@ -57,7 +58,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Returns a key that is lower for a better drive, given those that are `chosen` already.
+    /// Returns a sort key that is lower for a better drive, given the drives that are already `chosen`.
     fn rank(&self, chosen: &[Candidate]) -> impl Ord + use<> {
         let shares_with = |other: &Candidate| self.disk_sharers.contains(&other.number);
         let shares_a_disk = self.shares_system_disk || chosen.iter().any(shares_with);
@@ -83,7 +84,8 @@ pub struct Selection {
     /// The drives' numbers. Commits wait for the first `synchronous` of them that keep up.
     pub drives: Vec<u16>,
     pub synchronous: usize,
-    /// The number of mirrors that the node should have. It exceeds that of `drives` if there are too few candidates.
+    /// The number of mirrors that the node should have. It exceeds the length of `drives` if there are too few
+    /// candidates.
     pub wanted: usize,
 }
 
@@ -119,7 +121,7 @@ pub fn select(demand: &Demand, mut candidates: Vec<Candidate>) -> Selection {
     }
 }
 
-/// Moves the best of the candidates that are eligible to `chosen`. Returns false if there is none.
+/// Moves the best eligible candidate to `chosen`. Returns false if no candidate is eligible.
 fn take_best(
     candidates: &mut Vec<Candidate>,
     chosen: &mut Vec<Candidate>,

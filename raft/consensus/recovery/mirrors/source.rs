@@ -13,7 +13,7 @@ use crate::consensus::wal::Wal;
 use crate::state::generation::ENCRYPTED_MIRRORS_GENERATION;
 use crate::state::record::SettingsRecord;
 
-/// What the mirrors copy.
+/// The data that the mirrors copy.
 pub struct Source {
     /// The log of the data directory.
     pub log: Wal,
@@ -37,7 +37,8 @@ impl Source {
             erasures: shared.settings.erasures,
         };
 
-        // Until then, the node may be rolled back to a version that reads only plain mirrors.
+        // Encrypt only from this generation on. Before it, the node may be rolled back to a version that can read only
+        // unencrypted mirrors.
         if shared.settings.generation() >= ENCRYPTED_MIRRORS_GENERATION {
             protection.master_key = shared.encryption.map(|encryption| encryption.master);
         }
@@ -48,7 +49,7 @@ impl Source {
         &self.progress.durability.urgency
     }
 
-    /// Asks for a checkpoint at this log index or later.
+    /// Requests a checkpoint at this log index or later.
     pub fn request_checkpoint(&self, index: u64) {
         self.progress.durability.lock().wanted_checkpoint = index;
     }
@@ -77,7 +78,7 @@ impl Source {
         (self.log.continues(last) && last <= self.log.last_durable()).then_some(newest)
     }
 
-    /// Records what the node has learned about its past while it caught up.
+    /// Completes the timeline history with the facts that the node has learned while catching up.
     pub fn complete_history(&self, is_only_voter: bool) {
         let mut history = self.history.borrow_mut();
         history.complete_resync(self.last_index());
@@ -85,7 +86,7 @@ impl Source {
             return;
         }
 
-        // A readmitted member learns only from the rows how much of the earlier timeline the cluster has kept.
+        // A readmitted member can learn only from the rows how much of the earlier timeline the cluster has kept.
         history.unlisted_index = history.unlisted_index.max(self.settings().recovered_index);
         if !is_only_voter {
             history.stand_in_for_unknown_branches(self.last_index());
@@ -100,14 +101,15 @@ impl Source {
 
         if let Err(error) = history.write(directory).await {
             tracing::warn!(%error, "cannot record this startup in {}", directory.display());
-            // The drives must not name a branch that the data directory may not know, so fall back to the nonce 0.
+            // The drives must not refer to a branch that the data directory may not have recorded, so fall back to
+            // nonce 0.
             history = self.history.borrow().clone();
             history.begin_branch(0, self.index_at_startup.get(), absent_drives);
         }
         self.history.replace(history);
     }
 
-    /// Asks for a new checkpoint after an error that may lie in the data directory's files.
+    /// Requests a check and a new checkpoint after an error that may have been caused by the data directory's files.
     pub fn request_check(&self, error: &io::Error) {
         if error.kind() != io::ErrorKind::StorageFull {
             self.progress.durability.lock().wants_check = true;

@@ -1,8 +1,10 @@
-//! Checks at startup that the Raft log and the metadata store are consistent, and decides how to recover. Pure.
+//! Checks at startup that the Raft log and the metadata store are consistent, and decides how to recover. The decision
+//! does no I/O.
 //!
-//! The store is only a cache, and is rebuilt if it is damaged or too old. It is also a witness: a single node applies an
-//! entry only once it is durable in the log. If the log lacks the store's last applied entry (A below), the two come from
-//! different times or nodes, and starting would lose acknowledged writes.
+//! The store is only a cache, and is rebuilt if it is damaged or too old. But it is also a witness to what the log once
+//! contained, because a single node applies an entry only when the entry is durable in the log. If the log does not
+//! have the store's last applied entry (A in the table), then the log and the store come from different times or nodes,
+//! and starting would lose acknowledged writes.
 //!
 //! |     | log                            | store             | meaning                                             | action                                  |
 //! |-----|--------------------------------|-------------------|-----------------------------------------------------|-----------------------------------------|
@@ -67,7 +69,7 @@ impl StoreContents {
     /// Reads the summary from a store.
     ///
     /// # Errors
-    /// Another version wrote the store.
+    /// Fails if the store was written by another version.
     pub fn of(store: &impl Kv) -> Result<StoreContents> {
         let mut contents = StoreContents::default();
         match read_applied(&store.snapshot()) {
@@ -89,13 +91,15 @@ impl StoreContents {
     }
 }
 
-/// Reads the applied state. Also tests the other rows that startup must read before it can rebuild the store.
+/// Reads the applied state. Also checks that the members and the settings are readable, because startup needs them
+/// before it can rebuild the store.
 fn read_applied(rows: &impl Reader) -> Result<AppliedState> {
     let applied = AppliedState::read(rows)?;
     if applied.last.is_none() {
         let stray_rows = || Error::StoreDamaged("it has rows, but no applied state".to_owned());
         rows.scan(&[0], &[0xff], &mut |_, _| Err(stray_rows()))?;
     }
+
     crate::state::read::members(rows)?;
     crate::state::read::settings(rows)?;
     Ok(applied)
@@ -112,10 +116,10 @@ pub enum StartAction {
     Apply,
 }
 
-/// Decides by the table at the head of this file. `id` is this node's id in the group.
+/// Decides according to the table at the top of this module. `id` is this node's id in the group.
 ///
 /// # Errors
-/// [`Error::Lost`].
+/// Returns [`Error::Lost`] in the cases in which the table says "refuse".
 pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<StartAction> {
     let witness = &store.once_applied;
     let lost = |what: &str| {
@@ -134,8 +138,8 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
         return Ok(StartAction::New);
     }
 
-    // The only voter applies only durable entries, so a shorter log has lost some. Check this before a rebuild erases
-    // the evidence.
+    // The only voter applies only durable entries, so a log that ends before the store has lost entries. Check this
+    // before a rebuild erases the evidence.
     let index_of = |id: Option<LogId>| id.map(|id| id.index);
     let end = index_of(log.last);
     if end < index_of(witness.last) && witness.membership.membership().voter_ids().eq([id]) {

@@ -1,18 +1,21 @@
-//! Tells whether one log has every write of another, even if the two were written independently. Uses no clock.
+//! Determines whether one log has every write of another log, even if the two were written independently. No clock is
+//! used.
 //!
-//! Raft cannot tell that by itself. If a cluster runs first on one set of disks and then on older copies of them,
-//! both logs have entries with the same terms and indexes, but with different contents. So each log records the path
-//! that led to it, much as PostgreSQL's timeline history files do:
+//! Raft cannot determine this by itself. If a cluster runs first on one set of disks and then on older copies of those
+//! disks, both logs have entries with the same terms and indexes, but with different contents. Each log therefore
+//! records the path that led to it, much as PostgreSQL's timeline history files do:
 //!
 //! - Each recovery begins a *timeline*, which has a random number. The cluster's first timeline is 0.
 //! - Each startup of a node begins a *branch* of its timeline, which has a random nonce.
-//! - A [`TimelineHistory`] lists the earlier branches, each with the last entry that this log took over from it.
+//! - A [`TimelineHistory`] lists the earlier branches, its *ancestors*, each with the last entry that this log
+//!   inherited from that branch.
 //!
-//! Each node has its own branches, so only the logs on one node's disks can be compared. Version 0.4 wrote no nonces,
-//! and its branches have the nonce 0. In doubt, two logs count as diverged, which asks an operator and deletes nothing.
+//! Each node has its own branches, so only logs on the disks of the same node can be compared. Version 0.4 wrote no
+//! nonces, so its branches have nonce 0. In case of doubt, two logs count as diverged, which leaves the decision to an
+//! operator and deletes nothing.
 //!
-//! Invariant: a new branch is recorded in the history of a log directory before any other disk gets an entry of that
-//! branch.
+//! Invariant: a new branch is recorded in the timeline history of a log directory before any other disk receives an
+//! entry of that branch.
 
 use std::io;
 use std::path::Path;
@@ -24,9 +27,10 @@ use crate::consensus::wal::salvage::SalvagedLog;
 
 /// The name of the timeline history's file in the directory of a log.
 pub const FILE_NAME: &str = "timeline";
-/// The most ancestors, and the most abandoned branches, in a history. With more, a manifest would not fit in its page.
+/// The maximum number of ancestors in a timeline history, and also of abandoned branches. With more, a manifest would
+/// not fit in its page.
 const BRANCHES_MAX: usize = 32;
-/// The last index of a branch whose log was given up, until the member has caught up with its cluster.
+/// The `last_index` of a branch whose log was discarded. It is replaced once the member has caught up with its cluster.
 const UNKNOWN_END: u64 = u64::MAX;
 
 /// The part of a log that one process has written. Field numbers are frozen.
@@ -36,27 +40,30 @@ struct Branch {
     timeline: u64,
     #[prost(fixed64, tag = "2")]
     nonce: u64,
-    /// The last entry of the branch that the log has taken over, or that the operator has abandoned.
+    /// The last entry of the branch that the log has inherited, or that the operator has abandoned.
     #[prost(uint64, tag = "3")]
     last_index: u64,
-    /// For an abandoned branch: whether the operator saw only a manifest of it, and so could not have chosen it.
+    /// For an abandoned branch: whether the operator saw only a manifest of the branch, and therefore could not have
+    /// chosen it.
     #[prost(bool, tag = "4")]
     is_from_manifest: bool,
-    /// For an ancestor: whether a drive has been absent since, so that it may return on this branch after many startups.
+    /// For an ancestor: whether a drive has been absent since this branch. Such a drive may return many startups later,
+    /// with a mirror that is still on this branch.
     #[prost(bool, tag = "5")]
     has_lost_a_drive: bool,
-    /// For an ancestor: whether it stands in for the branches of a history that was lost, whatever their nonces were.
+    /// For an ancestor: whether it stands in for all branches of a timeline history that was lost, whatever their
+    /// nonces were.
     #[prost(bool, tag = "6")]
     is_stand_in: bool,
 }
 
-/// The branch that a log is on, and how it got there. Field numbers are frozen.
+/// The branch that a log is on, and the branches that led to it. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct TimelineHistory {
-    /// The present timeline.
+    /// The current timeline.
     #[prost(fixed64, tag = "1")]
     pub timeline: u64,
-    /// The nonce of the present branch.
+    /// The nonce of the current branch.
     #[prost(fixed64, tag = "2")]
     nonce: u64,
     /// The branches that the log continues, oldest first.
@@ -65,11 +72,11 @@ pub struct TimelineHistory {
     /// The branches that an operator saw in `hamster recover`, and did not choose.
     #[prost(message, repeated, tag = "4")]
     abandoned: Vec<Branch>,
-    /// The last entry that the log took over from timelines that are not listed. They are not listed if version 0.4
-    /// or another member ran the recovery.
+    /// The last entry that the log inherited from timelines that are not listed. A timeline is not listed if the
+    /// recovery that ended it was run by version 0.4, or by another member.
     #[prost(uint64, tag = "5")]
     pub unlisted_index: u64,
-    /// The number of drives that were absent when the present branch began.
+    /// The number of drives that were absent when the current branch began.
     #[prost(uint32, tag = "6")]
     absent_drives: u32,
 }
@@ -79,7 +86,7 @@ impl TwinPageRecord for TimelineHistory {
 }
 
 impl TimelineHistory {
-    /// Returns the history of a log of which only the timeline is known.
+    /// Returns the timeline history for a log of which only the timeline is known.
     pub fn of_timeline(timeline: u64) -> TimelineHistory {
         TimelineHistory {
             timeline,
@@ -87,18 +94,21 @@ impl TimelineHistory {
         }
     }
 
-    /// Reads the history in the directory of a log; `None` if the file is missing or damaged.
+    /// Reads the timeline history from the directory of a log; `None` if the file is missing or damaged.
     pub async fn read(directory: &Path) -> Option<TimelineHistory> {
         twin_page::read(&directory.join(FILE_NAME)).await
     }
 
-    /// Reads the history of a log that ends at `last_index`, and that no process writes yet; `None` if the file is missing
-    /// or damaged.
+    /// Reads the timeline history of a log that ends at `last_index`, and that no process is writing yet. Returns
+    /// `None` if the file is missing or damaged.
     pub async fn read_at_rest(directory: &Path, last_index: u64) -> Option<TimelineHistory> {
         let mut history = TimelineHistory::read(directory).await?;
 
-        // After a rollback, version 0.4 has written to the log without beginning a branch. A mirror has no incarnation log,
-        // and a damaged one is reported by whoever opens the log.
+        // If the last incarnation is not the one that began the current branch, the node was rolled back, and version
+        // 0.4 has written to the log without beginning a branch. Add that branch now.
+        //
+        // Errors are ignored here: a mirror has no incarnation log, and a damaged incarnation log is reported by the
+        // code that opens the Raft log.
         let incarnations = IncarnationLog::read(directory).ok().flatten();
         let last_nonce = incarnations.and_then(|log| log.last_committed_nonce());
         if history.has_nonce() && last_nonce.is_some_and(|nonce| nonce != history.nonce) {
@@ -107,25 +117,23 @@ impl TimelineHistory {
         Some(history)
     }
 
-    /// Durably writes the history into the directory of a log.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
+    /// Durably writes the timeline history into the directory of a log.
     pub async fn write(&self, directory: &Path) -> io::Result<()> {
         twin_page::write(directory, FILE_NAME, self).await
     }
 
-    /// Whether the present branch has a nonce, which version 0.4 did not write.
+    /// Whether the current branch has a nonce. Version 0.4 wrote no nonces.
     pub fn has_nonce(&self) -> bool {
         self.nonce != 0
     }
 
-    /// Whether the history lists any earlier branch.
+    /// Whether the timeline history lists any earlier branch.
     pub fn has_ancestors(&self) -> bool {
         !self.ancestors.is_empty()
     }
 
-    /// Begins a branch of the same timeline after the entry at `last_index`, while this many drives are absent.
+    /// Begins a branch of the same timeline after the entry at `last_index`. `absent_drives` is the number of drives
+    /// that are absent now.
     pub fn begin_branch(&mut self, nonce: u64, last_index: u64, absent_drives: u32) {
         if nonce == self.nonce {
             return;
@@ -136,14 +144,15 @@ impl TimelineHistory {
         self.absent_drives = absent_drives;
     }
 
-    /// Ends the present branch of a member that gives up its log and gets the log from its cluster again. The cluster has
-    /// every entry that the branch has committed, so the new log takes over all of the branch, even while it is still empty.
+    /// Ends the current branch of a member that discards its log and fetches the log from its cluster again. The
+    /// cluster has every entry that was committed on the branch, so the new log counts as inheriting the whole branch,
+    /// even while it is still empty.
     pub fn end_branch_for_resync(&mut self) {
         self.begin_branch(0, UNKNOWN_END, self.absent_drives);
     }
 
-    /// Records that a member has got the log up to `last_index` from its cluster. No branch that a resynchronisation has ended
-    /// can have committed more.
+    /// Records that a member has received the log up to `last_index` from its cluster. A branch that was ended by a
+    /// resynchronisation cannot have committed any later entry.
     pub fn complete_resync(&mut self, last_index: u64) {
         for branch in &mut self.ancestors {
             if branch.last_index == UNKNOWN_END {
@@ -152,8 +161,8 @@ impl TimelineHistory {
         }
     }
 
-    /// Records that a member without a history has got the log up to `last_index` from its cluster. That log has every
-    /// entry that the member's earlier runs committed, although their branches are unknown.
+    /// Records that a member without a timeline history has received the log up to `last_index` from its cluster. That
+    /// log has every entry that the member's earlier runs committed, although the branches of those runs are unknown.
     pub fn stand_in_for_unknown_branches(&mut self, last_index: u64) {
         self.ancestors.push(Branch {
             is_stand_in: true,
@@ -162,13 +171,13 @@ impl TimelineHistory {
         });
     }
 
-    /// Whether the present branch of `other` is this log's present branch, or one of its ancestors.
+    /// Whether the current branch of `other` is this log's current branch, or one of its ancestors.
     pub fn lists_branch_of(&self, other: &TimelineHistory) -> bool {
         self.branches(0)
             .any(|branch| branch.timeline == other.timeline && branch.nonce == other.nonce)
     }
 
-    /// Records that an operator has chosen this log over the `seen` ones.
+    /// Records that an operator has chosen this log over the logs in `seen`.
     pub fn abandon_all(&mut self, seen: impl IntoIterator<Item = LogTip>) {
         for other in seen {
             self.abandon(&other);
@@ -191,13 +200,14 @@ impl TimelineHistory {
             ..*branch
         };
 
-        // A full list drops its first branches. So put the ancestors first, and the tip last: the tip matters most,
-        // because the disk that has it is present.
+        // When the list is full, its first branches are dropped. So put the ancestors at the front, and the tip at the
+        // back. The tip matters most, because the disk that has it is present.
         for branch in other.history.ancestors.iter().rev() {
             if !self.ancestors.contains(branch) && !self.abandoned.contains(&as_seen(branch)) {
                 self.abandoned.insert(0, as_seen(branch));
             }
         }
+
         let tip = as_seen(&other.history.present_branch(other.last_index));
         self.abandoned.retain(|branch| *branch != tip);
         self.abandoned.push(tip);
@@ -206,7 +216,7 @@ impl TimelineHistory {
         self.abandoned.drain(..excess);
     }
 
-    /// Returns the ancestors, and then the present branch up to `last_index`.
+    /// Returns the ancestors, and then the current branch up to `last_index`.
     fn branches(&self, last_index: u64) -> impl DoubleEndedIterator<Item = Branch> + Clone {
         let ancestors = self.ancestors.iter().copied();
         ancestors.chain([self.present_branch(last_index)])
@@ -227,7 +237,8 @@ impl TimelineHistory {
             ..self.present_branch(last_index)
         });
 
-        // Forget the oldest branch that no drive is expected to return on. The newest half stays, for recent clones.
+        // If there are too many ancestors, forget the oldest branch on which no absent drive is expected to return.
+        // Always keep the newer half, which recent clones of a drive may be on.
         if self.ancestors.len() > BRANCHES_MAX {
             let mut older_half = self.ancestors.iter().take(BRANCHES_MAX / 2);
             let oldest = older_half.position(|branch| !branch.has_lost_a_drive);
@@ -239,19 +250,19 @@ impl TimelineHistory {
 /// Where a log ends, and on which branch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LogTip {
-    /// The history up to the branch of the last entry.
+    /// The timeline history up to the branch of the last entry.
     pub history: TimelineHistory,
     /// The index of the last entry.
     pub last_index: u64,
     /// The index of the last entry that is known to have been durable in the data directory.
     pub committed_index: u64,
-    /// Whether a manifest records this tip, while the log itself may be on no disk that is present.
+    /// Whether this tip was taken from a manifest. If so, the log itself may not be on any disk that is present.
     pub is_from_manifest: bool,
 }
 
 impl LogTip {
-    /// Returns the tip of a log. A mirror gets its history before its entries, so the history may name branches that
-    /// the log has not reached. Those branches are left out.
+    /// Returns the tip of a log. A mirror receives its timeline history before its entries, so `history` may list
+    /// branches that the log has not reached yet. Those branches are left out.
     pub fn new(mut history: TimelineHistory, last_index: u64, committed_index: u64) -> LogTip {
         while history.has_nonce()
             && let Some(parent) = history.ancestors.last()
@@ -270,11 +281,11 @@ impl LogTip {
         }
     }
 
-    /// Reads the tip of the log in a directory, without changing a file. `assumed` counts only if the directory has no
-    /// history. Returns `None` if the directory has neither entries nor checkpoints.
+    /// Reads the tip of the log in a directory, without modifying any file. `assumed` is used only if the directory has
+    /// no timeline history. Returns `None` if the directory has neither entries nor checkpoints.
     ///
     /// # Errors
-    /// The directory cannot be listed.
+    /// Fails if the directory cannot be listed.
     pub async fn read(directory: &Path, assumed: TimelineHistory) -> io::Result<Option<LogTip>> {
         let paths = checkpoint::list_files(directory).await?;
         let checkpoints = paths.iter().filter_map(|path| checkpoint::index_of(path));
@@ -287,6 +298,7 @@ impl LogTip {
                 SalvagedLog::default()
             }
         };
+
         let committed_index = log.committed.map(|id| id.index).max(checkpoint_index);
         let Some(last_index) = log.last().map(|id| id.index).max(checkpoint_index) else {
             return Ok(None);
@@ -299,7 +311,7 @@ impl LogTip {
         Ok(Some(LogTip::new(history, last_index, committed_index)))
     }
 
-    /// The number by which an operator names this log in `hamster recover --timeline`.
+    /// The number by which an operator selects this log in `hamster recover --timeline`.
     pub fn id(&self) -> u64 {
         match self.history.nonce {
             0 => self.history.timeline,
@@ -307,8 +319,8 @@ impl LogTip {
         }
     }
 
-    /// Returns the history with which a recovery from this log begins `timeline`. Each tip that the recovery has
-    /// `seen`, and whose entries it does not keep, is recorded as abandoned.
+    /// Returns the timeline history with which a recovery from this log begins the new `timeline`. Each tip in `seen`
+    /// whose entries the recovery does not keep is recorded as abandoned.
     pub fn history_after_recovery(&self, timeline: u64, seen: &[LogTip]) -> TimelineHistory {
         let mut history = self.history.clone();
         history.begin_timeline(timeline, self.last_index);
@@ -322,14 +334,14 @@ impl LogTip {
         history
     }
 
-    /// Whether this log has every write of `other` that a client may have seen acknowledged.
+    /// Whether this log has every write of `other` that may have been acknowledged to a client.
     ///
     /// | the branch on which `other` ends | `other` is contained if |
     /// |---|---|
-    /// | is of a timeline that is not listed | it ends by `unlisted_index` |
-    /// | is of this timeline, and no nonces can be compared | this log is as long |
-    /// | is listed | this log has taken over as many of the branch's entries |
-    /// | is not listed, but has a stand-in | the stand-in has as many entries |
+    /// | belongs to a timeline that is not listed | `other` ends at or before `unlisted_index` |
+    /// | belongs to this timeline, and no nonces can be compared | this log is at least as long |
+    /// | is listed | this log has inherited at least as many of the branch's entries |
+    /// | is not listed, but has a stand-in | the stand-in has at least as many entries |
     /// | is not listed | never |
     pub fn contains(&self, other: &LogTip) -> bool {
         let wanted = other.history.present_branch(other.last_index);
@@ -339,19 +351,21 @@ impl LogTip {
         let Some(newest) = same_timeline.clone().next() else {
             return wanted.last_index <= self.history.unlisted_index;
         };
+
         let is_present_timeline = wanted.timeline == self.history.timeline;
         let knows_no_branch = wanted.nonce == 0 || !self.history.has_ancestors();
         if is_present_timeline && !self.history.has_nonce() && knows_no_branch {
             return other.committed_index <= self.last_index;
         }
+
         let matches = |branch: &Branch| branch.nonce == wanted.nonce || branch.is_stand_in;
         let Some(shared) = same_timeline.find(matches) else {
             return false;
         };
 
-        // After a crash, a mirror may have a last batch that never reached the data directory. Nobody acknowledged
-        // that batch, so normally only committed entries count. But a recovery has not seen the data directory, so
-        // every entry counts on a branch that a recovery ended.
+        // After a crash, a mirror may have a last batch that never reached the data directory. That batch was never
+        // acknowledged, so normally only committed entries count. However, a recovery has not seen the data directory,
+        // so on a branch that was ended by a recovery, every entry counts.
         if shared == newest && !is_present_timeline {
             other.last_index <= shared.last_index
         } else {
@@ -370,8 +384,9 @@ impl LogTip {
         })
     }
 
-    /// Like [`LogTip::supersedes`], once the recovery is confirmed and shards are deleted again. A drive whose manifest is
-    /// still that of an abandoned branch was absent until now, so the operator has not agreed to the loss of its shards.
+    /// Replaces [`LogTip::supersedes`] once the recovery has been confirmed and shards are being deleted again. If a
+    /// drive's manifest is still from an abandoned branch, the drive was absent until now, so the operator has not
+    /// agreed to the loss of its shards.
     pub fn accepts_when_confirmed(&self, other: &LogTip) -> bool {
         self.contains(other) || (self.has_abandoned(other) && !other.is_from_manifest)
     }
@@ -385,8 +400,8 @@ impl LogTip {
             .any(|branch| has_id(&branch))
     }
 
-    /// Notes that version 0.4 has written a manifest of this timeline at `applied_index`. If that was after the present
-    /// branch began, the upgrade was rolled back, and 0.4 has continued the log without beginning a branch.
+    /// Records that version 0.4 wrote a manifest of this timeline at `applied_index`. If it did so after the current
+    /// branch began, the upgrade was rolled back, and version 0.4 continued the log without beginning a branch.
     pub(super) fn note_manifest_without_history(&mut self, applied_index: u64) {
         let parent = self.history.ancestors.last();
         if parent.is_some_and(|parent| parent.last_index < applied_index) {
@@ -394,8 +409,8 @@ impl LogTip {
         }
     }
 
-    /// Whether a node with this log may use a disk that holds `other`, because it contains `other` or has abandoned
-    /// it.
+    /// Whether a node with this log may use a disk that holds `other`, because this log contains `other` or has
+    /// abandoned it.
     pub fn supersedes(&self, other: &LogTip) -> bool {
         self.contains(other) || self.has_abandoned(other)
     }
