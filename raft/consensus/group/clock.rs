@@ -1,7 +1,7 @@
-//! Computes the cluster time from the wall clocks of the voters. Pure.
+//! Computes the cluster time from the wall clocks of the voters. This module does no I/O.
 //!
-//! A peer's reading is advanced by this node's monotonic clock from the moment of its arrival. It is therefore a lower bound of
-//! the peer's clock, and a jump of this node's wall clock does not move it.
+//! From the moment a peer's reading arrives, it is advanced by this node's monotonic clock. The result is a lower bound
+//! on the peer's clock, and is not affected by a jump of this node's wall clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,18 +9,18 @@ use std::time::Duration;
 use engine::io::Instant;
 use smallvec::SmallVec;
 
-/// How long a reading counts towards the expiry of Object Lock retentions: the peer's clock may have been corrected
-/// since.
+/// How long a reading may be used to decide that an Object Lock retention has expired. An older reading is ignored,
+/// because the peer's clock may have been corrected since.
 const READING_TTL: Duration = Duration::from_secs(3);
-/// A clock that is ahead of the median by less than this counts as agreeing with it: readings lag by their transit
-/// time.
+/// A clock that is ahead of the median by less than this counts as agreeing with the median, because readings lag by
+/// their transit time.
 const TRANSIT_MS: u64 = 250;
 
 /// The latest reading of each member's clock: milliseconds since 1970, and when the reading arrived.
 #[derive(Default)]
 pub struct Clocks(BTreeMap<u64, (u64, Instant)>);
 
-/// The cluster's time at one moment, milliseconds since 1970.
+/// The cluster's time at one moment, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterTime {
     /// The median of the voters' clocks. With an even number of clocks, the later of the two middle
@@ -31,7 +31,7 @@ pub struct ClusterTime {
     /// How far this node's clock is ahead of the median, negative if behind. With an even number of
     /// clocks, both middle clocks have a skew of 0.
     pub skew_ms: i64,
-    /// Like `skew_ms`, but each of two middle clocks is compared with the other, since either may be wrong.
+    /// Like `skew_ms`, except that with two middle clocks each is compared with the other, since either may be wrong.
     pub possible_skew_ms: i64,
 }
 
@@ -75,12 +75,14 @@ impl Clocks {
         now: Instant,
     ) -> ClusterTime {
         self.record(own_id, own_ms, now);
+
         let passed_ms = voters
             .iter()
             .map(|voters| self.passed_by_quorum(voters, now))
             .min()
             .unwrap_or(0);
-        // The last reading of a voter that is down still breaks a tie between the others.
+
+        // Include old readings: the last reading of a voter that is down still breaks a tie between the other voters.
         let clocks = voters
             .last()
             .map(|voters| self.sorted(voters, Duration::MAX, now))
@@ -89,11 +91,13 @@ impl Clocks {
             0 => (own_ms, own_ms),
             count => (clocks[(count - 1) / 2], clocks[count / 2]),
         };
+
         let at_ms = if own_ms.saturating_sub(upper_median) < TRANSIT_MS {
             upper_median.max(own_ms)
         } else {
             upper_median
         };
+
         let other_ms = if own_ms <= lower_median {
             upper_median
         } else {

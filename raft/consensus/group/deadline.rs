@@ -1,14 +1,15 @@
-//! Decides whether a command's deadline has passed. Pure.
+//! Decides whether a command's deadline has passed. This module does no I/O.
 //!
-//! A node answers "outcome unknown" only after its command's deadline, and the leader appends no command after its deadline.
-//! The command is then either in the log before every later request, or never takes effect.
+//! A node answers "outcome unknown" only after its command's deadline, and the leader never appends a command after its
+//! deadline. So by the time of that answer, the command either precedes every later request in the log, or will never
+//! take effect.
 //!
-//! A deadline is a reading of the proposer's monotonic clock, so no wall clock is trusted. The leader keeps an upper bound of
-//! each member's clock: a reading in a response was taken after the request was sent. Any error of that bound makes a
-//! deadline pass too early, which costs only a retry.
+//! A deadline is a reading of the proposer's monotonic clock, so no wall clock is trusted. The leader keeps an upper
+//! bound on each member's clock, using the fact that the reading in a response was taken after the request was sent. If
+//! the bound is loose, a deadline passes too early, which only costs a retry.
 //!
-//! The bound fails if the leader's own clock stands still, as it does while a virtual machine is paused. The next reading
-//! from any member reveals that, and the lost time is added to the leader's clock.
+//! The bound becomes invalid if the leader's own clock stands still, as it does while a virtual machine is paused. The
+//! next reading from any member reveals the pause, and the lost time is then added to the leader's clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +18,10 @@ use engine::io::Instant;
 
 use super::message::ClockReading;
 
-/// A member's clock is unknown after this long without a reading, because the clocks may run at different rates.
+/// A member's clock counts as unknown after this long without a reading, because clocks may run at different rates.
 const READING_TTL: Duration = Duration::from_secs(10);
-/// The longest pause that one reading can add to this node's clock. It exceeds every deadline, and
-/// keeps a faulty peer from overflowing the sum.
+/// The longest pause that one reading can add to this node's clock. The limit is longer than any deadline, and prevents
+/// a faulty peer from overflowing the sum.
 const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
 /// This node's monotonic time, plus the time for which its clock is known to have stood still.
@@ -48,7 +49,7 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// Converts a time of this node's monotonic clock.
+    /// Converts a time on this node's monotonic clock by adding the lost time.
     pub fn steady(&self, now: Instant) -> SteadyTime {
         SteadyTime(now + self.lost_time)
     }
@@ -62,6 +63,7 @@ impl Deadlines {
         now: Instant,
     ) {
         self.detect_pause(member, reading, now);
+
         let checked = self.steady(now);
         let new_bound = Bound {
             process: reading.process,
@@ -69,8 +71,9 @@ impl Deadlines {
             at: sent,
             checked,
         };
+
         let bound = self.bounds.entry(member).or_insert(new_bound);
-        // A slow response gives a loose bound, so the tighter one is kept.
+        // A slow response gives a loose bound, so keep whichever bound is tighter.
         if bound.process != new_bound.process
             || new_bound.reading_at(checked) < bound.reading_at(checked)
         {
@@ -90,12 +93,14 @@ impl Deadlines {
         }
     }
 
-    /// Returns the earliest time at which a member's clock may reach `deadline`; `None` if its clock is not known.
+    /// Returns the earliest time at which a member's clock may reach `deadline`; `None` if the member's clock is not
+    /// known.
     pub fn convert(&self, member: u64, deadline: ClockReading, now: Instant) -> Option<SteadyTime> {
         let bound = self.bounds.get(&member)?;
         if bound.process != deadline.process || self.steady(now).0 - bound.checked.0 > READING_TTL {
             return None;
         }
+
         Some(SteadyTime(
             bound.at.0 + (Instant(deadline.nanos) - bound.reading),
         ))
@@ -120,8 +125,8 @@ impl Deadlines {
         }
     }
 
-    /// Whether an entry is unresolved after its deadline. Its client may already have been
-    /// answered, so reads must wait for the entry.
+    /// Returns whether any entry is still unresolved after its deadline. The client of such an entry may already have
+    /// been told that the outcome is unknown, so reads must wait for the entry.
     pub fn has_overdue(&self, now: Instant) -> bool {
         self.appended
             .first_key_value()

@@ -1,4 +1,5 @@
-//! A thread that decodes the large entries of peers, because every write of the cluster needs the time of the Raft core.
+//! A thread that decodes large entries received from peers. Decoding them on the Raft core would delay every write in
+//! the cluster.
 
 use std::io;
 
@@ -10,7 +11,7 @@ use crate::limits::{DECODE_ON_CORE_BYTES, DECODE_QUEUE};
 
 type Job = (Vec<Proposal>, oneshot::Sender<crate::Result<()>>);
 
-/// A handle to the thread, which ends when the handle is dropped.
+/// A handle to the decoder thread, which exits when the handle is dropped.
 pub struct Decoder(flume::Sender<Job>);
 
 impl Decoder {
@@ -27,14 +28,15 @@ impl Decoder {
                 let _ = reply.send(result);
             }
         });
+
         started.map_err(|error| crate::Error::thread("decode", error))?;
         Ok(Decoder(jobs))
     }
 
-    /// Decodes entries ahead of their validation, unless they are too small to be worth the hop.
+    /// Decodes entries before they are validated, unless they are too small to be worth sending to another thread.
     ///
     /// # Errors
-    /// An entry is malformed, or needs a later version of this program.
+    /// Fails if an entry is malformed, or needs a later version of this program.
     pub async fn decode_ahead<'a>(
         &self,
         proposals: impl Iterator<Item = &'a Proposal> + Clone,
@@ -43,6 +45,7 @@ impl Decoder {
         if sizes.sum::<usize>() <= DECODE_ON_CORE_BYTES {
             return Ok(());
         }
+
         let stopping = || io::Error::other(crate::error::STOPPING);
         let (reply, response) = oneshot::channel();
         let job = (proposals.cloned().collect(), reply);

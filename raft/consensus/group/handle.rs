@@ -38,7 +38,7 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
-    /// Returns whether this node is the only voter, and so a quorum on its own.
+    /// Returns whether this node is the only voter, and therefore a quorum on its own.
     pub fn is_only_voter(&self) -> bool {
         self.group.voter_ids().eq([self.id]) && !self.shared.fence.is_catching_up()
     }
@@ -54,8 +54,8 @@ impl RaftHandle {
             .time(self.id, unix_ms(), voters, now())
     }
 
-    /// Sends `leader` a request. Aborts when the leader changes, because a leader whose disk hangs keeps its
-    /// connections open.
+    /// Sends a request to `leader`. The call is aborted when the leader changes, because a leader whose disk hangs
+    /// keeps its connections open.
     pub(super) async fn call_leader<A: prost::Message + Default>(
         &self,
         leader: u64,
@@ -64,6 +64,7 @@ impl RaftHandle {
     ) -> io::Result<A> {
         let deadline = now() + RPC_TIMEOUT;
         let mut response = self.shared.peers.call(leader, request);
+
         while now() < deadline {
             if let Ok(response) = timeout(LEADER_CHECK_INTERVAL, &mut response).await {
                 return decode_response(&response?, expected);
@@ -87,6 +88,7 @@ impl RaftHandle {
             deadline: deadline.map(|deadline| self.shared.reading(deadline)),
         };
         let request = message(RpcKind::Propose, &header, proposal.bytes());
+
         match self
             .call_leader(leader, request, RpcKind::ProposeReply)
             .await
@@ -94,6 +96,8 @@ impl RaftHandle {
             Ok(ProposeReply { result: outcome }) => {
                 ProposalResult::try_from(outcome).unwrap_or(ProposalResult::Unknown)
             }
+
+            // Nothing was sent, so this attempt cannot have reached any log.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => {
                 ProposalResult::NotAccepted
             }
@@ -111,14 +115,14 @@ impl RaftHandle {
         self.group.metrics().borrow_watched().running_state.is_ok()
     }
 
-    /// Proposes an entry through the leader, and waits for the result. The entry has no deadline, so it must be harmless
-    /// however late it takes effect.
+    /// Proposes an entry through the leader, and waits for the result. The entry has no deadline, so it must be
+    /// harmless no matter how late it takes effect.
     pub async fn propose(&self, proposal: Proposal) -> ProposalResult {
         self.begin_proposal(proposal, None).await.await
     }
 
-    /// Starts a proposal and returns a future for its result. No leader appends the entry after `deadline`. On the leader,
-    /// the entry's order in the log is fixed on return.
+    /// Starts a proposal and returns a future for its result. No leader appends the entry after `deadline`. If this
+    /// node is the leader, the entry's position in the log is fixed by the time this function returns.
     pub async fn begin_proposal(
         &self,
         proposal: Proposal,
@@ -152,17 +156,19 @@ impl RaftHandle {
                 .borrow()
                 .convert(proposer, reading, now());
             if deadline.is_none() {
-                // The next heartbeat brings a reading of the proposer's clock.
+                // The proposer's clock is not known yet. The next heartbeat will provide a reading, so the proposer can
+                // retry.
                 return ProposalResult::NotAccepted;
             }
         }
+
         self.begin_local_proposal(proposer, proposal, deadline)
             .await
             .await
     }
 
-    /// Stamps the commands of member `proposer`, and appends them to the log if this node leads and the deadline has not
-    /// passed.
+    /// Stamps the commands of member `proposer` and appends them to the log, provided that this node is the leader, the
+    /// log has room, and the deadline has not passed.
     async fn begin_local_proposal(
         &self,
         proposer: u64,
@@ -176,6 +182,7 @@ impl RaftHandle {
         let Some(room) = self.wal.claim_room(proposal.bytes().len()) else {
             return Box::pin(async { ProposalResult::NotAccepted });
         };
+
         let mut unresolved_entry = None;
         if let Some(deadline) = deadline {
             if !self.shared.deadlines.borrow_mut().admit(deadline, now()) {
@@ -187,6 +194,7 @@ impl RaftHandle {
                 deadline,
             });
         }
+
         let ClusterTime {
             at_ms, passed_ms, ..
         } = self.time();
@@ -200,8 +208,9 @@ impl RaftHandle {
             .group
             .client_write_many([proposal.stamped(stamp)], WriteOption::default())
             .await;
-        // The entry stays in the log even if the caller stops waiting, so a separate task awaits
-        // the result.
+
+        // The entry stays in the log even if the caller stops waiting. A separate task therefore awaits the result, and
+        // holds the two guards until then.
         let shared = self.shared.clone();
         let result = spawn(async move {
             let _room = room;
@@ -211,15 +220,15 @@ impl RaftHandle {
             };
             match results.next().await {
                 Some(Ok(Ok(written))) => {
-                    // A learner gets the entry only now, together with its commit.
+                    // A learner receives the entry only now, together with the news that it is committed.
                     if shared.learners.borrow().contains(&proposer) {
                         shared.awaited_commits.raise(proposer, written.log_id.index);
                     }
                     ProposalResult::Committed
                 }
                 Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposalResult::NotAccepted,
-                // Another leader has replaced the entry in this node's log. It may have been committed, or may be
-                // later.
+                // Another leader has replaced the entry in this node's log. The entry may already be committed, or may
+                // be committed later.
                 _ => ProposalResult::Unknown,
             }
         });

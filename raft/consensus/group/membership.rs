@@ -25,7 +25,7 @@ const UP_WITHIN: Duration = Duration::from_secs(2);
 /// A member that lags by at most this many entries is caught up.
 const MAX_LAG_ENTRIES: u64 = 1000;
 
-/// The deadline of one round.
+/// The timeout of one round of reconciliation.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Change = ChangeMembers<u64, BasicNode>;
@@ -36,6 +36,8 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
     let mut term = 0;
     while raft.is_running() {
         sleep(MEMBERSHIP_INTERVAL).await;
+
+        // Keep the list of learners current on every node, whether or not it is the leader.
         let membership = raft
             .group
             .metrics()
@@ -49,13 +51,15 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
         if raft.leader() != Some(raft.id) {
             continue;
         }
-        // In a new term, start again from the saved outage times: another leader may have
-        // reached the members in between.
+
+        // In a new term, start again from the saved outage times, because another leader may have reached the members
+        // in between.
         let current_term = raft.group.metrics().borrow_watched().current_term;
         if current_term != term {
             term = current_term;
             outages.clear();
         }
+
         let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut outages)).await;
         if let Err(error) = round.unwrap_or(Err(Error::OutcomeUnknown)) {
             tracing::warn!("a Raft membership update failed and will be retried: {error}");
@@ -69,7 +73,8 @@ async fn reconcile(
     readers: &Readers,
     outages: &mut BTreeMap<u16, OutageClock>,
 ) -> Result<()> {
-    // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
+    // Wait for a read index, because a new leader's rows may be missing members that are already voters. Without a
+    // quorum, do nothing: the monitor reports that.
     let Some(index) = raft.local_read_index(None).await else {
         return Ok(());
     };
@@ -77,6 +82,7 @@ async fn reconcile(
     let (_, (members, settings)) = readers
         .read(|view| Ok((read::members(view)?, read::settings(view)?)))
         .await?;
+
     let metrics = raft.group.metrics().borrow_watched().clone();
     let (Some(replication), Some(heartbeats)) = (&metrics.replication, &metrics.heartbeat) else {
         return Ok(());
@@ -94,6 +100,8 @@ async fn reconcile(
             .voter_ids()
             .any(|voter| voter == u64::from(member))
     };
+
+    // First update the member records: mark members as out, active or removed, and save their outage times.
     let mut commands = Vec::new();
     for member in &members {
         let clock = outages
@@ -107,6 +115,7 @@ async fn reconcile(
             &settings,
         ));
     }
+
     // Propose one command per round, and prefer a change of state to saving an outage time.
     if let Some(kind) = commands
         .into_iter()
@@ -121,6 +130,8 @@ async fn reconcile(
             Err(Error::OutcomeUnknown)
         };
     }
+
+    // A leader that is leaving hands over to a voter that stays and is caught up.
     let mut staying_members = members.iter().filter(|member| member.record.is_counted());
     let leader_stays = staying_members
         .clone()
@@ -137,6 +148,8 @@ async fn reconcile(
             .await;
         return handed_over.map_err(|error| Error::Refused(error.to_string()));
     }
+
+    // Finally, change Raft's membership to match the member records.
     let change = next_change(&members, membership, raft.id, caught_up);
     if let Some(change) = change {
         engine::reach!("membership-changed");
@@ -172,6 +185,7 @@ fn observe_member(
         _ => Observation::Up,
     };
     clock.observe(observation, now(), delay);
+
     let new_state = match state {
         MemberState::Active if clock.is_overdue(delay) => MemberState::Out,
         MemberState::Leaving if !may_vote => MemberState::Removed,
@@ -186,6 +200,7 @@ fn observe_member(
         }
         _ => return None,
     };
+
     engine::reach!("member-out-or-back");
     let change = ChangeMember {
         number: member.number.into(),
@@ -211,6 +226,8 @@ fn next_change(
         .iter()
         .filter(|member| member.record.state() != MemberState::Removed)
         .collect();
+
+    // Add new members as learners.
     let joined_nodes: BTreeMap<u64, BasicNode> = remaining_members
         .iter()
         .map(|member| raft_node(member))
@@ -219,6 +236,8 @@ fn next_change(
     if !joined_nodes.is_empty() {
         return Some(Change::AddNodes(joined_nodes));
     }
+
+    // Update the addresses of members that have moved.
     let moved_nodes: BTreeMap<u64, BasicNode> = remaining_members
         .iter()
         .map(|member| raft_node(member))
@@ -227,6 +246,8 @@ fn next_change(
     if !moved_nodes.is_empty() {
         return Some(Change::SetNodes(moved_nodes));
     }
+
+    // Change the voters, or finish a change that is in joint consensus.
     let candidates: Vec<Candidate<'_>> = remaining_members
         .iter()
         // A leader that is leaving keeps its vote until another voter can take over.
@@ -245,7 +266,7 @@ fn next_change(
         .collect();
     let chosen_voters = voters(&candidates, leader);
     if membership.get_joint_config().len() > 1 || chosen_voters != current_voters {
-        // A change to voters without a live quorum could never be committed or undone.
+        // A change to a set of voters without a live quorum could be neither committed nor undone.
         let live_voters = chosen_voters
             .iter()
             .filter(|voter| **voter == leader || caught_up(**voter))
@@ -253,6 +274,8 @@ fn next_change(
         return (live_voters > chosen_voters.len() / 2)
             .then_some(Change::ReplaceAllVoters(chosen_voters));
     }
+
+    // Drop removed members last, when they no longer vote.
     let removed_nodes: BTreeSet<u64> = raft_nodes
         .into_keys()
         .filter(|number| {

@@ -14,7 +14,7 @@ use openraft::raft::{
 use crate::consensus::types::{AppendResult, Entry, LeaderId, LogId, TypeConfig, Vote, log_id};
 use crate::consensus::wal::record::{Cursor, entry_bytes, put_entry, take_entry};
 
-/// The type of a message. The values continue those of the cluster port's control calls.
+/// The type of a message. The values follow those of the control calls on the cluster port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum RpcKind {
@@ -128,7 +128,7 @@ pub struct ClockReading {
     /// The nonce of the process. Each process has its own clock.
     #[prost(fixed64, tag = "1")]
     pub process: u64,
-    /// Nanoseconds since the process began.
+    /// Nanoseconds since the process started.
     #[prost(uint64, tag = "2")]
     pub nanos: u64,
 }
@@ -143,7 +143,7 @@ pub struct Append {
     previous: Option<LogIdMessage>,
     #[prost(message, optional, tag = "3")]
     committed: Option<LogIdMessage>,
-    /// The length of each entry, bytes.
+    /// The length of each entry, in bytes.
     #[prost(uint32, repeated, tag = "4")]
     lengths: Vec<u32>,
 }
@@ -158,6 +158,7 @@ impl Append {
             put_entry(&mut bytes, entry);
             lengths.push((bytes.len() - start) as u32);
         }
+
         let append = Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(LogIdMessage::from),
@@ -170,7 +171,7 @@ impl Append {
     /// Decodes the request, whose entries are `bytes`.
     ///
     /// # Errors
-    /// [`Fault::Body`].
+    /// Returns [`Fault::Body`] if `bytes` does not contain valid entries of the announced lengths.
     pub fn decode_with(self, mut bytes: &[u8]) -> Result<AppendEntriesRequest<TypeConfig>, Fault> {
         let mut entries: Vec<Entry> = Vec::new();
         for length in self.lengths {
@@ -183,6 +184,7 @@ impl Append {
             }
             entries.push(entry);
         }
+
         Ok(AppendEntriesRequest {
             vote: self.vote.into(),
             prev_log_id: self.previous.map(LogId::from),
@@ -211,7 +213,7 @@ pub struct AppendReply {
     status: i32,
     #[prost(message, optional, tag = "3")]
     vote: Option<VoteMessage>,
-    /// The member's clock, milliseconds since 1970.
+    /// The member's clock, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "4")]
     pub unix_ms: Option<u64>,
     /// The member's monotonic clock. Earlier versions send none.
@@ -241,7 +243,8 @@ impl AppendReply {
     /// Returns the result of the request that this reply answers.
     ///
     /// # Errors
-    /// [`Fault::Body`] if the reply is incomplete, or reports a conflict for a request that names no previous entry.
+    /// Returns [`Fault::Body`] if the reply is incomplete, or reports a conflict for a request that has no previous
+    /// entry.
     pub fn result_of(
         self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -281,7 +284,7 @@ pub struct RequestVote {
     /// The election is part of a leadership transfer.
     #[prost(bool, tag = "3")]
     transfer: bool,
-    /// The vote of the leader that has ordered the transfer. Versions up to 0.4 send none.
+    /// The vote of the leader that ordered the transfer. Versions up to 0.4 do not send it.
     #[prost(message, optional, tag = "4")]
     transfer_from: Option<VoteMessage>,
 }
@@ -305,8 +308,8 @@ impl From<VoteRequest<TypeConfig>> for RequestVote {
 impl RequestVote {
     /// Converts the request for a voter whose current vote is `own_vote`.
     ///
-    /// A voter waives the lease only of the leader that has ordered the transfer. A candidate of version 0.4 does not name that
-    /// leader, but campaigns in the term after the leader's.
+    /// A voter ignores its leader's lease only if that same leader ordered the transfer. A candidate of version 0.4
+    /// does not say which leader ordered it, but always campaigns in the term after that leader's term.
     pub fn for_voter(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
         let vote = Vote::from(self.vote);
         let follows_own_term = vote.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term);
@@ -333,7 +336,7 @@ pub struct VoteReply {
     granted: bool,
     #[prost(message, optional, tag = "3")]
     last: Option<LogIdMessage>,
-    /// The member's clock, milliseconds since 1970.
+    /// The member's clock, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "4")]
     pub unix_ms: Option<u64>,
 }
@@ -383,7 +386,7 @@ pub struct SnapshotChunk {
     /// The snapshot's applied state, encoded as its row.
     #[prost(bytes = "vec", tag = "3")]
     pub applied: Vec<u8>,
-    /// The snapshot's total length, bytes.
+    /// The snapshot's total length, in bytes.
     #[prost(uint64, tag = "4")]
     pub length: u64,
     /// The offset of this chunk.
@@ -399,7 +402,8 @@ pub struct SnapshotAck {
     /// The member's vote, once it has installed the snapshot or rejected the leader.
     #[prost(message, optional, tag = "2")]
     pub vote: Option<VoteMessage>,
-    /// How many chunks the leader may send without waiting. Earlier versions accept one, and send 0.
+    /// How many chunks the leader may send without waiting for a response. Earlier versions send 0, and accept one
+    /// chunk at a time.
     #[prost(uint32, tag = "3")]
     pub window: u32,
 }
@@ -435,7 +439,8 @@ pub struct ProposeReply {
 /// Requests a read index.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReadRequest {
-    /// The sender's latest vote. It is absent if the sender may have forgotten a later one, or is an earlier version.
+    /// The sender's latest vote. It is absent if the sender may have forgotten a later vote, or runs an earlier
+    /// version.
     #[prost(message, optional, tag = "1")]
     pub vote: Option<VoteMessage>,
     /// The sender's monotonic clock. Earlier versions send none.
@@ -487,7 +492,8 @@ pub struct Voters {
 /// Requests a member's state.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Probe {
-    /// Only the clocks, the vote and [`PeerState::is_fenced`] are needed. Earlier versions send everything.
+    /// Requests only the clocks, the vote and [`PeerState::is_fenced`]. Earlier versions ignore this, and send
+    /// everything.
     #[prost(bool, tag = "1")]
     pub is_brief: bool,
 }
@@ -495,7 +501,7 @@ pub struct Probe {
 /// A member's state, which every other member polls.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PeerState {
-    /// The member's clock, milliseconds since 1970.
+    /// The member's clock, in milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub unix_ms: u64,
     #[prost(message, required, tag = "2")]
@@ -527,7 +533,7 @@ pub struct PeerState {
     /// The peers to which the member's links keep failing.
     #[prost(uint64, repeated, tag = "11")]
     pub faulty_links: Vec<u64>,
-    /// The peers among those to which the links work again, but are still on probation.
+    /// The subset of `faulty_links` that work again, but are still on probation.
     #[prost(uint64, repeated, tag = "12")]
     pub links_on_probation: Vec<u64>,
 }

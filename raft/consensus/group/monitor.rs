@@ -19,21 +19,22 @@ use super::succession::{self, RequiredLinkHealth};
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::PROBE_INTERVAL;
 
-/// Interval between probes while the directory waits for confirmation.
+/// Interval between probes while the data directory is waiting for confirmation.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two calls of [`crate::consensus::recovery::fence::Fence::invalidate_copies`], each of which costs two syncs.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
-/// The deadline of a probe.
+/// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The quorum counts as lost after this long without a read index. An election takes less.
+/// The quorum counts as lost after this long without a read index. An election takes less time than this.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
-/// The node counts as behind if it needs this long to apply the log up to a read index. Reads time out then too.
+/// The node counts as behind if it needs this long to apply the log up to a read index. Reads time out after the same
+/// time.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node that stops waits for its successor to be elected.
+/// How long a stopping node waits for its successor to be elected.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a stopping node checks whether its successor was elected.
 const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// A leader whose clock differs from the cluster time by more than this transfers leadership, milliseconds.
+/// A leader transfers leadership if its clock differs from the cluster time by more than this many milliseconds.
 const LEADER_SKEW_MS: u64 = 30_000;
 
 /// Why this node's metadata cannot serve requests.
@@ -85,10 +86,10 @@ pub struct Monitor {
     awaited: Cell<(u64, Instant)>,
     /// See [`PeerState::acknowledged`].
     acknowledged: RefCell<BTreeMap<u64, u64>>,
-    /// How far the clock of each member that answered the last probe is from this node's, milliseconds.
+    /// For each member that answered the last probe, how far its clock is ahead of this node's, in milliseconds.
     offsets: RefCell<BTreeMap<u64, i64>>,
     is_stopping: Cell<bool>,
-    /// When this node first noticed that it leads; `None` if it does not.
+    /// When this node first noticed that it is the leader; `None` if it is not the leader.
     leads_since: Cell<Option<Instant>>,
 }
 
@@ -105,6 +106,7 @@ impl Monitor {
             is_stopping: Cell::new(false),
             leads_since: Cell::default(),
         });
+
         spawn_urgent(monitor.clone().watch_peers());
         spawn_urgent(monitor.clone().watch_quorum());
         spawn(monitor.clone().invalidate_copies());
@@ -137,7 +139,8 @@ impl Monitor {
     pub fn unavailable_to_clients(&self) -> Option<Unavailable> {
         let has_failed = self.raft.shared.progress.durability.has_failed_check();
         match self.unavailable() {
-            // A leader that has failed its check sends no snapshot, which can hold up all commits.
+            // Report the failed check instead of the lag. A leader that has failed its check sends no snapshots, which
+            // can block all commits.
             None | Some(Unavailable::Behind) if has_failed => Some(Unavailable::Inconsistent),
             other => other,
         }
@@ -147,7 +150,8 @@ impl Monitor {
         self.raft.shared.progress.durability.lock().is_rebuilding
     }
 
-    /// Whether reads fail because their index is not committed, although a quorum answers. Slow apply does not count.
+    /// Returns whether reads fail because their read index is not committed, although a quorum answers. Reads that fail
+    /// because apply is slow do not count.
     fn waits_for_a_commit(&self) -> bool {
         let (awaited, _) = self.awaited.get();
         let committed = self.raft.group.metrics().borrow_watched().local_committed;
@@ -159,12 +163,13 @@ impl Monitor {
     pub async fn test_quorum(&self) -> Option<u64> {
         let index = self.raft.read_index().await.ok()?;
         self.quorum_at.set(Some(now()));
+
         let (awaited, since) = self.awaited.get();
         if self.raft.shared.progress.applied() >= awaited {
             self.awaited.set((index, now()));
         } else if index < awaited {
-            // A new leader's log may never reach the awaited index. Wait for the lower index, but
-            // keep the time since which the node has been behind.
+            // A new leader's log may never reach the awaited index. Wait for the lower index instead, but keep the time
+            // at which the node fell behind.
             self.awaited.set((index, since));
         }
         Some(index)
@@ -177,9 +182,9 @@ impl Monitor {
         }
     }
 
-    /// Rewrites the incarnation history after the vote or the log changes, so that earlier copies of the directory are
-    /// detected as copies. The only voter skips this, because a copy of its directory is allowed
-    /// to start anyway.
+    /// Rewrites the incarnation log after the vote or the Raft log changes, so that earlier copies of the data
+    /// directory are detected as copies. A node that is the only voter skips this, because a copy of its directory is
+    /// allowed to start anyway.
     async fn invalidate_copies(self: Rc<Self>) {
         let fence = &self.raft.shared.fence;
         let mut recorded = None;
@@ -189,6 +194,7 @@ impl Monitor {
                 sleep(PROBE_INTERVAL / 2).await;
                 continue;
             }
+
             match fence.invalidate_copies().await {
                 Ok(()) => recorded = state,
                 Err(error) => {
@@ -199,7 +205,7 @@ impl Monitor {
         }
     }
 
-    /// Returns how far each reachable member's clock is ahead of this node's, milliseconds.
+    /// Returns how far each reachable member's clock is ahead of this node's, in milliseconds.
     pub fn clock_offsets(&self) -> BTreeMap<u64, i64> {
         self.offsets.borrow().clone()
     }
@@ -217,11 +223,12 @@ impl Monitor {
         self.raft.wal.id_at(index)
     }
 
-    /// Returns a committed entry that the leader with `vote` must have; `None` if that leader was deposed.
-    /// `accepted` is the commit index of the last append, which openraft reports only later.
+    /// Returns a committed entry that the leader with `vote` must have; `None` if that leader has been deposed.
+    /// `accepted` is the commit index from the last append request, which openraft reports only later.
     pub fn committed_before(&self, vote: &Vote, accepted: Option<LogId>) -> Option<LogId> {
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
+
         // A membership change proves that the previous membership is committed.
         let membership = metrics
             .committed_membership_config
@@ -234,6 +241,7 @@ impl Monitor {
             .max(metrics.last_applied)
             .max(membership)
             .max(accepted);
+
         let is_current_leader = Some(*vote) >= self.raft.wal.vote();
         if is_current_leader { committed } else { None }
     }
@@ -251,7 +259,7 @@ impl Monitor {
     fn note_acknowledged(&self, state: &PeerState) {
         let mut acknowledged = self.acknowledged.borrow_mut();
         let last_index = self.last_log().map_or(0, |id| id.index);
-        // An index beyond this node's log can't be checked, and is not passed on.
+        // Ignore an index beyond this node's log: it cannot be checked, so it must not be passed on to other members.
         let plausible_indexes = state
             .acknowledged
             .range(..=u64::from(u16::MAX))
@@ -283,6 +291,7 @@ impl Monitor {
         let brief = self.brief_state();
         let can_lead = self.fault().is_none();
         let last = self.last_log();
+
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics
@@ -298,6 +307,7 @@ impl Monitor {
                 let committed = (*matched).min(metrics.local_committed)?;
                 Some((*member, committed.index))
             });
+
         PeerState {
             last: last.map(Into::into),
             voters: voters
@@ -336,7 +346,7 @@ impl Monitor {
         None
     }
 
-    /// Whether the log has entries that cannot become durable, because its disk hangs or has failed.
+    /// Returns whether the log has entries that cannot become durable, because its disk hangs or has failed.
     pub(super) fn is_log_stuck(&self) -> bool {
         let wal = &self.raft.wal;
         wal.last_durable() < wal.last() && self.disk.fault().is_some()
@@ -349,17 +359,20 @@ impl Monitor {
             self.offsets
                 .borrow_mut()
                 .retain(|member, _| states.contains_key(member));
+
             self.transfer_leadership_if_faulty(&states).await;
             for state in states.values() {
                 self.note_acknowledged(state);
             }
+
             fence.try_open(&states);
-            // openraft takes the voters from an entry before that entry is applied.
+            // Pass the last applied entry: by the time an entry is applied, openraft has adopted the voters in it.
             if fence.note_log(self.raft.group.metrics().borrow_watched().last_applied) {
                 engine::reach!("resynchronised");
                 let may_campaign = !self.is_stopping.get();
                 self.raft.group.runtime_config().elect(may_campaign);
             }
+
             let interval = if fence.is_open() {
                 PROBE_INTERVAL
             } else {
@@ -376,12 +389,14 @@ impl Monitor {
             .iter()
             .map(|member| spawn_urgent(self.clone().probe(*member)))
             .collect();
+
         let mut states = BTreeMap::new();
         for (member, probe) in members.into_iter().zip(probes) {
             if let Some(state) = probe.await.flatten() {
                 states.insert(member, state);
             }
         }
+
         states.insert(self.raft.id, self.state());
         states
     }
@@ -398,21 +413,23 @@ impl Monitor {
         Some(state)
     }
 
-    /// Declines leadership from now on. If this node leads, hands over and waits until its successor is elected, so that
-    /// the clients of other nodes need not wait for an election timeout.
+    /// Declines leadership from now on. If this node is the leader, it hands over and waits until its successor is
+    /// elected, so that the clients of other nodes need not wait for an election timeout.
     pub async fn resign(self: &Rc<Self>) {
         self.is_stopping.set(true);
-        // After a transfer that takes too long, openraft would let this node campaign again.
+        // Disable elections. Otherwise openraft would let this node campaign again if the transfer takes too long.
         self.raft.group.runtime_config().elect(false);
 
         let id = self.raft.id;
         if self.raft.leader() != Some(id) {
             return;
         }
+
         let states = self.probe_all().await;
         if !self.transfer_leadership_if_faulty(&states).await {
             return;
         }
+
         let elected = async {
             while self.raft.leader().is_none_or(|leader| leader == id) {
                 sleep(HANDOVER_CHECK_INTERVAL).await;
@@ -426,9 +443,10 @@ impl Monitor {
         }
     }
 
-    /// Decides how good a successor must be, for a leader that has led for `tenure` and should hand over.
+    /// Decides how healthy the links of a successor must be. This node has been the leader for `tenure`, and should
+    /// hand over.
     fn demand_on_successor(&self, tenure: Duration) -> RequiredLinkHealth {
-        // Give a new leader time: the stall may have been its predecessor's fault.
+        // Give a new leader time to commit, because its predecessor may have caused the stall.
         if tenure > APPLY_TIMEOUT && self.waits_for_a_commit() {
             RequiredLinkHealth::Any
         } else if self.fault().is_some() {
@@ -440,8 +458,8 @@ impl Monitor {
         }
     }
 
-    /// If this node leads but should not, transfers leadership to a healthy voter. Returns whether
-    /// a transfer was started.
+    /// If this node is the leader but should not be, transfers leadership to a healthy voter. Returns whether a
+    /// transfer was started.
     async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) -> bool {
         let RaftHandle { id, group, .. } = &self.raft;
         if self.raft.leader() != Some(*id) {
@@ -450,13 +468,16 @@ impl Monitor {
         }
         let leads_since = self.leads_since.get().unwrap_or_else(now);
         self.leads_since.set(Some(leads_since));
+
         let voters: BTreeSet<u64> = group.voter_ids().collect();
         let fault = match self.fault() {
             Some(fault) => fault,
             None if succession::has_sound_quorum(*id, &voters, states) => return false,
             None => "its links to the other voters keep failing".to_owned(),
         };
-        // A node whose disk hangs cannot record that it was deposed.
+
+        // Do nothing if another member has a higher vote. A node whose disk hangs cannot record that it was deposed,
+        // and may only believe that it is still the leader.
         let own_vote = group.metrics().borrow_watched().vote;
         if states
             .values()
@@ -464,15 +485,18 @@ impl Monitor {
         {
             return false;
         }
+
         let demand = self.demand_on_successor(leads_since.elapsed());
         let Some(successor) = succession::successor(*id, demand, &voters, states) else {
             return false;
         };
+
         if self.is_stopping.get() {
             tracing::info!("this node hands leadership to member {successor}: {fault}");
         } else {
             tracing::warn!("this node hands leadership to member {successor}: {fault}");
         }
+
         let has_begun = matches!(
             timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(successor)).await,
             Ok(Ok(()))

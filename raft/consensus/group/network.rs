@@ -90,6 +90,7 @@ impl PeerClient {
                 "this node's data directory is not confirmed yet",
             )));
         }
+
         let reply: VoteReply = self
             .call(
                 message(kind, &RequestVote::from(request), &[]),
@@ -97,12 +98,14 @@ impl PeerClient {
             )
             .await?;
         self.shared.record_clock(self.number, reply.unix_ms);
+
         let response = VoteResponse::from(reply);
         validate::term(&response.vote).map_err(|error| unreachable_error(&error))?;
         Ok(response)
     }
 
-    /// Sends a snapshot, resuming at the member's offset; returns the member's vote once it has installed the snapshot.
+    /// Sends a snapshot, resuming at the offset that the member has reached. Returns the member's vote once the member
+    /// has installed the snapshot.
     async fn send_snapshot(
         &self,
         vote: Vote,
@@ -112,6 +115,8 @@ impl PeerClient {
         if !self.shared.peers.connected().contains(&self.number) {
             return Err(io::ErrorKind::NotConnected.into());
         }
+
+        // Keep the log before exporting, so that the entries after the snapshot are not purged in the meantime.
         let _transfer = self.outbox.keep_log(self.number, last);
         let snapshot = self.outbox.snapshot(last).await?;
         if snapshot
@@ -122,13 +127,16 @@ impl PeerClient {
                 "cannot send a snapshot that contains entries of a later leader",
             ));
         }
-        // Counted from the first error, because the installation alone may take longer than the timeout.
+
+        // The stall timeout is counted from the first error, because the installation alone may take longer than the
+        // timeout.
         let mut failing_since = None;
         loop {
             let error = match self.send_chunks(vote, &snapshot, &mut failing_since).await {
                 Ok(vote) => return validate::term(&vote).map(|()| vote),
                 Err(error) => error,
             };
+
             let has_advanced = failing_since.is_none();
             if has_advanced {
                 tracing::warn!(
@@ -137,20 +145,23 @@ impl PeerClient {
                     self.number
                 );
             }
-            // Give up only after a long stall: openraft then starts again with a later snapshot.
+
+            // Fail only after a long stall, because openraft then starts again with a later snapshot.
             if failing_since.get_or_insert_with(now).elapsed() >= TRANSFER_STALL_TIMEOUT {
                 return Err(error);
             }
+
             engine::reach!("snapshot-transfer-resumed");
-            // A chunk that overtakes another is dropped. A pause after each such chunk would slow the transfer a hundredfold.
+            // Retry immediately if the last attempt made progress. The member drops a chunk that overtakes another
+            // chunk, and a pause after each dropped chunk would slow the transfer a hundredfold.
             if !has_advanced {
                 sleep(LEADER_CHECK_INTERVAL).await;
             }
         }
     }
 
-    /// Sends the chunk at `offset`, or for `None` an empty chunk that asks for the member's offset.
-    /// Returns the chunk's length and the future of its acknowledgement.
+    /// Sends the chunk at `offset`. If `offset` is `None`, sends an empty chunk that queries the member's offset.
+    /// Returns the chunk's length and a future for its acknowledgement.
     async fn send_chunk(
         &self,
         vote: Vote,
@@ -170,8 +181,8 @@ impl PeerClient {
         Ok((bytes.len() as u64, ack))
     }
 
-    /// Asks for the member's offset and sends the chunks from there on, as many at a time as the
-    /// member accepts. Clears `failing_since` whenever a chunk is acknowledged.
+    /// Queries the member's offset, and sends the chunks from that offset, as many at a time as the member accepts.
+    /// Clears `failing_since` whenever a chunk is acknowledged.
     async fn send_chunks(
         &self,
         vote: Vote,
@@ -180,12 +191,14 @@ impl PeerClient {
     ) -> io::Result<Vote> {
         let (_, response) = self.send_chunk(vote, snapshot, None).await?;
         let mut ack = response.await?;
+
         let mut next_offset = ack.bytes.min(snapshot.length());
         let mut in_flight = VecDeque::new();
         loop {
             if let Some(vote) = ack.vote {
                 return Ok(vote.into());
             }
+
             while in_flight.len() < (ack.window as usize).clamp(1, SNAPSHOT_CHUNKS_IN_FLIGHT)
                 && next_offset < snapshot.length()
             {
@@ -194,6 +207,7 @@ impl PeerClient {
                 in_flight.push_back((next_offset, response));
                 engine::reach!("snapshot-chunks-pipelined", in_flight.len() > 1);
             }
+
             let (end, response) = in_flight
                 .pop_front()
                 .ok_or_else(|| io::Error::other("the member did not install the snapshot"))?;
@@ -216,7 +230,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         mut request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult {
-        // The result names the last entry that was sent, and openraft sends the others again.
+        // Send only the entries that fit into one message. The result gives the last entry that was sent, and openraft
+        // sends the remaining entries again.
         split_append(&mut request);
 
         let response = async {
@@ -275,6 +290,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             sent.map(SnapshotResponse::new)
                 .map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
         };
+
         future::or(sent, async { Err(StreamingError::Closed(cancel.await)) }).await
     }
 

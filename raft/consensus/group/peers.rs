@@ -33,14 +33,14 @@ pub trait Peers {
     /// Sends a request to a member and returns the response.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotConnected`] if nothing was sent. Any other error: the connection broke before the response
-    /// arrived.
+    /// Returns [`io::ErrorKind::NotConnected`] if nothing was sent. Any other error means that the connection broke
+    /// before the response arrived.
     fn call(&self, member: u64, request: Message) -> BoxedLocal<io::Result<Message>>;
 
     /// Like [`Peers::call`], but completes as soon as no later request can overtake this one.
     ///
     /// # Errors
-    /// As [`Peers::call`].
+    /// Fails like [`Peers::call`].
     fn send(&self, member: u64, request: Message) -> BoxedLocal<io::Result<PendingResponse>>;
 
     /// Returns the round-trip time to a member without queueing; zero if it is unknown.
@@ -54,7 +54,7 @@ pub trait Peers {
         Vec::new()
     }
 
-    /// Returns the members among those to which the links work again, but are still on probation.
+    /// Returns the subset of [`Peers::faulty_links`] that work again, but are still on probation.
     fn links_on_probation(&self) -> Vec<u64> {
         Vec::new()
     }
@@ -67,6 +67,7 @@ pub(super) fn message(kind: RpcKind, body: &impl prost::Message, bytes: &[u8]) -
         Buf::with_capacity(bytes.len())
     };
     bulk.extend_from_slice(bytes);
+
     Message {
         kind: kind as u16,
         body: body.encode_to_vec(),
@@ -85,7 +86,8 @@ pub(super) async fn call<A: prost::Message + Default>(
     decode_response(&response, expected)
 }
 
-/// Like [`call`], but returns the future of the response as soon as the next request may be sent. `limit` covers both waits.
+/// Like [`call`], but returns a future for the response as soon as the next request may be sent. `limit` covers both
+/// the sending and the response.
 pub(super) async fn send<A: prost::Message + Default + 'static>(
     peers: &dyn Peers,
     member: u64,

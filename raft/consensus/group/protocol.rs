@@ -1,4 +1,5 @@
-//! The state of the protocol that a member keeps beside openraft's: clocks, deadlines, confirmations and awaited commits.
+//! The protocol state that a member keeps in addition to openraft's: clocks, deadlines, confirmations and awaited
+//! commits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,21 +23,21 @@ use crate::consensus::types::LeaderId;
 pub struct ProtocolState {
     /// The other members.
     pub peers: Rc<dyn Peers>,
-    /// Cleared before the first message to or from another member.
+    /// Whether this node has had no contact with another member. Cleared before the first message is sent or handled.
     pub alone: Arc<AtomicBool>,
     /// How far the log is applied.
     pub progress: Arc<Progress>,
     /// This node's permission to take part in Raft.
     pub fence: Fence,
-    /// Set before this node shuts Raft down. Any other end of Raft is a failure.
+    /// Set before this node shuts Raft down. If Raft stops for any other reason, it has failed.
     pub is_shut_down: Cell<bool>,
     /// The members' clocks.
     pub clocks: RefCell<Clocks>,
     /// The leader's rounds of confirmation for reads.
     pub(super) confirmations: Confirmations,
-    /// The commits that the leader must announce at once.
+    /// The commits that the leader must announce immediately.
     pub(super) awaited_commits: AwaitedCommits,
-    /// The members that do not vote, as of a second ago. No commit waits for them.
+    /// The members that do not vote. No commit waits for them. The set may be up to a second out of date.
     pub(super) learners: RefCell<BTreeSet<u64>>,
     /// The deadlines of commands.
     pub(super) deadlines: RefCell<Deadlines>,
@@ -81,12 +82,13 @@ impl ProtocolState {
         let state: PeerState = state
             .inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}"))
             .ok()?;
+
         self.record_clock(member, Some(state.unix_ms));
         self.record_monotonic(member, state.monotonic, sent);
         Some(state)
     }
 
-    /// Returns a time of this process's monotonic clock as a message.
+    /// Converts a time on this process's monotonic clock to its form in a message.
     pub(super) fn reading(&self, time: Instant) -> ClockReading {
         ClockReading {
             process: self.process,
@@ -121,8 +123,9 @@ impl ProtocolState {
     }
 }
 
-/// The leader's rounds of confirmation. Each read begins a round, and a probe answers all rounds that began before it was
-/// sent. At most one probe per voter is in flight, however many reads wait.
+/// The rounds in which the leader confirms its leadership for reads. Each read begins a round, and the response to a
+/// probe counts for all rounds that began before the probe was sent. At most one probe per voter is in flight, no
+/// matter how many reads are waiting.
 #[derive(Default)]
 pub(super) struct Confirmations {
     pub latest_round: Cell<u64>,
@@ -134,12 +137,13 @@ pub(super) struct Confirmations {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Answer {
     pub round: u64,
-    /// The voter's vote; `None` if it did not answer, or may have forgotten a later vote.
+    /// The leader that the voter last voted for; `None` if the voter did not answer, or may have forgotten a later
+    /// vote.
     pub leader: Option<LeaderId>,
     pub is_probe_in_flight: bool,
 }
 
-/// For each member, the last log index that it waits to apply: that of its own proposal, or of a read.
+/// For each member, the last log index that it is waiting to apply: the index of its own proposal, or a read index.
 #[derive(Default)]
 pub(super) struct AwaitedCommits {
     indexes: RefCell<BTreeMap<u64, u64>>,
@@ -157,7 +161,7 @@ impl AwaitedCommits {
         }
     }
 
-    /// Completes when a member waits for a later commit than that of `index`.
+    /// Completes once a member is waiting for the commit of an entry after `index`.
     pub(super) async fn exceeds(&self, member: u64, index: u64) {
         let check = || {
             let indexes = self.indexes.borrow();

@@ -1,10 +1,10 @@
 //! The read index: the log index that a node must have applied before a linearisable read may proceed (Ongaro, "Consensus:
 //! Bridging Theory and Practice", section 6.4).
 //!
-//! The leader returns an index only after a quorum has confirmed, since the read began, that it
-//! knows no later leader. This check uses no clock, so a leader whose machine was paused cannot
-//! serve a stale read. A follower's request carries its vote and so counts as that follower's
-//! confirmation: with three voters, the leader asks nobody else.
+//! The leader returns an index only after a quorum has confirmed, since the read began, that it knows of no later
+//! leader. This check uses no clock, so a leader whose machine was paused cannot serve a stale read. A follower's
+//! request carries the follower's vote, and therefore counts as its confirmation. With three voters, the leader then
+//! needs to query no other member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl RaftHandle {
     /// Returns the read index for a read that begins now.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no leader answers in time.
+    /// Returns [`Error::Unavailable`] if no leader answers in time.
     pub async fn read_index(&self) -> Result<u64> {
         let index = async {
             loop {
@@ -49,6 +49,7 @@ impl RaftHandle {
                 }
             }
         };
+
         timeout(READ_INDEX_TIMEOUT, index).await.map_err(|_| {
             engine::reach!("read-without-a-leader");
             Error::Unavailable("the cluster has no leader")
@@ -61,6 +62,7 @@ impl RaftHandle {
             monotonic: Some(self.shared.reading(now())),
         };
         let request = message(RpcKind::Read, &request, &[]);
+
         let response: ReadIndex = self
             .call_leader(leader, request, RpcKind::ReadIndex)
             .await
@@ -68,7 +70,7 @@ impl RaftHandle {
         response.index
     }
 
-    /// Returns this node's latest vote; `None` if it has none, or may have forgotten a later one.
+    /// Returns this node's latest vote; `None` if it has never voted, or may have forgotten a later vote.
     pub(super) fn trusted_vote(&self) -> Option<Vote> {
         self.wal
             .vote()
@@ -82,8 +84,11 @@ impl RaftHandle {
         if leader.node_id != self.id || !self.confirm(leader, witness).await {
             return None;
         }
-        // Checked before the commit index is read: an overdue entry that is resolved by then is covered by that index.
+
+        // Check for overdue entries before reading the commit index. An overdue entry that was resolved before this
+        // check is then covered by that index.
         let has_overdue = self.shared.deadlines.borrow().has_overdue(now());
+
         // This is the leader's own confirmation. It costs no message while openraft's lease is valid.
         let sends_heartbeat_if_stale = true;
         let (read_log_id, _) = self
@@ -97,7 +102,9 @@ impl RaftHandle {
         if !has_overdue {
             return Some(read_log_id.index());
         }
-        // A client was told that the outcome of its write is unknown. The write must not appear after this read.
+
+        // A client was told that the outcome of its write is unknown. That write must not appear after this read, so
+        // the read waits for the whole log.
         engine::reach!("read-waits-for-an-overdue-entry");
         let last = self
             .group
@@ -114,6 +121,7 @@ impl RaftHandle {
         let confirmations = &self.shared.confirmations;
         confirmations.latest_round.update(|round| round + 1);
         let round = confirmations.latest_round.get();
+
         loop {
             let answered = confirmations.answered.notified();
             let Some(unanswered) = self.missing_confirmations(leader, round, witness) else {
@@ -129,7 +137,8 @@ impl RaftHandle {
         }
     }
 
-    /// Returns `None` if a quorum has confirmed `round`, and otherwise the voters that have yet to answer it.
+    /// Returns `None` if a quorum has confirmed `round`. Otherwise returns the voters that have not answered in that
+    /// round yet.
     fn missing_confirmations(
         &self,
         leader: LeaderId,
@@ -139,6 +148,7 @@ impl RaftHandle {
         let answers = self.shared.confirmations.voters.borrow();
         let metrics = self.group.metrics();
         let metrics = metrics.borrow_watched();
+
         let mut has_quorum = true;
         // There are two sets of voters during joint consensus.
         let voter_sets = metrics.membership_config.membership().get_joint_config();
@@ -156,9 +166,11 @@ impl RaftHandle {
             }
             has_quorum &= confirmed > voters.len() / 2;
         }
+
         if has_quorum {
             return None;
         }
+
         let other_voters = voter_sets
             .iter()
             .flatten()
@@ -171,7 +183,7 @@ impl RaftHandle {
         )
     }
 
-    /// Probes a voter, unless a probe of it is in flight.
+    /// Probes a voter, unless a probe of that voter is already in flight.
     fn start_confirmation(&self, voter: u64) {
         let mut answers = self.shared.confirmations.voters.borrow_mut();
         let answer = answers.entry(voter).or_default();
@@ -180,14 +192,18 @@ impl RaftHandle {
         }
         answer.is_probe_in_flight = true;
         drop(answers);
+
         let raft = self.clone();
         spawn_urgent(async move {
             let confirmations = &raft.shared.confirmations;
+
+            // Read the round before sending the probe, because the response counts only for rounds that began earlier.
             let round = confirmations.latest_round.get();
             let state = raft
                 .shared
                 .probe(voter, Probe { is_brief: true }, READ_INDEX_TIMEOUT)
                 .await;
+
             let leader = match state {
                 Some(state) if !state.is_fenced => Some(Vote::from(state.vote).leader_id),
                 _ => None,

@@ -23,7 +23,7 @@ use crate::consensus::applier::ApplierHandle;
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNKS_IN_FLIGHT, TRANSFER_STALL_TIMEOUT};
 
-/// The longest snapshot that a member accepts, bytes.
+/// The longest snapshot that a member accepts, in bytes.
 const LENGTH_MAX: u64 = 1 << 40;
 /// Interval between checks of whether an exported snapshot is still in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -44,8 +44,8 @@ impl Outgoing {
         self.applied.last
     }
 
-    /// Returns the header and bytes of the chunk at `offset`. `None` gives an empty chunk, which queries the member's
-    /// offset.
+    /// Returns the header and bytes of the chunk at `offset`. If `offset` is `None`, returns an empty chunk, which
+    /// queries the member's offset.
     pub async fn chunk(
         &self,
         vote: Vote,
@@ -55,6 +55,7 @@ impl Outgoing {
             Some(offset) => self.rows.read_at(offset, SNAPSHOT_CHUNK_BYTES).await?,
             None => Vec::new(),
         };
+
         let number = self.number;
         let length = self.length;
         let applied = self.applied.to_row();
@@ -71,7 +72,7 @@ impl Outgoing {
         ))
     }
 
-    /// Returns the snapshot's total length, bytes.
+    /// Returns the snapshot's total length, in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
@@ -83,7 +84,7 @@ pub struct Outbox {
     applier: ApplierHandle,
     dir: PathBuf,
     latest: Rc<RefCell<Option<Rc<Outgoing>>>>,
-    /// The members that receive a snapshot, or catch up after one.
+    /// The members that are receiving a snapshot, or are catching up after installing one.
     receivers: Rc<RefCell<BTreeMap<u64, Receiver>>>,
 }
 
@@ -92,12 +93,12 @@ struct Receiver {
     index: u64,
     /// When the member last made progress.
     last_progress: Instant,
-    /// The running transfer holds a clone, so the reference count shows whether it still runs.
+    /// The running transfer holds a clone, so the reference count shows whether the transfer is still running.
     transfer: Rc<()>,
 }
 
 impl Outbox {
-    /// Keeps the entries after `last` for a member: until the result is dropped, and then while the member catches up.
+    /// Keeps the entries after `last` for a member, until the returned guard is dropped and the member has caught up.
     pub fn keep_log(&self, member: u64, last: Option<LogId>) -> Rc<()> {
         let index = last.map_or(0, |last| last.index);
         let transfer = Rc::new(());
@@ -112,8 +113,8 @@ impl Outbox {
         transfer
     }
 
-    /// Returns the index after which some member needs the log. `snapshot` is the index of the latest snapshot, and `matched`
-    /// returns the end of a member's log.
+    /// Returns the lowest index after which a member still needs the log. `snapshot` is the index of the latest
+    /// snapshot, and `matched` returns the last entry of a member's log.
     pub fn needed_after(
         &self,
         snapshot: u64,
@@ -127,6 +128,8 @@ impl Outbox {
                 receiver.index = receiver.index.max(matched);
                 receiver.last_progress = now();
             }
+
+            // Forget a member once its transfer has ended and it has either caught up or stalled.
             is_sending
                 || (receiver.index < snapshot
                     && receiver.last_progress.elapsed() < TRANSFER_STALL_TIMEOUT)
@@ -151,6 +154,7 @@ impl Outbox {
             latest.last_requested.set(now());
             return Ok(latest);
         }
+
         let rows = Spool::create(&self.dir).await?;
         let applied = self.applier.export(Box::new(rows.clone()), None).await?;
         let length = rows.len().await?;
@@ -161,6 +165,7 @@ impl Outbox {
             rows,
             last_requested: Cell::new(now()),
         });
+
         *self.latest.borrow_mut() = Some(outgoing.clone());
         spawn(release(self.latest.clone(), outgoing.number));
         Ok(outgoing)
@@ -175,7 +180,9 @@ async fn release(latest: Rc<RefCell<Option<Rc<Outgoing>>>>, number: u64) {
         let Some(rows) = latest.as_ref().filter(|rows| rows.number == number) else {
             return;
         };
-        // A leader without a quorum interrupts its transfers for some seconds at a time.
+
+        // A leader without a quorum interrupts its transfers for several seconds at a time, so keep a snapshot that was
+        // requested recently.
         let may_resume = rows.last_requested.get().elapsed() < CHECK_INTERVAL / 2;
         if Rc::strong_count(rows) == 1 && !may_resume {
             *latest = None;
@@ -197,13 +204,14 @@ impl Incoming {
     /// Starts receiving the snapshot that `chunk` belongs to.
     ///
     /// # Errors
-    /// The chunk's header is invalid, or the temporary file can't be created.
+    /// Fails if the chunk's header is invalid, or the temporary file cannot be created.
     pub async fn begin(chunk: &SnapshotChunk, dir: &std::path::Path) -> io::Result<Incoming> {
         if chunk.length > LENGTH_MAX {
             return Err(invalid("the snapshot's length exceeds the limit of 1 TiB"));
         }
         let applied =
             AppliedState::from_row(&chunk.applied).map_err(|error| invalid(&error.to_string()))?;
+
         let rows = Spool::create(dir).await?;
         Ok(Incoming {
             number: chunk.number,

@@ -1,5 +1,5 @@
-//! Chooses the voter to which a leader transfers leadership, based on the health of the members and
-//! their links. Pure.
+//! Chooses the voter to which a leader transfers leadership, based on the health of the members and their links. This
+//! module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,18 +54,18 @@ fn reported_health(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64)
 /// How good the links of a successor must be.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RequiredLinkHealth {
-    /// The leader is new, and leadership must not circle while all links flap.
+    /// Fully working. The leader is new, and leadership must not keep moving from node to node while all links flap.
     Sound,
-    /// Better than the leader's.
+    /// Better than the leader's links.
     Better,
-    /// At least on probation. The leader has a fault of its own.
+    /// Working, even if still on probation. The leader has a fault of its own.
     Working,
-    /// Any, because no voter can be worse than a leader that cannot commit.
+    /// Any links will do, because no voter can be worse than a leader that cannot commit.
     Any,
 }
 
-/// Returns the healthy voter, other than `leader`, that has the best links to a quorum and then the longest log, if it meets
-/// the `demand`.
+/// Chooses a successor among the healthy voters other than `leader`. The voter with the best links to a quorum wins,
+/// and the longer log breaks a tie. Returns `None` if that voter's links do not meet `demand`.
 pub fn successor(
     leader: u64,
     demand: RequiredLinkHealth,
@@ -84,6 +84,7 @@ pub fn successor(
         )
     });
     let (health, _, member) = ranked.max()?;
+
     let is_good_enough = match demand {
         RequiredLinkHealth::Sound => health == LinkHealth::Sound,
         RequiredLinkHealth::Better => health > health_of_quorum(leader, voters, states),

@@ -1,5 +1,5 @@
-//! Validates Raft messages from peers. openraft and apply assume these conditions, and panic or stop if they are
-//! violated. Pure.
+//! Validates Raft messages from peers. openraft and apply assume the conditions that are checked here, and would panic
+//! or stop if they were violated. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ const COUNTER_MAX: u64 = 1 << 62;
 /// The number of leaders whose entries [`Claims`] remembers.
 const CLAIMED_LEADERS_MAX: usize = 256;
 
-/// Returns an error with the message `violation` unless `holds`.
+/// Returns an error with the message `violation` if `holds` is false.
 pub fn require(holds: bool, violation: &str) -> io::Result<()> {
     if holds {
         Ok(())
@@ -53,6 +53,7 @@ pub fn sender(from: u64, role: SenderRole, vote: &Vote, id: Option<LogId>) -> io
         vote.leader_id.node_id == from && vote.committed == is_leader,
         "the vote is not the sender's",
     )?;
+
     let is_in_range = id.is_none_or(|id| id.leader_id <= vote.leader_id && id.index < COUNTER_MAX);
     require(is_in_range, "a log id is out of range")
 }
@@ -70,6 +71,7 @@ pub fn membership(membership: &Membership) -> io::Result<()> {
 pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
     let mut last = request.prev_log_id;
     sender(from, SenderRole::Leader, &request.vote, last)?;
+
     for entry in &request.entries {
         let is_next = entry.log_id.index == last.map_or(0, |last| last.index + 1);
         require(
@@ -83,6 +85,7 @@ pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Resu
             Payload::Membership(new) => membership(new)?,
         }
     }
+
     require(
         can_share_log(last, request.leader_commit),
         "the commit index contradicts the entries",
@@ -101,10 +104,10 @@ pub fn ids(request: &AppendEntriesRequest<TypeConfig>) -> impl Iterator<Item = L
         .chain(request.leader_commit)
 }
 
-/// What one leader's requests have said about its log.
+/// The claims that one leader's requests have made about its log.
 ///
 /// A request is recorded before Raft handles it. The checks of the next request therefore do not depend on whether the
-/// earlier one has been answered, is still waiting for the disk, or was cancelled.
+/// earlier request has been answered, is still waiting for the disk, or was cancelled.
 #[derive(Default)]
 pub struct Claims {
     /// The lowest and the highest index that was claimed for the entries of each leader.
@@ -116,22 +119,25 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Records a request. Fails if it contradicts the leader's earlier requests, or an entry that
-    /// the leader shares with this node. `local_id_at` returns the id at an index of this node's
-    /// log. The check is needed because openraft applies up to the commit id without checking that
-    /// its log holds that entry.
+    /// Records a request. Fails if the request contradicts the leader's earlier requests, or an entry that the leader
+    /// shares with this node. `local_id_at` returns the id at an index of this node's log.
+    ///
+    /// This check is needed because openraft applies entries up to the commit id without checking that its log contains
+    /// that entry.
     pub fn add(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
         local_id_at: impl Fn(u64) -> Option<LogId>,
     ) -> io::Result<()> {
         const CONTRADICTION: &str = "the leader contradicts its own log";
+
         let mut shared = self.shared;
         if let Some(previous) = request.prev_log_id
             && local_id_at(previous.index) == Some(previous)
         {
             shared = shared.max(Some(previous));
         }
+
         for id in ids(request).chain(self.commit) {
             let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
             require(
@@ -140,6 +146,7 @@ impl Claims {
             )?;
             require(self.insert(id), CONTRADICTION)?;
         }
+
         self.shared = shared;
         self.commit = self.commit.max(request.leader_commit);
         Ok(())
@@ -166,7 +173,7 @@ impl Claims {
         self.shared = self.shared.max(last);
     }
 
-    /// Adds an id. Returns false if it cannot be in one log with the earlier ids.
+    /// Adds an id. Returns false if that id cannot be in the same log as the ids added before.
     fn insert(&mut self, id: LogId) -> bool {
         let earlier = self.indexes.range(..id.leader_id).next_back();
         let later = self
@@ -178,6 +185,7 @@ impl Claims {
         {
             return false;
         }
+
         let indexes = self
             .indexes
             .entry(id.leader_id)
@@ -190,7 +198,7 @@ impl Claims {
     }
 }
 
-/// Returns whether two ids can be in the same log, where ids ascend with their indexes.
+/// Returns whether two ids can be in the same log. Within one log, ids ascend with their indexes.
 pub fn can_share_log(one: Option<LogId>, other: Option<LogId>) -> bool {
     one.zip(other)
         .is_none_or(|(one, other)| one.cmp(&other) == one.index.cmp(&other.index))
@@ -211,7 +219,7 @@ pub fn append_reply(
     )
 }
 
-/// Checks the entry that member `from` forwards to the leader, whose bytes then go into the log as they are.
+/// Checks an entry that member `from` forwards to the leader. The entry's bytes are then appended to the log unchanged.
 pub fn forwarded(from: u64, proposal: &Proposal) -> io::Result<()> {
     proposal
         .inspect(|entry| forwarded_commands(from, entry))
@@ -228,6 +236,7 @@ fn forwarded_commands(from: u64, entry: &Commands) -> io::Result<()> {
         entry.generation >= generation_of(entry.commands.iter()),
         "a forwarded entry understates its generation",
     )?;
+
     for command in &entry.commands {
         require(command.is_known(), "a command is of an unknown kind")?;
         let origin = Origin::of(command.command_id.to_bytes());

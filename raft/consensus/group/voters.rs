@@ -1,4 +1,4 @@
-//! Selects the Raft voters among the cluster's members. Pure.
+//! Selects the Raft voters among the cluster's members. This module does no I/O.
 //!
 //! Clusters of one or two nodes have that many voters, clusters of three or four have three, and larger clusters have
 //! five. More voters would make every entry wait for more disks and add little fault tolerance. The other members are
@@ -32,15 +32,17 @@ const fn voter_count(members: usize) -> usize {
     }
 }
 
-/// Returns the members that should vote: the leader, and others spread over as many zones, and then hosts, as possible.
-/// Current voters are preferred, even if they are down. A voter that is out stays a voter unless another member can
-/// replace it. A new voter must be caught up, since commits will soon wait for it. `members` excludes joining and
-/// removed members.
+/// Returns the members that should vote: the leader, and other members spread over as many zones, and then hosts, as
+/// possible. `members` must exclude joining and removed members.
+///
+/// Current voters are preferred, even if they are down. A voter that is out remains a voter unless another member can
+/// replace it. A new voter must be caught up, since commits will soon wait for it.
 pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
     let mut remaining: Vec<&Candidate<'_>> = members
         .iter()
         .filter(|member| member.is_voter || member.caught_up || member.number == leader)
         .collect();
+
     let mut chosen: Vec<&Candidate<'_>> = Vec::new();
     while chosen.len() < voter_count(members.len()) {
         let best =
@@ -50,6 +52,7 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
         };
         chosen.push(remaining.swap_remove(index));
     }
+
     chosen.iter().map(|member| member.number).collect()
 }
 

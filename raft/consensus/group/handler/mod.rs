@@ -1,7 +1,7 @@
 //! The server side of the Raft RPCs. Every request is validated first, and every wait has a deadline.
 //!
-//! A request may be cancelled at any await. Raft goes on with what it was given, so a handler records a request before it
-//! passes it on, or runs as a task of its own.
+//! A request may be cancelled at any await, but Raft continues to process whatever it has been given. A handler
+//! therefore either records a request before passing it to Raft, or runs as a separate task.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -39,8 +39,8 @@ use crate::consensus::types::{LogId, Payload, TypeConfig, Vote};
 use crate::consensus::wal::record::{HEADER_BYTES, entry_bytes};
 use crate::state::read;
 
-/// If no known member has confirmed a new or copied directory within this time, the node accepts an unknown peer's
-/// claim that it is stale: the known members may all have been replaced.
+/// If no known member has confirmed a new or copied data directory within this time, the node believes an unknown peer
+/// that claims that the directory is stale. All the members that this node knows may have been replaced.
 const MEMBERS_WAIT: Duration = Duration::from_secs(20);
 
 /// Handles Raft requests from other members.
@@ -66,7 +66,7 @@ struct HandlerState {
     installed: Cell<Option<InstalledSnapshot>>,
 }
 
-/// An installed snapshot, remembered in case the leader has missed the acknowledgement.
+/// An installed snapshot, remembered in case the leader missed the acknowledgement.
 #[derive(Clone, Copy)]
 struct InstalledSnapshot {
     number: u64,
@@ -74,17 +74,17 @@ struct InstalledSnapshot {
     ack: SnapshotAck,
 }
 
-/// What the latest leader's append requests have said.
+/// The information from the append requests of the latest leader.
 #[derive(Default)]
 struct Leader {
     vote: Option<Vote>,
     claims: Claims,
-    /// The latest entry that this leader or an earlier one has sent as committed.
+    /// The latest entry that this leader or an earlier leader has reported as committed.
     committed: Option<LogId>,
 }
 
 impl RpcHandler {
-    /// Creates the handler. Call it at start-up: the vote delay counts from here.
+    /// Creates the handler. Call this at startup, because [`MEMBERS_WAIT`] is counted from this call.
     pub(crate) fn new(
         raft: RaftHandle,
         monitor: Rc<Monitor>,
@@ -107,15 +107,13 @@ impl RpcHandler {
     }
 
     /// Returns this node's last known state of a member, for the handshake with that member.
-    ///
-    /// # Errors
-    /// The store can't be read.
     pub async fn last_seen(&self, member: u16) -> io::Result<LastSeen> {
         let rows = self
             .0
             .readers
             .read(move |view| Ok((read::incarnation(view, member)?, AppliedState::read(view)?)));
         let (_, (latest, applied)) = rows.await.map_err(io::Error::other)?;
+
         let latest = latest.unwrap_or_default();
         Ok(LastSeen {
             incarnation: latest.incarnation,
@@ -125,12 +123,12 @@ impl RpcHandler {
         })
     }
 
-    /// Checks the data directory against a peer's last known state of this node. Call it before handling any other
-    /// message from the peer. `is_member` says whether this node knows the peer.
+    /// Checks the data directory against a peer's last known state of this node. Call this before handling any other
+    /// message from the peer. `is_member` says whether this node knows the peer as a member.
     ///
     /// # Errors
-    /// The directory is stale, which also ends the process; or the peer claims that it is stale and the claim is
-    /// rejected.
+    /// Fails if the directory is stale, which also terminates the process. Also fails if the peer claims that the
+    /// directory is stale, and this node rejects the claim.
     pub async fn check_last_seen(&self, last_seen: &LastSeen, is_member: bool) -> io::Result<()> {
         let HandlerState { raft, monitor, .. } = &*self.0;
         let fence = &raft.shared.fence;
@@ -141,6 +139,7 @@ impl RpcHandler {
             acknowledged: last_seen.acknowledged,
             membership: last_seen.membership,
         };
+
         let incarnations = fence.reliable_incarnations();
         let last_log = monitor.last_log().map_or(0, |id| id.index);
         let membership = *raft
@@ -159,18 +158,21 @@ impl RpcHandler {
             may_hear_members: fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT,
             is_confirmed_by_quorum: false,
         };
+
         let mut verdict = judge(Evidence::Peer(claim, own_state));
-        // The quorum's view costs a read of the store, so it is fetched only if it can matter.
+        // Whether the quorum has confirmed this node costs a read of the store, so look it up only if it can change the
+        // verdict.
         if matches!(verdict, Verdict::Stale(_)) && !own_state.is_only_voter && self.is_current() {
             own_state.is_confirmed_by_quorum =
                 fence.started() == Some(self.last_seen(raft.id as u16).await?.nonce);
             verdict = judge(Evidence::Peer(claim, own_state));
         }
+
         self.enforce(verdict).await
     }
 
-    /// Fails unless the verdict lets this node talk to the peer. Ends the process if the data
-    /// directory is stale.
+    /// Fails unless the verdict allows this node to talk to the peer. Terminates the process if the data directory is
+    /// stale.
     async fn enforce(&self, verdict: Verdict) -> io::Result<()> {
         match verdict {
             Verdict::Fresh | Verdict::Unconfirmed => Ok(()),
@@ -187,10 +189,12 @@ impl RpcHandler {
     /// Handles a request from member `from` and returns the response.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if this node takes no part in Raft now. Otherwise the message is invalid, or timed out.
+    /// Returns [`io::ErrorKind::WouldBlock`] if this node is not taking part in Raft at the moment. Any other error
+    /// means that the request is invalid or has timed out.
     pub async fn handle(&self, from: u16, request: Message) -> io::Result<Message> {
         let kind = wire::kind(request.kind)?;
         self.0.raft.shared.alone.store(false, Ordering::Release);
+
         let limit = if kind == RpcKind::Snapshot {
             SNAPSHOT_TIMEOUT
         } else {
@@ -198,11 +202,13 @@ impl RpcHandler {
         };
         let response = timeout(limit, self.dispatch(from.into(), kind, request)).await;
         let response = response.map_err(|_| io::ErrorKind::TimedOut)?;
+
         let cause = response
             .as_ref()
             .err()
             .and_then(|error| error.get_ref()?.downcast_ref());
-        // Only a leader's log says which generation the cluster has reached.
+        // Data of a newer generation stops this node only if it comes from a leader, because only a leader's log shows
+        // which generation the cluster has reached.
         if let (RpcKind::Append | RpcKind::Snapshot, Some(error @ crate::Error::TooOld { .. })) =
             (kind, cause)
         {
@@ -241,6 +247,7 @@ impl RpcHandler {
                 let proposal = Proposal::from_bytes(bulk.to_vec());
                 self.0.decoder.decode_ahead(iter::once(&proposal)).await?;
                 validate::forwarded(from, &proposal)?;
+
                 let result = raft.append_forwarded(from, &proposal, decode(body)?).await;
                 message(
                     RpcKind::ProposeReply,
@@ -258,11 +265,14 @@ impl RpcHandler {
                         .borrow_mut()
                         .detect_pause(from, reading, now());
                 }
+
+                // The sender's vote counts as its confirmation of this node's leadership.
                 let vote = request.vote.map(Vote::from);
                 let witness = vote.map(|vote| Witness {
                     member: from,
                     leader: vote.leader_id,
                 });
+
                 let index = raft.local_read_index(witness).await;
                 if let Some(index) = index {
                     raft.shared.awaited_commits.raise(from, index);
@@ -279,6 +289,7 @@ impl RpcHandler {
                     request.last_log_id().copied(),
                 )?;
                 self.check_leader(request.from_leader(), []).await?;
+
                 let result = raft
                     .group
                     .handle_transfer_leader(request)
@@ -295,8 +306,8 @@ impl RpcHandler {
         })
     }
 
-    /// Checks that this node may follow a leader whose log holds `ids`. Ends the process if the leader is current and its log
-    /// contradicts an entry that this node knows as committed.
+    /// Checks that this node may follow a leader whose log contains `ids`. Terminates the process if the leader is
+    /// current and its log contradicts an entry that this node knows to be committed.
     async fn check_leader(
         &self,
         vote: &Vote,
@@ -310,13 +321,15 @@ impl RpcHandler {
         if !shared.fence.allows_vote(vote) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        // A deposed leader need not have what its successor committed.
+
+        // A deposed leader need not have the entries that its successor committed.
         if Some(*vote) < self.0.leader.borrow().vote {
             return Ok(());
         }
+
         let monitor = &self.0.monitor;
-        // The second id comes from the latest append request, which Raft may not have handled
-        // yet, or may have refused.
+        // The second id comes from the latest append request, which Raft may not have handled yet, or may have
+        // rejected.
         let committed = [
             monitor.committed_before(vote, None),
             monitor.committed_before(vote, self.0.leader.borrow().committed),
@@ -348,9 +361,12 @@ impl RpcHandler {
             });
         self.0.decoder.decode_ahead(proposals).await?;
         drop(turn);
+
         validate::append(from, &request)?;
         let vote = request.vote;
         self.check_leader(&vote, validate::ids(&request)).await?;
+
+        // Reserve room in the log before Raft sees the entries. Heartbeats need no room.
         let _room = if request.entries.is_empty() {
             None
         } else {
@@ -361,6 +377,8 @@ impl RpcHandler {
             let room = self.0.raft.wal.claim_room(records.sum());
             Some(room.ok_or(io::ErrorKind::WouldBlock)?)
         };
+
+        // Record the request before passing it to Raft, because this future may be cancelled while Raft handles it.
         self.record_append(&request)?;
         let last = last_of(&request);
         let response = self
@@ -370,12 +388,14 @@ impl RpcHandler {
             .append_entries(request)
             .await
             .map_err(|error| raft_stopped(&error))?;
+
         let mut leader = self.0.leader.borrow_mut();
         if response.is_ok() && leader.vote == Some(vote) {
             leader.claims.accepted(last);
         }
 
-        // openraft answers a heartbeat without waiting for the log. The leader would then count this node as up, and never replace it.
+        // openraft answers a heartbeat without waiting for the log. If the log is stuck, the leader would still count
+        // this node as up and never replace it, so fail the request instead.
         if response.is_ok() && self.0.monitor.is_log_stuck() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -391,9 +411,10 @@ impl RpcHandler {
         let mut leader = self.0.leader.borrow_mut();
         let vote = Some(request.vote);
         if vote < leader.vote || vote < self.0.raft.wal.vote() {
-            // Raft refuses the requests of a deposed leader.
+            // Raft rejects the requests of a deposed leader, so there is nothing to record.
             return Ok(());
         }
+
         if leader.vote == vote {
             leader.claims.add(request, |index| monitor.id_at(index))?;
         } else {
@@ -402,6 +423,7 @@ impl RpcHandler {
             leader.vote = vote;
             leader.claims = claims;
         }
+
         leader.committed = leader
             .committed
             .max(last_of(request).min(request.leader_commit));
@@ -424,13 +446,16 @@ impl RpcHandler {
             &request.vote,
             request.last_log_id,
         )?;
-        // A pre-vote is not binding, and lets a candidate raise its term above the fence's floor.
+
+        // A pre-vote is not binding, so the fence's floor does not restrict its term. This lets a candidate raise its
+        // term above the floor.
         let is_allowed = kind == RpcKind::PreVote || shared.fence.allows_vote(&request.vote);
         if !is_allowed || !shared.fence.allows_log(request.last_log_id) {
             let vote = group.metrics().borrow_watched().vote;
             let is_granted = false;
             return Ok(VoteResponse::new(vote, None, is_granted).into());
         }
+
         let response = match kind {
             RpcKind::PreVote => group.pre_vote(request).await,
             _ => group.vote(request).await,
@@ -451,6 +476,8 @@ impl RpcHandler {
         validate::sender(from, SenderRole::Leader, &vote, None)?;
         self.check_leader(&vote, []).await?;
         let _permit = self.0.spooling.acquire(1).await;
+
+        // If this snapshot is already installed, the leader has missed the acknowledgement, so repeat it.
         if let Some(InstalledSnapshot {
             number,
             leader,
@@ -460,7 +487,8 @@ impl RpcHandler {
             && leader == vote
         {
             engine::reach!("snapshot-acknowledged-again");
-            // The leader counts the response towards its lease, so Raft must still accept that leader.
+            // The leader counts the response towards its lease, so check with a heartbeat that Raft still accepts that
+            // leader.
             let heartbeat = AppendEntriesRequest {
                 vote,
                 prev_log_id: None,
@@ -482,6 +510,8 @@ impl RpcHandler {
                 _ => Ok(ack),
             };
         }
+
+        // Write the chunk. A chunk of a different snapshot discards the transfer in progress.
         let transfer_in_progress = self
             .0
             .incoming
@@ -496,6 +526,8 @@ impl RpcHandler {
             *self.0.incoming.borrow_mut() = Some(incoming);
             return Ok(ack);
         };
+
+        // The snapshot is complete. Validate it before it replaces any rows.
         validate::sender(from, SenderRole::Leader, &vote, state.last)?;
         validate::membership(state.membership.membership())?;
         validate::require(
@@ -507,6 +539,7 @@ impl RpcHandler {
             "the snapshot has the wrong applied state",
         )?;
         self.check_leader(&vote, state.last).await?;
+
         engine::reach!("snapshot-received");
         tracing::info!(
             "installing a metadata snapshot of {} bytes from member {from}",
@@ -525,6 +558,7 @@ impl RpcHandler {
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(|error| raft_stopped(&error))?;
+
         let ack = SnapshotAck {
             vote: Some(installed.vote.into()),
             ..ack
@@ -538,14 +572,15 @@ impl RpcHandler {
     }
 }
 
-/// Verifies a received snapshot on another thread, because corruption found during the installation would stop the
-/// node.
+/// Verifies a received snapshot on another thread. This is done before the installation, because corruption found
+/// during the installation would stop the node.
 async fn verify(mut rows: snapshot::Source) -> io::Result<AppliedState> {
     let (reply, result) = tokio::sync::oneshot::channel();
     spawn_worker("verify", async move || {
         // A send fails only if the caller has stopped waiting.
         let _ = reply.send(snapshot::verify(&mut rows));
     })?;
+
     result
         .await
         .map_err(io::Error::other)?

@@ -1,14 +1,17 @@
-//! Pipelined replication: the leader sends further append requests to a member before the earlier ones are answered.
+//! Pipelined replication: the leader sends further append requests to a member before the earlier requests are
+//! answered.
 //!
 //! Requests arrive in order ([`super::Peers::send`]), and their results are returned in order. The
 //! number in flight grows with the round-trip time. On a fast link only one request is in flight,
 //! so that the entries that accumulate meanwhile share a message and a sync.
 //!
-//! A request that only announces a commit is held back for up to [`COMMIT_DELAY`], and dropped if the next entry
-//! carries the news meanwhile. It is sent at once to a member that waits for it ([`AwaitedCommits`](super::protocol::AwaitedCommits)).
+//! A request that only announces a commit is held back for up to [`COMMIT_DELAY`]. It is dropped if a request with new
+//! entries announces the commit in the meantime. It is sent immediately if the member is waiting for that commit
+//! ([`AwaitedCommits`](super::protocol::AwaitedCommits)).
 //!
-//! A learner's entries are held back in the same way, because no commit waits for a learner. So the leader's messages grow with
-//! the number of learners that serve a request, and not with the number of all nodes times the number of writes.
+//! Entries for a learner are held back in the same way, because no commit waits for a learner. The number of messages
+//! that the leader sends therefore grows with the number of learners that are serving a request, and not with the
+//! number of nodes times the number of writes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,12 +34,12 @@ use crate::consensus::types::{AppendResult, Entry, LogId, Payload, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
 use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND};
 
-/// The longest delay of a commit for which a member does not wait.
+/// The longest time for which the announcement of a commit is held back, if the member is not waiting for it.
 const COMMIT_DELAY: Duration = Duration::from_millis(20);
-/// A learner whose last request had this many entries is catching up, and gets the next request at once.
+/// A learner whose last request had this many entries is catching up, and receives the next request immediately.
 const CATCH_UP_ENTRIES: usize = 128;
 
-// Entries that do not fit one message follow in the next.
+// A single entry must fit into one message. Further entries that do not fit follow in the next message.
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
@@ -44,7 +47,7 @@ type PendingAppend = BoxedLocal<io::Result<AppendResult>>;
 /// The result of one request, in the form that openraft expects.
 pub(super) type RpcResult = Result<AppendResult, RPCError<TypeConfig>>;
 
-/// Whether a member should learn at once that the entry is committed.
+/// Returns whether a member should be told immediately when the entry is committed.
 fn is_awaited_by(entry: &Entry, member: u64) -> bool {
     match &entry.payload {
         Payload::Normal(proposal) => proposal.is_proposed_by(member),
@@ -52,7 +55,7 @@ fn is_awaited_by(entry: &Entry, member: u64) -> bool {
     }
 }
 
-/// Shortens a request to the entries that fit one message, and returns a request for the others.
+/// Shortens a request to the entries that fit into one message, and returns a request for the remaining entries.
 pub(super) fn split_append(request: &mut AppendRequest) -> Option<AppendRequest> {
     let mut bytes = 0;
     let mut fitting_entries = 0;
@@ -63,6 +66,7 @@ pub(super) fn split_append(request: &mut AppendRequest) -> Option<AppendRequest>
         }
         fitting_entries += 1;
     }
+
     let entries = request.entries.split_off(fitting_entries);
     if entries.is_empty() {
         return None;
@@ -75,7 +79,7 @@ pub(super) fn split_append(request: &mut AppendRequest) -> Option<AppendRequest>
     })
 }
 
-/// Sends a request that fits one message. Returns the future of its validated response.
+/// Sends a request that fits into one message. Returns a future for the validated response.
 pub(super) async fn send_append(
     shared: Rc<ProtocolState>,
     member: u64,
@@ -83,6 +87,7 @@ pub(super) async fn send_append(
 ) -> io::Result<PendingAppend> {
     let (append, entries) = Append::encode(&request);
     let append = message(RpcKind::Append, &append, &entries);
+
     let sent = shared.steady_now();
     let reply = send::<AppendReply>(
         &*shared.peers,
@@ -92,6 +97,7 @@ pub(super) async fn send_append(
         RPC_TIMEOUT,
     )
     .await?;
+
     Ok(Box::pin(async move {
         let reply = reply.await?;
         let response = reply.result_of(&request)?;
@@ -127,12 +133,12 @@ struct Pipeline<S> {
     member: u64,
     /// The requests to send; `None` once the stream has ended or a request has failed.
     input: Option<S>,
-    /// The part of the last request that did not fit one message.
+    /// The part of the last request that did not fit into one message.
     rest: Option<AppendRequest>,
     held: Option<HeldCommit>,
-    /// Completes when a learner may get its next request.
+    /// Completes when the next request may be sent to a learner.
     learner_due: Option<BoxedLocal<()>>,
-    /// What the member knows once it has all requests so far; `None` before the first.
+    /// What the member will know once it has received all requests sent so far; `None` before the first request.
     sent: Option<Sent>,
     in_flight: VecDeque<Stage>,
 }
@@ -150,7 +156,7 @@ struct Sent {
     committed: Option<LogId>,
 }
 
-/// Whether a request tells the member nothing but a later commit.
+/// Returns whether the only new information in a request is a later commit index.
 fn only_commits(request: &AppendRequest, sent: Sent) -> bool {
     request.entries.is_empty()
         && request.prev_log_id == sent.last
@@ -167,13 +173,15 @@ enum Stage {
 impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<RpcResult>> {
         while self.poll_send(cx).is_ready() {}
+
         let response = match self.in_flight.front_mut() {
             Some(Stage::Sent(response)) => ready!(response.poll(cx)),
             None if self.input.is_none() => return Poll::Ready(None),
             _ => return Poll::Pending,
         };
         self.in_flight.pop_front();
-        // The transport logs a link that is missing or broken.
+
+        // Log only timeouts and invalid responses. The transport already logs a missing or broken link.
         if let Err(error) = &response
             && matches!(
                 error.kind(),
@@ -182,6 +190,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         {
             tracing::warn!(%error, "cannot replicate to member {}: see that member's log", self.member);
         }
+
         if !matches!(response, Ok(Ok(_))) {
             self.stop();
         }
@@ -196,13 +205,14 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         self.in_flight.clear();
     }
 
-    /// Returns the next request to send; `None` at the end.
+    /// Returns the next request to send; `None` at the end of the input.
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendRequest>> {
         if let Some(rest) = self.rest.take() {
             return Poll::Ready(Some(rest));
         }
 
-        // The input takes entries from the log only when it is polled, so they accumulate meanwhile.
+        // The input stream reads entries from the log only when it is polled, so entries accumulate while a learner
+        // waits.
         if let Some(due) = &mut self.learner_due {
             ready!(due.poll(cx));
             self.learner_due = None;
@@ -222,6 +232,8 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
                 (None, _) => self.input = None,
             }
         }
+
+        // A held commit is sent when it is due, or when the input has ended.
         if self.input.is_some() {
             let Some(held) = &mut self.held else {
                 return Poll::Pending;
@@ -240,7 +252,8 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         self.held = Some(HeldCommit { request, due });
     }
 
-    /// Returns a future that completes once the member waits for a later commit than it was sent, or after [`COMMIT_DELAY`].
+    /// Returns a future that completes once the member is waiting for a later commit than it has been sent, or after
+    /// [`COMMIT_DELAY`].
     fn due_after(&self, sent: Sent) -> BoxedLocal<()> {
         let shared = self.shared.clone();
         let member = self.member;
@@ -249,13 +262,14 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
 
         Box::pin(async move {
             let awaited = shared.awaited_commits.exceeds(member, sent_index);
-            // The request is due after a timeout too.
+            // A timeout is not an error: it also makes the request due.
             let _ = timeout(deadline - now(), awaited).await;
         })
     }
 
     /// Starts sending the next request. Returns `Ready` if a request was started.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // Finish sending the previous request first, so that the next request cannot overtake it.
         if let Some(stage) = self.in_flight.back_mut()
             && let Stage::Sending(sending) = stage
         {
@@ -269,6 +283,8 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
                 }
             });
         }
+
+        // Allow more requests in flight on a link with a longer round-trip time.
         let depth = 1 + self.shared.peers.round_trip(self.member).as_micros()
             / ROUND_TRIP_PER_APPEND.as_micros();
         if self.in_flight.len() >= APPENDS_IN_FLIGHT.min(depth as usize) {
@@ -278,6 +294,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
             return Poll::Pending;
         };
         engine::reach!("appends-pipelined", !self.in_flight.is_empty());
+
         self.rest = split_append(&mut request);
         let last = last_of(&request);
         let sent = Sent {
@@ -297,6 +314,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
             let awaited_commits = &self.shared.awaited_commits;
             awaited_commits.raise(self.member, entry.log_id.index);
         }
+
         let stage = Stage::Sending(Box::pin(send_append(
             self.shared.clone(),
             self.member,
