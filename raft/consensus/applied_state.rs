@@ -1,4 +1,4 @@
-//! The `s/applied` row, which says how far the log has been applied to the store. Each batch writes it.
+//! The `s/applied` row, which records how far the log has been applied to the store. Every batch writes this row.
 
 use super::types::{LogId, StoredMembership};
 use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
@@ -8,7 +8,7 @@ use crate::state::kv::Reader;
 /// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
 /// object versions, and version 2 had no placement index.
 const APPLIED_VERSION: u8 = 3;
-/// The length of that row for about five members, bytes.
+/// The usual length of the applied-state row in a cluster of about five members, in bytes.
 const USUAL_APPLIED_BYTES: usize = 256;
 const OLD_LAYOUT: &str = "cannot read a metadata store that was written by an earlier version: \
     run that version, and copy the objects to a new cluster";
@@ -32,18 +32,20 @@ impl AppliedState {
     pub fn to_row(&self) -> Vec<u8> {
         let mut row = Vec::with_capacity(USUAL_APPLIED_BYTES);
         row.push(APPLIED_VERSION);
+
         for id in [&self.last, self.membership.log_id()] {
             row.push(u8::from(id.is_some()));
             row.extend(id.as_ref().map(log_id_bytes).unwrap_or_default());
         }
+
         put_membership(&mut row, self.membership.membership());
         row
     }
 
-    /// Decodes a row.
+    /// Decodes the `s/applied` row.
     ///
     /// # Errors
-    /// The row is corrupt or has another version.
+    /// Fails if the row is corrupt, or has a different version.
     pub fn from_row(row: &[u8]) -> crate::Result<AppliedState> {
         if matches!(row.first(), Some(1 | 2)) {
             return Err(crate::Error::Refused(OLD_LAYOUT.to_owned()));
@@ -59,16 +61,19 @@ impl AppliedState {
         if cursor.byte()? != APPLIED_VERSION {
             return None;
         }
+
         let mut ids = [None, None];
         for id in &mut ids {
             if cursor.byte()? != 0 {
                 *id = Some(cursor.log_id()?);
             }
         }
+
         let membership = take_membership(&mut cursor)?;
         if !cursor.0.is_empty() {
             return None;
         }
+
         let [last, membership_log_id] = ids;
         Some(AppliedState {
             last,
@@ -77,9 +82,6 @@ impl AppliedState {
     }
 
     /// Reads the applied state from a store; returns the default if there is none.
-    ///
-    /// # Errors
-    /// The store fails, or the row is corrupt.
     pub fn read(reader: &(impl Reader + ?Sized)) -> crate::Result<AppliedState> {
         reader
             .get(APPLIED)?
@@ -88,19 +90,18 @@ impl AppliedState {
             })
     }
 
-    /// Like [`AppliedState::read`], but decodes only the index of the last entry; 0 if there is none.
-    ///
-    /// # Errors
-    /// The store fails, or the row is corrupt.
+    /// Like [`AppliedState::read`], but decodes only the index of the last entry. Returns 0 if no entry was applied.
     pub(crate) fn read_index(reader: &impl Reader) -> crate::Result<u64> {
         let Some(row) = reader.get(APPLIED)? else {
             return Ok(0);
         };
+
         if let Some(rest) = row.strip_prefix(&[APPLIED_VERSION, 1])
             && let Some(last) = Cursor(rest).log_id()
         {
             return Ok(last.index);
         }
+
         Ok(AppliedState::from_row(&row)?.last_index())
     }
 }

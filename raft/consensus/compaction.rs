@@ -1,5 +1,5 @@
-//! Purges the Raft log behind the checkpoints, except for the entries that the store, a copy on a drive, or a member
-//! after a snapshot transfer still needs.
+//! Purges the Raft log up to the checkpoints. Entries are kept while they are still needed by the store, by a mirror,
+//! or by a member that is catching up after a snapshot transfer.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,16 +14,18 @@ use super::recovery::mirrors::Mirrors;
 /// Interval between checks for log entries that can be purged.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until Raft stops.
+/// Periodically purges the log, until Raft stops.
 pub async fn compact_log(checker: Rc<Checker>, mirrors: Rc<Mirrors>, outbox: Outbox) {
     let raft = &checker.raft;
     let group = &raft.group;
     let mut purged_index = 0;
     raft.wal.expect_purges();
+
     while raft.is_running() {
         sleep(PURGE_INTERVAL).await;
         let limit = checker.purge_limit();
-        // openraft's snapshot is the persisted store.
+
+        // openraft purges only entries that its snapshot covers, and its snapshot is the persisted store.
         let snapshot = group
             .metrics()
             .borrow_watched()
@@ -35,6 +37,8 @@ pub async fn compact_log(checker: Rc<Checker>, mirrors: Rc<Mirrors>, outbox: Out
             tracing::warn!("cannot persist the metadata store: {error}");
         }
         let purge_index = snapshot.min(limit);
+
+        // Keep the entries that a member needs after its snapshot transfer.
         let mut needed_after = outbox.needed_after(snapshot, |member| {
             let metrics = group.metrics();
             let metrics = metrics.borrow_watched();
@@ -48,6 +52,7 @@ pub async fn compact_log(checker: Rc<Checker>, mirrors: Rc<Mirrors>, outbox: Out
             "purge-waits-for-a-transfer",
             needed_after.is_some_and(|needed_after| needed_after < purge_index)
         );
+
         let purge_index = purge_index.min(needed_after.unwrap_or(purge_index));
         let purge_index = purge_index.min(mirrors.needed_after().unwrap_or(purge_index));
         if purge_index > purged_index {

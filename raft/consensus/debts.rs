@@ -1,13 +1,15 @@
-//! Makes each access key pay for the time that its expensive commands take in apply.
+//! Throttles access keys whose commands take too much time in apply.
 //!
-//! One thread applies the commands of all keys in order, and the size of a command does not show its cost: a short one may delete
-//! 10,000 parts. So apply measures the work of each S3 write, and what exceeds [`FREE_WORK_BYTES`] becomes a *debt* of its key.
-//! A debt is a length of time, [`DEBT_FACTOR`] times that of the work, and it runs off with the clock (the generic cell rate
-//! algorithm, ITU-T I.371). A key whose debt passes [`DEBT_TOLERANCE`] is *throttled* until it has none. Its commands then wait
-//! before they are proposed, so that its expensive work takes about a quarter of the thread's time.
+//! One thread applies the commands of all keys in order, and the size of a command does not show its cost: a short
+//! command may delete 10,000 parts. Apply therefore measures the work of each S3 write, and work beyond
+//! [`FREE_WORK_BYTES`] adds to the *debt* of the write's key. A debt is a length of time, [`DEBT_FACTOR`] times the
+//! duration of the work, and it decreases as time passes (the generic cell rate algorithm, ITU-T I.371). Once a key's
+//! debt exceeds [`DEBT_TOLERANCE`], the key is *throttled* until the debt has reached zero. The commands of a throttled
+//! key wait before they are proposed, so that its expensive work takes about a quarter of the thread's time.
 //!
-//! Every node applies every command, so each knows the debts of the whole cluster without a message. Debts exist only in memory,
-//! and never change what apply does. Keys that make ordinary writes have none, and take no lock while nobody is throttled.
+//! Every node applies every command, so each node knows the debts of the whole cluster without exchanging messages.
+//! Debts exist only in memory, and never change what apply does. Keys that make ordinary writes have no debt, and their
+//! requests take no lock while no key is throttled.
 //!
 //! [`FREE_WORK_BYTES`]: crate::limits::FREE_WORK_BYTES
 
@@ -23,8 +25,8 @@ use parking_lot::Mutex;
 use crate::limits::{DEBT_FACTOR, DEBT_MAX, DEBT_TOLERANCE};
 use crate::state::apply::Work;
 
-/// The most time that a byte of work is taken to cost, nanoseconds. That is 50 µs for a short row. If a batch has taken longer,
-/// the thread was stalled, and that is not the fault of a key.
+/// The most time that is charged for one byte of work, in nanoseconds. This amounts to 50 µs for a short row. If a
+/// batch took longer, the thread was stalled, which is not the fault of any key.
 const WORK_NS_PER_BYTE_MAX: u64 = 100;
 
 /// An access key or a role, with all its sessions.
@@ -32,7 +34,7 @@ const WORK_NS_PER_BYTE_MAX: u64 = 100;
 pub struct Debtor(pub u64);
 
 impl Debtor {
-    /// Returns the debtor with this name; `None` stands for the callers that have no access key.
+    /// Returns the debtor for this key name. All callers without an access key share the debtor for `None`.
     pub fn named(key: Option<&str>) -> Debtor {
         Debtor(FixedState.hash_one(key))
     }
@@ -48,7 +50,7 @@ pub struct Debts {
 
 #[derive(Debug)]
 struct Debt {
-    /// When the debt will have run off.
+    /// When the debt will reach zero.
     paid_at: Instant,
     is_throttled: bool,
 }
@@ -68,7 +70,7 @@ impl Debts {
         Some((debt.paid_at - now).saturating_sub(DEBT_TOLERANCE))
     }
 
-    /// Charges the keys for their parts of a batch that apply has worked on from `began` until `now`.
+    /// Charges each key for its share of a batch that apply worked on from `began` until `now`.
     pub fn charge(&self, work: &Work, began: Instant, now: Instant) {
         let busy_max = Duration::from_nanos(work.total_bytes.saturating_mul(WORK_NS_PER_BYTE_MAX));
         let busy = (now - began).min(busy_max);

@@ -33,14 +33,14 @@ pub enum Feed {
     Installed(u64),
     /// The current members of the cluster.
     Members(Arc<Vec<Member>>),
-    /// The cluster's current encryption settings; `None` if encryption is off. At a start, this must follow the keys, the settings
-    /// and the members, because it lets the core serve.
+    /// The cluster's current encryption settings; `None` if encryption is off. At startup, this message must follow the
+    /// keys, the settings and the members, because it allows the core to start serving.
     Encryption(Option<EncryptionRecord>),
     /// All access keys.
     Keys(Arc<[Arc<KeyRecord>]>),
     /// The cluster's current settings.
     Settings(SettingsRecord),
-    /// These proposals were refused before they entered the log.
+    /// The ids of commands that were rejected before they entered the log.
     Refused(Vec<Bytes16>),
 }
 
@@ -49,7 +49,7 @@ pub enum Feed {
 pub struct Applied {
     /// The last log index of the batch: the store holds all changes up to it.
     pub index: u64,
-    /// Changes of the core's keys and blobs, and of all buckets.
+    /// Changes to the core's keys and blobs, and to any bucket.
     pub changes: Vec<Change>,
     /// The outcomes of the commands that this core proposed.
     pub outcomes: Vec<(Bytes16, Outcome)>,
@@ -69,21 +69,21 @@ pub struct Progress {
     cores: Vec<CoreProgress>,
     /// The last applied index. Set after the updates were sent to the cores.
     applied: Watermark,
-    /// The last announced index with a change that every core caches, such as a changed bucket.
+    /// The last announced index that has a change which every core caches, such as a changed bucket.
     broadcast: AtomicU64,
-    /// How often a caller was told that the outcome of its command is unknown.
+    /// The number of times that a caller was told that the outcome of its command is unknown.
     unknown_outcomes: AtomicU64,
     /// The latest generation of the cluster that any core has seen.
     generation: AtomicU32,
     /// The counts of the placement groups.
     pub census: SharedCensus,
-    /// What the keys owe for their expensive commands.
+    /// The debts that access keys have incurred with expensive commands.
     pub debts: Arc<Debts>,
     /// The hashes of the applied entries.
     pub digests: Digests,
-    /// Wakes those who wait for a change log.
+    /// Wakes the tasks that wait for a bucket's change log.
     pub log_signals: LogSignals,
-    /// The state of the checks and the copies.
+    /// The shared state of the checks and the mirrors.
     pub(crate) durability: Signals,
 }
 
@@ -118,7 +118,7 @@ impl Progress {
         self.generation.fetch_max(generation, Ordering::Release);
     }
 
-    /// Returns the latest generation of the cluster that any core has seen; 0 before the first.
+    /// Returns the latest generation of the cluster that any core has seen; 0 if no core has seen one yet.
     pub fn generation(&self) -> u32 {
         self.generation.load(Ordering::Acquire)
     }
@@ -148,18 +148,20 @@ impl Progress {
         self.applied.wait_for(index).await;
     }
 
-    /// Records that a core will get an update up to `index`. Call it before the store is written.
+    /// Records that a core will receive an update up to `index`. Call this before writing to the store.
     pub fn announce(&self, core: usize, index: u64) {
         self.cores[core].announced.store(index, Ordering::Release);
     }
 
-    /// Announces the updates of a batch that ends at `index`, one for each core. Call it before the store is written.
+    /// Announces the per-core `updates` of a batch that ends at `index`. Call this before writing to the store.
     pub fn announce_batch(&self, updates: &[Applied], index: u64) {
         for (core, update) in updates.iter().enumerate() {
             if !update.is_empty() {
                 self.announce(core, index);
             }
         }
+
+        // A change for all cores appears in every update, so it is enough to look at the first update.
         if updates[0]
             .changes
             .iter()
@@ -169,7 +171,7 @@ impl Progress {
         }
     }
 
-    /// Returns the last announced index with a change that every core caches.
+    /// Returns the last announced index that has a change which every core caches.
     pub fn broadcast(&self) -> u64 {
         self.broadcast.load(Ordering::Acquire)
     }
@@ -183,8 +185,8 @@ impl Progress {
         self.cores[core].seen.set(index);
     }
 
-    /// Waits until every core has processed all updates announced so far. The result of an earlier store read may be
-    /// used afterwards.
+    /// Waits until every core has processed all updates announced so far. After that, the caller may use the result of
+    /// an earlier store read.
     pub async fn wait(&self) {
         for (core, index) in self.cores.iter().zip(self.announced()) {
             core.seen.wait_for(index).await;
@@ -229,8 +231,9 @@ impl Progress {
 
 /// Returns the core that reclaims the blobs of a row of the reclaim queue.
 ///
-/// A row has one such core, because each confirmation makes apply rewrite the row. Only one core in [`CORES_PER_RECLAIMER`]
-/// reclaims, because each batch costs a sync of every store. They are the last cores, since the first one runs Raft.
+/// Each row has exactly one reclaiming core, because every confirmation makes apply rewrite the row. Only one core in
+/// [`CORES_PER_RECLAIMER`] reclaims, because each batch costs a sync of every store. The reclaimers are the last cores,
+/// since the first core runs Raft.
 pub fn reclaiming_core(row: Bytes16, cores: usize) -> usize {
     let reclaimers = cores.div_ceil(CORES_PER_RECLAIMER);
     cores - 1 - FixedState.hash_one(row) as usize % reclaimers
@@ -269,7 +272,7 @@ fn audience(change: &Change) -> Audience<'_> {
     }
 }
 
-/// Returns false for the change of a key that has another home core.
+/// Returns whether `core` may receive a change. Only changes to a key with a different home core are excluded.
 pub fn may_receive(core: usize, cores: usize, change: &Change) -> bool {
     match change {
         Change::Key { bucket, key, .. } | Change::Blobs { bucket, key } => {

@@ -58,7 +58,7 @@ impl Lifetime {
         self.deadline <= now || self.cancellation.is_cancelled()
     }
 
-    /// The time from which a caller may be told that the outcome is unknown.
+    /// Returns the earliest time at which the caller may be told that the outcome is unknown.
     pub(crate) fn give_up_at(&self) -> Instant {
         self.deadline + (OUTCOME_TIMEOUT - COMMAND_TIMEOUT)
     }

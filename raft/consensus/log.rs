@@ -20,7 +20,7 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Wraps an open log. `prefetcher` learns of each entry that is appended.
+    /// Wraps an open log. Each entry that is appended is also passed to `prefetcher`.
     pub fn new(wal: Wal, prefetcher: Prefetcher) -> LogStore {
         LogStore { wal, prefetcher }
     }
@@ -41,6 +41,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
+
         self.wal.read(from, to).await
     }
 

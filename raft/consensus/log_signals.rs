@@ -1,6 +1,7 @@
 //! Wakes the tasks, on any core, that wait for a bucket's change log.
 //!
-//! The change feed would wake every core for each batch of events. A signal wakes only those who read that log.
+//! Using the change feed for this would wake every core for each batch of events. A signal wakes only the tasks that
+//! read the log that has changed.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -14,10 +15,11 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct LogSignals(Mutex<BTreeMap<String, Arc<Signal>>>);
 
-/// Not tokio's watch channel, which wakes its receivers in a random order that the simulator cannot repeat.
+/// The signal of one log. It does not use tokio's watch channel, which wakes its receivers in a random order that the
+/// simulator cannot reproduce.
 #[derive(Debug, Default)]
 struct Signal {
-    /// How often it was raised.
+    /// The number of times that the signal was raised.
     count: AtomicU64,
     raised: Notify,
 }
@@ -29,19 +31,20 @@ pub struct LogSignal {
 }
 
 impl LogSignals {
-    /// Returns a signal for the changes of a bucket's log from now on.
+    /// Returns a signal that reports future changes to a bucket's log.
     pub fn subscribe(&self, bucket: &str) -> LogSignal {
         let mut signals = self.0.lock();
         if !signals.contains_key(bucket) {
             signals.retain(|_, signal| Arc::strong_count(signal) > 1);
             signals.insert(bucket.to_owned(), Arc::default());
         }
+
         let signal = signals[bucket].clone();
         let seen = signal.count.load(Ordering::SeqCst);
         LogSignal { signal, seen }
     }
 
-    /// Wakes the readers of these buckets' logs. Call it once the changes are visible in the store.
+    /// Wakes the readers of these buckets' logs. Call this once the changes are visible in the store.
     pub(crate) fn raise(&self, buckets: &[String]) {
         for bucket in buckets {
             if let Some(signal) = self.0.lock().get(bucket) {
@@ -69,7 +72,7 @@ impl LogSignal {
     /// Waits until the log or one of its consumers has changed since the last call.
     pub async fn changed(&mut self) {
         loop {
-            // The waiter exists before the count is read, so no signal can fall between the two.
+            // Register the waiter before reading the count, so that a signal raised in between is not missed.
             let mut raised = pin!(self.signal.raised.notified());
             raised.as_mut().enable();
             let count = self.signal.count.load(Ordering::SeqCst);

@@ -1,10 +1,11 @@
 //! Reads the rows that an entry's commands need, on several threads, while the entry is being replicated. Apply then finds them
 //! in memory, and does not wait for the disk once per command (as in TigerBeetle's prefetch phase).
 //!
-//! A small entry is left to apply while apply keeps up, because the hop to another thread costs more than its reads.
+//! Small entries are not prefetched as long as apply keeps up, because passing such an entry to another thread costs
+//! more than its reads.
 //!
-//! Prefetching never changes what apply sees. A prefetched row is used only if no batch has written it since it was read, and
-//! any other row is read from the store.
+//! Prefetching never changes what apply sees. A prefetched row is used only if no batch has written that row since it
+//! was read. All other rows are read from the store.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -24,11 +25,13 @@ use crate::state::key::{self, Name};
 use crate::state::kv::{Batch, Kv, Reader, Slice, Visit, WriteBehind};
 use crate::{Error, Result};
 
-/// A longer value is only brought into the store's cache, so that short commands cannot hold much memory, bytes.
+/// The longest value that is kept in memory, in bytes. A longer value is only loaded into the store's cache, so that
+/// short commands cannot hold much memory.
 const VALUE_BYTES_MAX: usize = 1024;
 /// The size of the table in [`RecentWrites`]. It is many times the number of rows that are written while an entry commits.
 const RECENT_WRITE_SLOTS: usize = 1 << 15;
-/// Apply keeps up while it is at most this many entries behind the log. A follower is one behind until the next entry arrives.
+/// Apply counts as keeping up while it is at most this many entries behind the log. A follower stays one entry behind
+/// until the next entry arrives.
 const BACKLOG_ENTRIES_MAX: u64 = 2;
 
 /// Rows that were read from one snapshot.
@@ -46,11 +49,11 @@ enum Work {
 
 struct Job {
     work: Work,
-    /// An entry's channel closes when its last job has ended.
+    /// Receives the rows. An entry's channel closes when the last job for that entry has finished.
     results: flume::Sender<Chunk>,
 }
 
-/// A handle to the prefetching threads, which end when its last clone is dropped.
+/// A handle to the prefetching threads, which exit when the last clone of the handle is dropped.
 #[derive(Clone)]
 pub struct Prefetcher {
     jobs: flume::Sender<Job>,
@@ -62,9 +65,6 @@ pub struct Prefetcher {
 
 impl Prefetcher {
     /// Starts the threads. Their number grows with the node's `cores`.
-    ///
-    /// # Errors
-    /// A thread can't be started.
     pub fn start<K: Kv>(kv: &Arc<WriteBehind<K>>, cores: usize) -> Result<Prefetcher> {
         let (jobs, queue) = flume::bounded(PREFETCH_ENTRIES);
         for number in 0..cores.clamp(2, 32) {
@@ -77,6 +77,7 @@ impl Prefetcher {
             spawn_worker(&name, move || worker.run())
                 .map_err(|error| Error::thread(name, error))?;
         }
+
         Ok(Prefetcher {
             jobs,
             started: Arc::default(),
@@ -84,7 +85,8 @@ impl Prefetcher {
         })
     }
 
-    /// Begins to read the rows of an entry that enters the log, unless too many entries wait already. Does not block.
+    /// Starts reading the rows of an entry that is being appended to the log, unless too many entries are already
+    /// waiting. Does not block.
     pub fn begin(&self, entry: &Entry) {
         let collected_index = self.collected_index.load(Ordering::Relaxed);
         let keeps_up = entry.log_id.index <= collected_index + BACKLOG_ENTRIES_MAX;
@@ -94,6 +96,7 @@ impl Prefetcher {
         if self.started().len() >= PREFETCH_ENTRIES {
             return;
         }
+
         if let Some((job, results)) = job_for(entry)
             && self.jobs.try_send(job).is_ok()
         {
@@ -101,11 +104,12 @@ impl Prefetcher {
         }
     }
 
-    /// Waits for the rows of the entries that are applied next, and returns those that are still current.
+    /// Waits for the rows of the entries that are applied next, and returns the rows that are still current.
     pub async fn collect(&self, entries: &[Entry], writes: &RecentWrites) -> PrefetchedRows {
         let last_index = entries.last().map_or(0, |last| last.log_id.index);
         self.collected_index.store(last_index, Ordering::Relaxed);
         let mut started = self.take_started(last_index);
+
         let is_large = entries.iter().map(command_bytes).sum::<usize>() > PREFETCH_MIN_BYTES;
         let mut pending = Vec::new();
         for entry in entries {
@@ -118,6 +122,7 @@ impl Prefetcher {
                 pending.push(results);
             }
         }
+
         let mut current = PrefetchedRows::default();
         for results in pending {
             while let Ok(chunk) = results.recv_async().await {
@@ -168,7 +173,7 @@ impl<K: Kv> Worker<K> {
         while let Ok(job) = self.queue.recv_async().await {
             preemption_point().await;
             if let Err(error) = self.execute(job) {
-                // Apply meets the same error when it reads the entry or the row itself, and reports it.
+                // Apply will get the same error when it reads the entry or the row itself, and will report it.
                 tracing::debug!(%error, "cannot prefetch the rows of a log entry");
             }
         }
@@ -179,6 +184,8 @@ impl<K: Kv> Worker<K> {
             Work::Entry(proposal) => rows_of_entry(&proposal)?,
             Work::Rows(keys) => keys,
         };
+
+        // Split a large entry into chunks, so that other threads can read them concurrently.
         while keys.len() > PREFETCH_CHUNK_ROWS {
             let work = Work::Rows(keys.split_off(keys.len() - PREFETCH_CHUNK_ROWS));
             self.share(Job {
@@ -186,6 +193,7 @@ impl<K: Kv> Worker<K> {
                 results: job.results.clone(),
             })?;
         }
+
         let snapshot = self.kv.snapshot();
         let mut rows = Vec::with_capacity(keys.len());
         for key in keys {
@@ -194,17 +202,18 @@ impl<K: Kv> Worker<K> {
                 .as_ref()
                 .is_none_or(|value| value.len() <= VALUE_BYTES_MAX)
             {
-                // Copied, because a value from the store keeps its whole block alive.
+                // Copy the value, because a value from the store keeps its whole block in memory.
                 rows.push((key, value.as_deref().map(Slice::from)));
             }
         }
+
         let sequence = snapshot.sequence();
         // A send fails only if the entry was replaced, or the node is stopping.
         let _ = job.results.send(Chunk { sequence, rows });
         Ok(())
     }
 
-    /// Leaves a job to the other threads, or executes it if their queue is full.
+    /// Queues a job for the other threads, or executes it on this thread if the queue is full.
     fn share(&self, job: Job) -> Result<()> {
         let Some(jobs) = self.jobs.upgrade() else {
             return Ok(());
@@ -231,12 +240,14 @@ fn add_rows_of(kind: &CommandKind, keys: &mut Vec<Vec<u8>>) {
     if let CommandKind::Reclaimed(reclaimed) = kind {
         keys.extend(reclaimed.rows.iter().copied().map(key::reclaim));
     }
+
     let Scope::Key { bucket, key } = kind.scope() else {
         return;
     };
     let Ok(name) = Name::new(bucket, key) else {
         return;
     };
+
     if let CommandKind::PutPart(put) = kind {
         keys.push(name.upload(put.upload_id));
         if let Ok(number) = u16::try_from(put.part.number) {
@@ -244,6 +255,7 @@ fn add_rows_of(kind: &CommandKind, keys: &mut Vec<Vec<u8>>) {
         }
         return;
     }
+
     keys.push(name.newest());
     let selector = match kind {
         CommandKind::DeleteVersion(delete) => &delete.selector,
@@ -255,7 +267,8 @@ fn add_rows_of(kind: &CommandKind, keys: &mut Vec<Vec<u8>>) {
     }
 }
 
-/// Remembers when rows were last written. Rows that share a slot count as written together, which only costs a read.
+/// Remembers when rows were last written. Writing one row marks all rows that share its slot as written, which only
+/// costs extra reads.
 pub struct RecentWrites {
     sequences: Box<[u64]>,
 }

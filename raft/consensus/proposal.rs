@@ -3,8 +3,8 @@
 //! An entry is encoded as one version byte (2) and a protobuf message whose field numbers are frozen. A version 1 entry
 //! holds a single command. The commands of an entry are applied in order, and either all or none of them.
 //!
-//! Each entry names the latest [`generation`] that one of its commands needs. A node stops before an entry of an
-//! unknown generation, so it never applies a command, or writes a record, with fields that it does not know.
+//! Each entry records the latest [`generation`] that any of its commands needs. A node stops before applying an entry
+//! of an unknown generation, so it never applies a command, or writes a record, with fields that it does not know.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
 pub(crate) const STAMP_BYTES: usize = 56;
 /// The field number of [`Commands::commands`].
 const COMMANDS_TAG: u32 = 3;
-/// Enough for most PUTs. Computing the exact length would cost a sixth of the encoding.
+/// The initial capacity for an encoded command, which is enough for most PUTs. Computing the exact length would cost a
+/// sixth of the time of the encoding.
 const USUAL_COMMAND_BYTES: usize = 512;
 const VERSION: u8 = 2;
 /// The version of entries that hold a single command.
@@ -35,21 +36,21 @@ const VERSION_SINGLE_COMMAND: u8 = 1;
 
 /// The encoded commands of an entry. Clones share them.
 ///
-/// The node that proposed them keeps the decoded commands beside the bytes, so that apply need not decode them.
+/// The node that proposed the commands also keeps them in decoded form, so that apply need not decode them.
 #[derive(Clone)]
 pub struct Proposal(Arc<EncodedEntry>);
 
 struct EncodedEntry {
     bytes: Vec<u8>,
     decoded: Mutex<Option<Commands>>,
-    /// The member that has proposed the entry, if this node has stamped it.
+    /// The member that proposed the entry. Set only if this node stamped the entry.
     proposer: Option<u32>,
 }
 
 /// The decoded form of an entry.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Commands {
-    /// The proposing node's time, milliseconds since 1970. Used only if there is no stamp.
+    /// The proposing node's time, in milliseconds since 1970. Used only if there is no stamp.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
     /// The format generation that the commands require.
@@ -63,7 +64,8 @@ pub struct Commands {
     pub stamp: Option<Stamp>,
 }
 
-/// A command, and its encoding. Its own core encodes it, so that the Raft core only joins bytes.
+/// A command and its encoding. The core that submits the command encodes it, so that the Raft core only concatenates
+/// bytes.
 #[derive(Debug)]
 pub struct EncodedCommand {
     command: Command,
@@ -74,7 +76,7 @@ impl EncodedCommand {
     /// Encodes a command.
     ///
     /// # Errors
-    /// [`Error::TooLarge`] if the command exceeds [`MAX_COMMAND_BYTES`].
+    /// Returns [`Error::TooLarge`] if the command exceeds [`MAX_COMMAND_BYTES`].
     pub fn new(command: Command) -> Result<Box<EncodedCommand>> {
         let encoded = EncodedCommand::of_any_size(command);
         if encoded.bytes.len() > MAX_COMMAND_BYTES {
@@ -97,13 +99,13 @@ impl EncodedCommand {
         &self.command
     }
 
-    /// The number of bytes that it adds to an entry.
+    /// Returns the number of bytes that the command adds to an entry.
     pub fn size_bytes(&self) -> usize {
         1 + prost::length_delimiter_len(self.bytes.len()) + self.bytes.len()
     }
 }
 
-/// Returns the latest generation that one of the commands needs.
+/// Returns the latest generation that any of the commands needs.
 pub(crate) fn generation_of<'a>(commands: impl Iterator<Item = &'a Command>) -> u32 {
     commands
         .filter_map(Command::generation)
@@ -118,8 +120,8 @@ impl Proposal {
         Proposal::join(at_ms, encoded.collect())
     }
 
-    /// Makes an entry of commands that this node proposes at `at_ms`, milliseconds since 1970. Their sizes must total at most
-    /// [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
+    /// Builds an entry from commands that this node proposes at `at_ms` (milliseconds since 1970). The sizes of the
+    /// commands must total at most [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
     pub fn join(at_ms: u64, commands: SmallVec<Box<EncodedCommand>, 4>) -> Proposal {
         let mut message = Commands {
             at_ms,
@@ -127,6 +129,8 @@ impl Proposal {
             commands: Vec::with_capacity(commands.len()),
             stamp: None,
         };
+
+        // Encode the message without commands, and then append each already encoded command as a protobuf field.
         let command_bytes: usize = commands.iter().map(|encoded| encoded.size_bytes()).sum();
         let mut bytes = Vec::with_capacity(FRAME_BYTES + command_bytes);
         bytes.push(VERSION);
@@ -137,6 +141,7 @@ impl Proposal {
             bytes.extend_from_slice(&encoded.bytes);
             message.commands.push(encoded.command);
         }
+
         debug_assert!(
             bytes.len() <= MAX_ENTRY_BYTES,
             "entry size {} exceeds the limit",
@@ -159,7 +164,8 @@ impl Proposal {
     pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
         let proposer = Some(stamp.proposer);
         let stamp = Some(stamp);
-        // Concatenated protobuf messages decode as one.
+
+        // Concatenated protobuf messages decode as one message, so the stamp can simply be appended.
         let suffix = Commands {
             stamp,
             ..Commands::default()
@@ -167,6 +173,7 @@ impl Proposal {
         let mut bytes = Vec::with_capacity(self.0.bytes.len() + STAMP_BYTES);
         bytes.extend_from_slice(&self.0.bytes);
         suffix.encode_raw(&mut bytes);
+
         let decoded = self
             .decoded()
             .take()
@@ -178,7 +185,8 @@ impl Proposal {
         }))
     }
 
-    /// Whether this node has stamped the entry for `member`. False for an entry that was read from a disk or a peer.
+    /// Returns whether this node stamped the entry on behalf of `member`. Always false for an entry that was read from
+    /// disk or received from a peer.
     pub(crate) fn is_proposed_by(&self, member: u64) -> bool {
         self.0.proposer.map(u64::from) == Some(member)
     }
@@ -186,7 +194,7 @@ impl Proposal {
     /// Checks that apply can execute an entry from a peer, and keeps the decoded commands for apply.
     ///
     /// # Errors
-    /// The entry is malformed, or needs a later version of this program.
+    /// Fails if the entry is malformed, or needs a later version of this program.
     pub(crate) fn validate(&self) -> Result<()> {
         if self.inspect(|entry| entry.commands.iter().all(Command::is_known))? {
             Ok(())
@@ -195,10 +203,10 @@ impl Proposal {
         }
     }
 
-    /// Calls `inspect` with the decoded entry, and keeps that for apply.
+    /// Calls `inspect` with the decoded entry, and caches the decoded entry for apply.
     ///
     /// # Errors
-    /// As for [`Proposal::take_commands`].
+    /// Fails like [`Proposal::take_commands`].
     pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Commands) -> T) -> Result<T> {
         let entry = self.take_commands()?;
         let output = inspect(&entry);
@@ -227,7 +235,7 @@ impl Proposal {
     /// Takes the cached decoded commands, or decodes them if none are cached.
     ///
     /// # Errors
-    /// The entry is corrupt, or needs a later version of this program.
+    /// Fails if the entry is corrupt, or needs a later version of this program.
     pub fn take_commands(&self) -> Result<Commands> {
         let cached_commands = self.decoded().take();
         cached_commands.map_or_else(|| decode(&self.0.bytes), Ok)
@@ -239,6 +247,7 @@ fn decode(entry: &[u8]) -> Result<Commands> {
     if entry.len() > MAX_ENTRY_BYTES {
         return Err(corrupt(WHAT, "exceeds the maximum entry size"));
     }
+
     let commands = match entry.split_first() {
         Some((&VERSION, message)) => Commands::decode(message),
         Some((&VERSION_SINGLE_COMMAND, message)) => {
@@ -252,6 +261,7 @@ fn decode(entry: &[u8]) -> Result<Commands> {
         Some(_) => return Err(Error::later_version()),
         None => return Err(corrupt(WHAT, "empty")),
     };
+
     let commands = commands.map_err(|_| corrupt(WHAT, "not a protobuf message"))?;
     generation::require(commands.generation, GENERATION).map(|()| commands)
 }

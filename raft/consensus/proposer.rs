@@ -1,8 +1,9 @@
 //! Batches the commands of all cores into Raft log entries, and proposes each entry until it is committed.
 //!
-//! A command is retried only until its deadline, or until its caller cancels it. If no leader can have accepted it by then,
-//! it is refused. Otherwise a [`Noop`] with the same id takes its place. Apply executes an id once, so the log decides which
-//! of the two counts, and the command's core learns for certain whether it took effect.
+//! A command is retried only until its deadline, or until its caller cancels it. If no leader can have accepted the
+//! command by then, it is rejected. Otherwise a [`Noop`] with the same id is proposed in its place. Apply executes each
+//! id only once, so the order in the log decides whether the command or the no-op counts. In both cases, the command's
+//! core learns for certain whether the command took effect.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,8 +25,8 @@ use crate::state::record::Bytes16;
 
 /// Maximum number of proposed commands whose result is pending.
 const MAX_IN_FLIGHT: usize = 16_384;
-/// An entry counts towards [`MAX_ENTRIES_IN_FLIGHT`] once for each this many bytes. Each is in memory several times, so the largest
-/// entries would otherwise take over 100 MiB.
+/// An entry takes one of the [`MAX_ENTRIES_IN_FLIGHT`] permits for every this many bytes. An entry is held in memory
+/// several times, so the largest entries would otherwise take over 100 MiB.
 const BYTES_PER_ENTRY_PERMIT: usize = 128 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -33,9 +34,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Submission {
     pub command: Box<EncodedCommand>,
-    /// The core that waits for its outcome.
+    /// The core that waits for the command's outcome.
     pub core: usize,
-    /// The time during which it may enter the log.
+    /// The time during which the command may enter the log.
     pub lifetime: Lifetime,
 }
 
@@ -46,7 +47,7 @@ pub struct ProposalCounts {
     pub entries: u64,
     /// Commands in those entries.
     pub commands: u64,
-    /// Commands that were refused.
+    /// Commands that were rejected before they entered the log.
     pub refused: u64,
 }
 
@@ -66,12 +67,15 @@ pub async fn run(
         commands_in_flight: Semaphore::new(MAX_IN_FLIGHT),
         entries_in_flight: Semaphore::new(MAX_ENTRIES_IN_FLIGHT),
     });
+
     let mut gathered = Vec::new();
     loop {
         gather(&mut gathered, &mut submissions, &proposer.pacer).await;
         if gathered.is_empty() {
             return;
         }
+
+        // Commands that do not fit into this entry are left for the next entry.
         let started = proposer.pacer.started();
         let rest = gathered.split_off(count_fitting(&gathered));
         let mut batch = std::mem::replace(&mut gathered, rest);
@@ -82,7 +86,9 @@ pub async fn run(
                 commands: counts.commands + entry.waiters.len() as u64,
                 ..counts
             });
-            // On the leader this preserves submission order: the entry is in openraft's queue on return.
+
+            // Await the start of the proposal here, and not in the task. On the leader this preserves submission order,
+            // because the entry is in openraft's queue when the call returns.
             let result = proposer
                 .raft
                 .begin_proposal(entry.proposal.clone(), entry.deadline())
@@ -94,6 +100,7 @@ pub async fn run(
                 drop(permits);
             });
         }
+
         yield_if_needed().await;
     }
 }
@@ -160,18 +167,20 @@ impl Entry {
             .min()
     }
 
-    /// Withdraws the commands whose lifetime has ended. If a leader may have accepted the entry,
-    /// each becomes a [`Noop`]. Otherwise they are removed, and their waiters are returned.
+    /// Withdraws the commands whose lifetime has ended. If a leader may have accepted the entry, each such command is
+    /// replaced by a [`Noop`]. Otherwise the commands are removed, and their waiters are returned.
     fn withdraw_ended(&mut self, maybe_accepted: bool) -> Vec<Waiter> {
         let now = now();
         if !self.waiters.iter().any(|waiter| waiter.has_ended(now)) {
             return Vec::new();
         }
+
         let old_commands = self
             .proposal
             .take_commands()
             .expect("this node has encoded the entry")
             .commands;
+
         let mut commands = Vec::new();
         let mut removed_waiters = Vec::new();
         for (command, mut waiter) in old_commands
@@ -194,14 +203,15 @@ impl Entry {
                 removed_waiters.push(waiter);
             }
         }
+
         self.proposal = Proposal::of(unix_ms(), commands);
         removed_waiters
     }
 }
 
 impl Proposer {
-    /// Waits until another entry may be in flight, and meanwhile refuses the commands whose lifetime ends. Returns `None` if
-    /// no command is left.
+    /// Waits until another entry may be in flight. While waiting, rejects the commands whose lifetime ends. Returns
+    /// `None` if no command is left.
     async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
         loop {
             self.refuse_ended(batch).await;
@@ -211,6 +221,8 @@ impl Proposer {
             {
                 return (!batch.is_empty()).then_some([commands, entry]);
             }
+
+            // Wait only until the earliest deadline, and then reject the commands that have expired.
             let deadline = batch
                 .iter()
                 .map(|submission| submission.lifetime.deadline)
@@ -239,7 +251,7 @@ impl Proposer {
         self.refuse(ended).await;
     }
 
-    /// Proposes an entry until it is committed, or all its commands are refused. Apply reports the outcomes.
+    /// Proposes an entry until it is committed, or until all its commands are rejected. Apply reports the outcomes.
     async fn propose_until_resolved(
         &self,
         mut entry: Entry,
@@ -262,11 +274,13 @@ impl Proposer {
             if !raft.is_running() {
                 return;
             }
+
             sleep(RETRY_PAUSE).await;
             self.refuse(entry.withdraw_ended(maybe_accepted)).await;
             if entry.waiters.is_empty() {
                 return;
             }
+
             result = raft
                 .begin_proposal(entry.proposal.clone(), entry.deadline())
                 .await;
@@ -278,24 +292,26 @@ impl Proposer {
         if waiters.is_empty() {
             return;
         }
+
         self.counts.update(|counts| ProposalCounts {
             refused: counts.refused + waiters.len() as u64,
             ..counts
         });
+
         let mut by_core: Vec<Vec<Bytes16>> = vec![Vec::new(); self.feeds.len()];
         for waiter in waiters {
             by_core[waiter.core].push(waiter.command_id);
         }
         for (ids, feed) in by_core.into_iter().zip(&self.feeds) {
             if !ids.is_empty() {
-                // A send fails only if the core has ended, and then nobody waits.
+                // A send fails only if the core has stopped, in which case no caller is waiting.
                 let _ = feed.send(Feed::Refused(ids)).await;
             }
         }
     }
 }
 
-/// Waits for a command, then briefly for a full batch. Leaves `gathered` empty if the node is stopping.
+/// Waits for a command, and then waits briefly for a full batch. Leaves `gathered` empty if the node is stopping.
 async fn gather(
     gathered: &mut Vec<Submission>,
     submissions: &mut Receiver<Submission>,
@@ -306,6 +322,7 @@ async fn gather(
     {
         gathered.push(first);
     }
+
     let target_len = pacer.target_records().min(ENTRY_COMMANDS);
     if gathered.len() < target_len {
         let fill_batch = async {
@@ -317,6 +334,8 @@ async fn gather(
         };
         let _ = timeout(pacer.time_left(), fill_batch).await;
     }
+
+    // Also take the commands that are already queued, without waiting for more.
     while gathered.len() < ENTRY_COMMANDS
         && let Some(next) = submissions.try_recv()
     {
@@ -324,7 +343,7 @@ async fn gather(
     }
 }
 
-/// Returns how many of the permits for entries the entry of a batch takes.
+/// Returns how many of the [`MAX_ENTRIES_IN_FLIGHT`] permits the entry for this batch needs.
 fn weight_of(batch: &[Submission]) -> usize {
     let size_bytes: usize = batch.iter().map(|it| it.command.size_bytes()).sum();
     size_bytes

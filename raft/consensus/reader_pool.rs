@@ -1,10 +1,14 @@
 //! Thread pools that run blocking reads of the metadata store on behalf of the cores.
 //!
-//! Each core has a queue and a thread for its point reads, which share a snapshot if they wait together. If a read has to
-//! wait for the disk, that thread hands the reads behind it to a pool, so that the disk gets many at a time. Client scans and
-//! background scans each have one queue for the node, so no class waits behind another.
-//! A long scan runs in chunks of one [`crate::state::kv::ScanBudget`] each, and goes to the back of its queue
-//! after each chunk. A read or a chunk fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
+//! Each core has a queue and a thread for its point reads. Reads that are queued together share a snapshot. If a read
+//! has to wait for the disk, the thread hands the reads behind it to the *cold pool*, so that the disk receives many
+//! reads at a time.
+//!
+//! Client scans and background scans each have one queue for the whole node, so that no class of reads waits behind
+//! another. A long scan runs in chunks of one [`crate::state::kv::ScanBudget`] each, and goes to the back of its queue
+//! after each chunk.
+//!
+//! A read or a chunk fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -35,9 +39,11 @@ impl Reader for View<'_> {
     }
 }
 
-/// The most point reads that share a snapshot. It keeps replaced rows in memory for as long as they take.
+/// The maximum number of point reads that share a snapshot. The snapshot keeps replaced rows in memory until all its
+/// reads have finished.
 const READS_PER_SNAPSHOT: usize = 32;
-/// The limits on the threads that wait for the disk. An NVMe drive needs about a hundred reads at a time for its full speed.
+/// The limits on the number of threads in the cold pool. An NVMe drive needs about a hundred concurrent reads to reach
+/// its full speed.
 const COLD_THREADS_PER_CORE: usize = 16;
 pub(crate) const COLD_THREADS_MAX: usize = 128;
 
@@ -54,11 +60,8 @@ pub struct Readers {
     background: Pool,
 }
 
-/// Starts the threads over a store, and returns a handle for each of the `cores`. At most `cold_readers` further threads wait for
-/// the disk.
-///
-/// # Errors
-/// No thread can be started.
+/// Starts the reader threads for a store, and returns one handle for each of the `cores`. The cold pool adds at most
+/// `cold_readers` threads.
 pub(crate) fn start<K: Kv>(
     kv: Arc<WriteBehind<K>>,
     cores: usize,
@@ -69,6 +72,7 @@ pub(crate) fn start<K: Kv>(
     let background = Pool::start(&kv, progress, "job-scan", 1)?;
     let cold_threads = (cores * COLD_THREADS_PER_CORE).min(COLD_THREADS_MAX);
     let cold = ColdPool::new(&kv, progress, cold_threads.min(cold_readers));
+
     let mut handles = Vec::with_capacity(cores);
     for core in 0..cores {
         let (point, queue) = flume::bounded(READ_QUEUE);
@@ -115,7 +119,8 @@ async fn serve_point_reads<K: Kv>(queue: flume::Receiver<PointJob>, cold: Arc<Co
                 jobs.extend(queue.try_iter().take(READ_QUEUE.saturating_sub(jobs.len())));
                 cold.take_over(&mut jobs);
 
-                // The jobs that the pool has left may be newer than this view.
+                // Take a new snapshot. The jobs that the pool did not take may have been queued after this view was
+                // taken.
                 break;
             }
             began = ended;
@@ -123,7 +128,8 @@ async fn serve_point_reads<K: Kv>(queue: flume::Receiver<PointJob>, cold: Arc<Co
     }
 }
 
-/// Tells a read that has waited from one that has decoded a large row, for which more threads would only take more memory.
+/// Distinguishes a read that waited for the disk from a read that was slow because it decoded a large row. For large
+/// rows, more threads would only use more memory.
 #[derive(Default)]
 struct DiskWaits {
     /// The thread's CPU time at the end of the previous read, if that read was slow. Reading this clock costs a system call.
@@ -131,7 +137,8 @@ struct DiskWaits {
 }
 
 impl DiskWaits {
-    /// Call this after each read. The first of several slow reads does not count.
+    /// Returns whether a read that took `duration` spent at least half of that time waiting. Call this after each read.
+    /// The first of several consecutive slow reads never counts.
     fn has_waited(&mut self, duration: Duration) -> bool {
         let before = self.cpu_time.take();
         if duration < COLD_READ_TIME {
@@ -144,7 +151,7 @@ impl DiskWaits {
     }
 }
 
-/// The threads for the point reads that wait behind a slow one. They start when they are first needed.
+/// The threads for point reads that are queued behind a slow read. Each thread starts when it is first needed.
 struct ColdPool<K> {
     kv: Arc<WriteBehind<K>>,
     progress: Arc<Progress>,
@@ -174,7 +181,7 @@ impl<K: Kv> ColdPool<K> {
         })
     }
 
-    /// Takes jobs from the front of `jobs`, for as long as it has room.
+    /// Moves jobs from the front of `jobs` to the pool, for as long as the pool has room.
     fn take_over(&self, jobs: &mut VecDeque<PointJob>) {
         while !jobs.is_empty() && self.has_thread_for_another_job() {
             let Some(job) = jobs.pop_front() else { return };
@@ -189,7 +196,7 @@ impl<K: Kv> ColdPool<K> {
         }
     }
 
-    /// Starts another thread if all are busy and the limit allows it. Returns false if the pool has no thread.
+    /// Starts another thread if all threads are busy and the limit allows it. Returns false if the pool has no thread.
     fn has_thread_for_another_job(&self) -> bool {
         let threads = self.threads.load(Ordering::Relaxed);
         if threads > self.unfinished.load(Ordering::Relaxed) || threads >= self.threads_max {
@@ -221,9 +228,6 @@ impl<K: Kv> ColdPool<K> {
 
 impl Readers {
     /// Runs a point read on a view taken after this call. Also returns the view's last applied log index.
-    ///
-    /// # Errors
-    /// `read` fails, or the threads have stopped.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
@@ -238,9 +242,6 @@ impl Readers {
 
     /// Runs a client's scan by calling `chunk` until it returns a value. All calls see the same view, taken after this
     /// call.
-    ///
-    /// # Errors
-    /// `chunk` fails, or the threads have stopped.
     pub async fn scan<T: Send + 'static>(
         &self,
         mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
@@ -262,9 +263,6 @@ impl Readers {
     }
 
     /// Runs one chunk of a background job's scan on a view taken after this call.
-    ///
-    /// # Errors
-    /// `chunk` fails, or the thread has stopped.
     pub async fn background<T: Send + 'static>(
         &self,
         chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
@@ -276,9 +274,6 @@ impl Readers {
 
     /// Like [`Readers::background`], but reads from `held_snapshot` if it is given. Also returns
     /// the snapshot that was read.
-    ///
-    /// # Errors
-    /// `chunk` fails, or the thread has stopped.
     pub async fn background_in<T: Send + 'static>(
         &self,
         held_snapshot: Option<Snapshot>,
@@ -332,7 +327,7 @@ impl Pool {
     }
 }
 
-/// Sends the result of a read to its caller, and asks for a check of the store if a row is corrupt.
+/// Sends the result of a read to its caller, and requests a check of the store if a row is corrupt.
 fn respond<T>(result: Result<T>, reply: oneshot::Sender<Result<T>>, progress: &Progress) {
     if let Err(Error::Corrupt { .. }) = result {
         progress.durability.lock().wants_check = true;
@@ -353,6 +348,7 @@ async fn submit<J, T>(
         queue.send_async(job).await.map_err(|_| STOPPING)?;
         response.await.map_err(|_| STOPPING)?
     };
+
     timeout(DISK_TIMEOUT, completed).await.unwrap_or_else(|_| {
         tracing::error!(
             "a read of the metadata store took over {} s: check the disk",

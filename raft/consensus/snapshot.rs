@@ -1,7 +1,7 @@
 //! Exports all rows of the store as a snapshot stream, and verifies and installs such streams.
 //!
-//! A stream is written to initialise a follower from scratch. A checkpoint or a backup is such a stream with one more
-//! row, which describes it.
+//! A stream is used to initialise a follower from scratch. A checkpoint or a backup is such a stream with one
+//! additional row, which describes the checkpoint or backup.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -43,11 +43,12 @@ impl<T: Read + Seek + Send> Stream for T {}
 
 const MAGIC: &[u8; 8] = b"HWSN\x01\0\0\0";
 const COMPRESSED_MAGIC: &[u8; 8] = b"HWSN\x02\0\0\0";
-/// This level leaves a third of the bytes, at several hundred MB a second. Higher ones gain little on random ids.
+/// This level compresses to a third of the size, at several hundred MB per second. Higher levels gain little, because
+/// the rows contain random ids.
 const COMPRESSION_LEVEL: i32 = 1;
-/// The logarithm of the largest window that a frame may ask for, bytes. That level uses 19.
+/// The base-2 logarithm of the largest window size, in bytes, that a frame may request. [`COMPRESSION_LEVEL`] uses 19.
 const WINDOW_LOG_MAX: u32 = 23;
-/// Maximum length of a key or a value, bytes: a version of 10,000 parts takes less.
+/// The maximum length of a key or a value, in bytes. An object version with 10,000 parts takes less.
 const MAX_FIELD_BYTES: usize = 8 << 20;
 /// All keys lie in the range `FIRST_KEY..END_OF_KEYS`.
 const FIRST_KEY: &[u8] = &[0];
@@ -63,7 +64,8 @@ fn io_error(error: &io::Error) -> Error {
     Error::Store(format!("cannot read or write a snapshot: {error}"))
 }
 
-/// Adds the bytes that pass to a checksum. Behind a buffer, it sees them in large pieces.
+/// A writer that adds all bytes to a checksum. It is placed behind a buffer, so that it processes the bytes in large
+/// pieces.
 struct Summed<W> {
     target: W,
     crc: Crc32c,
@@ -82,9 +84,6 @@ impl<W: Write> Write for Summed<W> {
 }
 
 /// Writes all rows that `reader` sees, and returns their applied state.
-///
-/// # Errors
-/// The store can't be read, or the target can't be written.
 pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
     write_rows(reader, target, |_, _| ())
 }
@@ -96,7 +95,7 @@ fn write_rows(
 ) -> Result<AppliedState> {
     let failed = |error| io_error(&error);
 
-    // Rows whose settings are damaged are exported too, so that their check can fail.
+    // Export the rows even if their settings are damaged, so that the check can report the damage.
     let generation = read::settings(reader).map_or(0, |settings| settings.generation());
     if generation >= COMPRESSED_SNAPSHOT_GENERATION {
         target.write_all(COMPRESSED_MAGIC).map_err(failed)?;
@@ -131,6 +130,7 @@ fn write_plain(
         if key.len().max(value.len()) > MAX_FIELD_BYTES {
             return Err(corrupt("a row is too long"));
         }
+
         let key_len = (key.len() as u32).to_le_bytes();
         let value_len = (value.len() as u32).to_le_bytes();
         for bytes in [&key_len, &value_len, key, value] {
@@ -159,7 +159,8 @@ pub(crate) struct Exported {
     pub hash: Result<u64>,
 }
 
-/// Like [`export`], and recounts the rows in the same pass. `backup` is the row that makes the stream a backup.
+/// Like [`export`], but also recounts the rows in the same pass. `backup` is the additional row that makes the stream a
+/// backup.
 pub(crate) fn export_and_recount(
     reader: &impl Reader,
     backup: Option<&BackupRecord>,
@@ -169,6 +170,7 @@ pub(crate) fn export_and_recount(
     if let Some(backup) = backup {
         rows.put(key::BACKUP.to_vec(), backup.to_row());
     }
+
     let mut recount = Recount::default();
     let mut counted = Ok(());
     let applied = write_rows(&rows, target, |key, value| {
@@ -176,6 +178,7 @@ pub(crate) fn export_and_recount(
             counted = recount.add(key, value);
         }
     })?;
+
     let hash = counted.and_then(|()| recount.finish(reader));
     Ok(Exported { applied, hash })
 }
@@ -184,7 +187,7 @@ pub(crate) fn export_and_recount(
 /// `accept` is called with that state before anything changes, and may reject it.
 ///
 /// # Errors
-/// The stream is damaged or not accepted (then nothing was changed), or the store fails.
+/// Fails without changing the store if the stream is damaged or is not accepted. Also fails if the store fails.
 pub fn install<K: Kv>(
     kv: &K,
     mut source: Source,
@@ -196,7 +199,7 @@ pub fn install<K: Kv>(
     Ok(applied)
 }
 
-/// Like [`install`], for a stream that was verified already.
+/// Like [`install`], for a stream that has already been verified.
 pub(crate) fn restore<K: Kv>(kv: &K, source: &mut Source) -> Result<()> {
     let rows = Rows::start(source)?;
     kv.replace(&mut rows.filter(|row| !row.as_ref().is_ok_and(|(key, _)| key == key::BACKUP)))
@@ -205,7 +208,7 @@ pub(crate) fn restore<K: Kv>(kv: &K, source: &mut Source) -> Result<()> {
 /// Verifies a whole stream, and returns its applied state. Blocks.
 ///
 /// # Errors
-/// As for [`summary`].
+/// Fails like [`summary`].
 pub fn verify(source: &mut Source) -> Result<AppliedState> {
     AppliedState::read(&summary(source)?.snapshot())
 }
@@ -214,16 +217,17 @@ pub fn verify(source: &mut Source) -> Result<AppliedState> {
 /// Blocks.
 ///
 /// # Errors
-/// The stream is damaged, or of a later generation.
+/// Fails if the stream is damaged, or belongs to a later generation.
 pub fn summary(source: &mut Source) -> Result<MemoryKv> {
     summary_and_size(source).map(|(summary, _)| summary)
 }
 
-/// Like [`summary`], and also returns the size of all rows without compression, bytes.
+/// Like [`summary`], but also returns the uncompressed size of all rows, in bytes.
 pub(crate) fn summary_and_size(source: &mut Source) -> Result<(MemoryKv, u64)> {
     let mut size_bytes = 0;
     let mut batch = Batch::default();
     let kv = MemoryKv::new();
+
     let mut rows = Rows::start(source)?;
     while let Some((key, value)) = rows.next_row()? {
         size_bytes += (2 * size_of::<u32>() + key.len() + value.len()) as u64;
@@ -231,6 +235,7 @@ pub(crate) fn summary_and_size(source: &mut Source) -> Result<(MemoryKv, u64)> {
             batch.put(key, value);
         }
     }
+
     kv.write(batch)?;
     generation::require(read::settings(&kv.snapshot())?.generation(), GENERATION)?;
     Ok((kv, size_bytes))
@@ -238,9 +243,9 @@ pub(crate) fn summary_and_size(source: &mut Source) -> Result<(MemoryKv, u64)> {
 
 /// An iterator over a stream's rows, which validates their order and the trailer.
 struct Rows<'a> {
-    /// A stream of version 1.
+    /// The uncompressed stream, which has version 1.
     plain: Box<dyn Read + 'a>,
-    /// The bytes before `position` are used, but not yet part of `crc`.
+    /// The bytes before `position` have been consumed, but are not yet included in `crc`.
     buffer: Vec<u8>,
     position: usize,
     crc: Crc32c,
@@ -285,14 +290,14 @@ impl<'a> Rows<'a> {
         Ok(rows)
     }
 
-    /// Adds the used bytes to the checksum, and forgets them.
+    /// Adds the consumed bytes to the checksum, and removes them from the buffer.
     fn discard_used(&mut self) {
         self.crc.update(&self.buffer[..self.position]);
         self.buffer.drain(..self.position);
         self.position = 0;
     }
 
-    /// Uses the next `len` bytes, and returns their place in the buffer.
+    /// Consumes the next `len` bytes, and returns their range in the buffer.
     fn advance(&mut self, len: usize) -> Result<Range<usize>> {
         if self.position + len > self.buffer.len() {
             self.discard_used();
@@ -333,6 +338,7 @@ impl<'a> Rows<'a> {
             return Ok(None);
         }
 
+        // Check the lengths before reading, because they determine how much is allocated.
         if key_len.max(value_len) as usize > MAX_FIELD_BYTES {
             return Err(corrupt("a row is too long"));
         }
@@ -341,7 +347,8 @@ impl<'a> Rows<'a> {
         let place = self.advance(key_len as usize + value_len as usize)?;
         let (key, value) = self.buffer[place].split_at(key_len as usize);
 
-        // Export writes only ascending keys in this range. Any other row would be invisible or would hide another.
+        // Export writes only ascending keys in this range. Any other row would be invisible, or would overwrite an
+        // earlier row.
         if !(FIRST_KEY..END_OF_KEYS).contains(&key) || *key <= *self.last_key {
             return Err(corrupt("keys are out of order or range"));
         }
@@ -368,7 +375,7 @@ impl Iterator for Rows<'_> {
     }
 }
 
-/// An error of the source itself, as opposed to one of decompressing its bytes.
+/// An error from reading the source, as opposed to an error from decompressing its bytes.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 struct SourceError(io::Error);

@@ -57,20 +57,22 @@ impl StateMachine {
         }
     }
 
-    /// Returns the applied state that is durable now. A full or damaged store must not stop Raft.
+    /// Persists the store, and returns the applied state that is now durable. This never fails, because a full or
+    /// damaged store must not stop Raft.
     async fn persist(&self) -> AppliedState {
         match self.rebuilder.applier.persist().await {
             Ok(state) if state.last > self.persisted.borrow().last => {
                 *self.persisted.borrow_mut() = state
             }
             Ok(_) => {}
-            // The monitor of the disk or the rebuild reports the cause.
+            // The disk monitor or the rebuild reports the cause.
             Err(error) => tracing::debug!(%error, "cannot persist the metadata store"),
         }
         self.persisted.borrow().clone()
     }
 
-    /// Applies the entries up to `last` after a failure, once the store is rebuilt. A second failure stops the node.
+    /// Rebuilds the store after apply has failed, and then applies the remaining entries up to `last`. A second failure
+    /// stops the node.
     async fn apply_again(&self, last: LogId) -> io::Result<()> {
         let Rebuilder { wal, applier, .. } = &*self.rebuilder;
         let _healed = self.rebuilder.heal().await.map_err(io::Error::other)?;
@@ -122,6 +124,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 responders.push(responder);
             }
         }
+
         let Some(last) = batch.last().map(|entry| entry.log_id) else {
             return Ok(());
         };
@@ -131,6 +134,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             _ => None,
         });
+
+        // The only voter must not apply an entry until its current mirrors have it.
         self.mirrors.wait_for(last.index).await;
         match self.rebuilder.applier.apply(batch).await {
             Err(crate::Error::Unavailable(_) | crate::Error::Corrupt { .. }) => {
@@ -138,6 +143,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             result => result.map_err(io::Error::other)?,
         }
+
         {
             let mut state = self.applied.borrow_mut();
             state.last = Some(last);
@@ -145,6 +151,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 state.membership = membership;
             }
         }
+
         for responder in responders {
             responder.send(());
         }
@@ -163,13 +170,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let Some(source) = snapshot.rows else {
             return Ok(());
         };
+
         let state = AppliedState {
             last: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
+
+        // Rebuild the store if it is damaged, and prevent another rebuild during the installation.
         let _healed = self.rebuilder.heal().await.map_err(io::Error::other)?;
         let installed = self.rebuilder.applier.install(source, state).await;
         let state = installed.map_err(io::Error::other)?;
+
         self.applied.replace(state.clone());
         self.persisted.replace(state);
         Ok(())

@@ -33,7 +33,7 @@ pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 pub type Membership = openraft::Membership<u64, openraft::BasicNode>;
 /// Voters and learners, and the entry that set them.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
-/// The result of an append request: the last entry that the member has accepted, or why it refused the request.
+/// The result of an append request: the last entry that the member has accepted, or why it rejected the request.
 pub type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 
 /// Returns the id of the entry at `index`, written by leader `node` in `term`.

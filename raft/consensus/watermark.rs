@@ -1,4 +1,4 @@
-//! A log index that one thread raises, and for which others wait.
+//! A log index that one thread raises, and that other threads wait for.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,6 +23,7 @@ impl Watermark {
 
     pub async fn wait_for(&self, index: u64) {
         loop {
+            // Register the waiter before reading the index, so that a change in between is not missed.
             let changed = self.changed.notified();
             if self.get() >= index {
                 return;

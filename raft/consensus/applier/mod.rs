@@ -1,11 +1,15 @@
 //! The apply thread: owns the metadata store and executes committed commands on it.
 //!
-//! Commands are executed in log order. Each batch is staged as one write, together with the [`AppliedState`], which makes it
-//! visible to readers. Only then are the changes sent to the cores' change feeds, in log order, and only after that is the
-//! batch reported as applied. A second thread writes the staged batches to the store ([`WriteBehind`]),
-//! several at a time, so that they share its wake-up and the rows that every batch changes.
+//! Commands are executed in log order, in batches. Each batch goes through three steps, in this order:
 //!
-//! A failure of the store closes it until it is rebuilt up to the last applied entry. Any other failure is fatal.
+//! 1. Its changes and the new [`AppliedState`] are staged as one write, which makes them visible to readers.
+//! 2. The changes are sent to the cores' change feeds, in log order.
+//! 3. The batch is reported as applied.
+//!
+//! A second thread writes the staged batches to the store ([`WriteBehind`]). It writes several batches at a time, so
+//! that they share one wake-up, and the rows that every batch changes are written only once.
+//!
+//! If the store fails, it is closed until it has been rebuilt up to the last applied entry. Any other failure is fatal.
 
 mod replayer;
 
@@ -37,19 +41,20 @@ use crate::state::kv::{Batch, Kv, Snapshot, WriteBehind};
 use crate::state::record::{BackupRecord, BlobRecord, Record, SettingsRecord};
 use crate::state::{generation, read};
 
-/// A write to the store that takes longer than this counts as a stall, microseconds.
+/// A write to the store counts as a stall if it takes longer than this many microseconds.
 const STALL_US: u64 = 10_000;
 
 /// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Stops a node before it stores data of a generation that it does not support, and records each
-/// new generation in the data directory first.
+/// Stops a node before it stores data of a generation that it does not support. Also records each new generation in the
+/// data directory, before any data of that generation is stored.
 #[derive(Clone)]
 pub struct GenerationGuard {
     /// The latest generation that this node supports.
     pub supported: u32,
-    /// Durably records the cluster's generation in the data directory, where an older binary looks first. Blocks.
+    /// Durably records the cluster's generation in the data directory, which an older binary checks before it opens the
+    /// store. This call blocks.
     pub record: Arc<dyn Fn(u32) -> crate::Result<()> + Send + Sync>,
 }
 
@@ -65,10 +70,12 @@ impl Default for GenerationGuard {
 impl GenerationGuard {
     fn check_and_record(&self, settings: &SettingsRecord) -> crate::Result<()> {
         generation::require(settings.generation(), self.supported)?;
-        // An empty store, or one that replays old entries, does not show the cluster's generation yet.
+
+        // A store that is empty, or is still replaying old entries, does not contain the cluster's generation yet.
         if settings.raised_generation < generation::OLDEST_GENERATION {
             return Ok(());
         }
+
         (self.record)(settings.generation())
     }
 }
@@ -80,13 +87,13 @@ pub struct ApplierStats {
     pub batches: AtomicU64,
     /// Entries in those batches.
     pub entries: AtomicU64,
-    /// Entries of the largest batch.
+    /// Entries in the largest batch.
     pub largest_batch: AtomicU64,
-    /// Time spent on applying them, microseconds.
+    /// Total time spent applying batches, in microseconds.
     pub busy_us: AtomicU64,
     /// Writes to the store that took more than 10 ms.
     pub stalls: AtomicU64,
-    /// The longest write to the store, microseconds.
+    /// The duration of the longest write to the store, in microseconds.
     pub longest_write_us: AtomicU64,
 }
 
@@ -102,7 +109,7 @@ enum ApplyJob {
     Reopen(Reply<AppliedState>),
 }
 
-/// A [`WriteBehind`], whatever the type of its store.
+/// A [`WriteBehind`] with the type of its store erased.
 trait AnyRows: Send + Sync {
     fn damage(&self) -> Option<crate::Error>;
     fn store(&self) -> Arc<dyn Store>;
@@ -154,8 +161,7 @@ impl ApplierHandle {
         self.call(ApplyJob::Persist).await
     }
 
-    /// Writes a point-in-time copy of all rows to `target`, without blocking apply. It fails if the rows are
-    /// inconsistent.
+    /// Writes a point-in-time copy of all rows to `target`, without blocking apply. Fails if the rows are inconsistent.
     pub async fn export(
         &self,
         target: snapshot::Target,
@@ -163,8 +169,11 @@ impl ApplierHandle {
     ) -> io::Result<AppliedState> {
         let rows = self.rows().await.map_err(io::Error::other)?;
         let progress = self.progress.clone();
+
         let exported = on_thread("export", async move || {
             let exported = snapshot::export_and_recount(&rows, backup.as_ref(), target)?;
+
+            // If the export found inconsistent rows, request a check. Never return rows that have failed a check.
             let mut shared = progress.durability.lock();
             shared.wants_check |= exported.hash.is_err();
             match &shared.trust {
@@ -192,22 +201,22 @@ impl ApplierHandle {
         self.call(ApplyJob::Applied).await
     }
 
-    /// Returns the rows as of the last applied entry, for a long scan.
+    /// Returns a snapshot of the rows as of the last applied entry, for a long scan.
     pub async fn rows(&self) -> crate::Result<Snapshot> {
         self.call(ApplyJob::Rows).await
     }
 
-    /// Returns why the store is closed, if it is.
+    /// Returns the error that closed the store; `None` if the store is open.
     pub fn damage(&self) -> Option<crate::Error> {
         self.rows.damage()
     }
 
-    /// Makes all reads and writes of the store fail, and returns how far the log was applied.
+    /// Closes the store, so that all reads and writes fail. Returns how far the log was applied.
     pub async fn close(&self, cause: crate::Error) -> crate::Result<AppliedState> {
         self.call(|reply| ApplyJob::Close(cause, reply)).await
     }
 
-    /// Returns the store, which may be changed only while it is closed.
+    /// Returns the underlying store. The caller may modify it only while it is closed.
     pub fn store(&self) -> Arc<dyn Store> {
         self.rows.store()
     }
@@ -217,13 +226,14 @@ impl ApplierHandle {
         self.rows.wanted_room_bytes()
     }
 
-    /// Serves the rows of a closed store that was rebuilt.
+    /// Reopens a closed store after it has been rebuilt.
     pub async fn reopen(&self) -> crate::Result<AppliedState> {
         self.call(ApplyJob::Reopen).await
     }
 
-    /// Returns a task that has staged batches written within [`STORE_WRITE_INTERVAL`], however few they are. That keeps
-    /// [`Kv::last_written`] current. It runs on a core, because the threads have no timers.
+    /// Returns a task that ensures that staged batches are written within [`STORE_WRITE_INTERVAL`], even if there are
+    /// only a few. This keeps [`Kv::last_written`] current. The task must run on a core, because worker threads have no
+    /// timers.
     pub fn write_periodically(&self) -> impl Future<Output = ()> + use<> {
         let progress = self.progress.clone();
         let wake_writer = self.wake_writer.clone();
@@ -234,13 +244,14 @@ impl ApplierHandle {
                     Some(sender) => wake(&sender),
                     None => return,
                 }
+
                 sleep(STORE_WRITE_INTERVAL).await;
                 progress.wait_for(applied + 1).await;
             }
         }
     }
 
-    /// Returns the threads that read rows ahead of apply.
+    /// Returns the handle to the threads that read rows ahead of apply.
     pub fn prefetcher(&self) -> Prefetcher {
         self.prefetcher.clone()
     }
@@ -251,11 +262,8 @@ impl ApplierHandle {
     }
 }
 
-/// Starts the apply thread. `feeds` has one mailbox per core. A batch that never completes is
+/// Starts the apply thread and its helper threads. `feeds` has one mailbox per core. A batch that never completes is
 /// reported to `drives` as a hang of the data directory.
-///
-/// # Errors
-/// The thread can't be started, or the store can't be read.
 pub fn start<K: Kv>(
     drives: Arc<NodeDrives>,
     kv: Arc<WriteBehind<K>>,
@@ -268,9 +276,11 @@ pub fn start<K: Kv>(
     if let Some(damage) = &contents.damage {
         kv.close(damage.clone());
     }
+
     let (jobs, queue) = mailbox(APPLY_QUEUE);
     let stats = Arc::new(ApplierStats::default());
     let (wake_writer, wakeups) = flume::bounded(1);
+
     let writer = StoreWriter {
         kv: kv.clone(),
         drives: drives.clone(),
@@ -278,9 +288,11 @@ pub fn start<K: Kv>(
     };
     spawn_worker("store-write", move || writer.run(wakeups))
         .map_err(|error| crate::Error::thread("store-write", error))?;
+
     let scanned = kv.clone();
     spawn_worker("find-gaps", move || scanned.find_gaps())
         .map_err(|error| crate::Error::thread("find-gaps", error))?;
+
     let prefetcher = Prefetcher::start(&kv, feeds.len())?;
     let thread = ApplyThread {
         prefetcher: Some(prefetcher.clone()),
@@ -297,6 +309,7 @@ pub fn start<K: Kv>(
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
         .map_err(|error| crate::Error::thread("apply", error))?;
+
     Ok((
         ApplierHandle {
             jobs,
@@ -318,16 +331,17 @@ struct StoreWriter<K> {
 }
 
 impl<K: Kv> StoreWriter<K> {
-    /// Runs until the apply thread has ended, and all its batches are written.
+    /// Runs until the apply thread has exited and all its batches are written.
     async fn run(self, wakeups: flume::Receiver<()>) {
         while wakeups.recv_async().await.is_ok() {
             let _disk_watch = self.drives.system.watch(IoSource::Metadata);
             preemption_point().await;
             let started = now();
             if let Err(error) = self.kv.write_staged() {
-                // The store is closed now, and its rebuild reports the cause.
+                // The failure has closed the store, and the rebuild of the store reports the cause.
                 tracing::debug!(%error, "cannot write to the metadata store");
             }
+
             let write_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
             self.stats
                 .longest_write_us
@@ -350,7 +364,7 @@ struct ApplyThread<K> {
     applied: AppliedState,
     applier: apply::Applier,
     stats: Arc<ApplierStats>,
-    /// This node's drives. Apply tells them when a command references a shard that has arrived.
+    /// This node's drives. Apply notifies them when a command refers to a shard that another node has written here.
     drives: Arc<NodeDrives>,
     generation: GenerationGuard,
 }
@@ -361,6 +375,7 @@ impl<K: Kv> ApplyThread<K> {
         let published = self.publish_keys().await;
         let published = published.and(self.publish_cluster_state().await);
         let mut fatal_error = self.close_if_damaged(&published);
+
         while fatal_error.is_none()
             && let Some(job) = queue.recv().await
         {
@@ -385,13 +400,15 @@ impl<K: Kv> ApplyThread<K> {
                 ApplyJob::Reopen(reply) => respond(self.reopen().await, reply),
             };
         }
+
+        // Let the writer thread write the batches that are still staged.
         wake(&self.wake_writer);
         if let Some(error) = fatal_error {
             on_fatal(&error.to_string());
         }
     }
 
-    /// Closes the store after an error that a rebuild may cure. Returns any other error.
+    /// Closes the store after an error that a rebuild may fix. Returns any other error, which is fatal.
     fn close_if_damaged(&self, result: &crate::Result<()>) -> Option<crate::Error> {
         let error = result.as_ref().err()?;
         if let crate::Error::Corrupt { .. } = error {
@@ -409,8 +426,9 @@ impl<K: Kv> ApplyThread<K> {
             .into_iter()
             .map(Arc::new)
             .collect();
+
         for feed in &self.feeds {
-            // A send fails only if the core has ended, and then it serves no request.
+            // A send fails only if the core has stopped, in which case it serves no requests.
             let _ = feed.send(Feed::Keys(keys.clone())).await;
         }
         Ok(())
@@ -426,12 +444,16 @@ impl<K: Kv> ApplyThread<K> {
         self.generation.check_and_record(&settings)?;
         self.progress.census.replace(Census::load(&rows)?);
         drop(rows);
+
         self.progress.durability.lock().members = members.clone();
         self.progress.durability.lock().settings = settings.clone();
         if encryption.is_some() {
-            // Encryption is never turned off, so rows that are being rebuilt must not make the mirrors plain.
+            // Encryption is never turned off. Rows that are still being rebuilt may not have the record yet, and that
+            // must not make the mirrors unencrypted.
             self.progress.durability.lock().encryption = encryption;
         }
+
+        // Send the encryption settings last, because they allow a core to start serving.
         for feed in &self.feeds {
             let _ = feed.send(Feed::Settings(settings.clone())).await;
             let _ = feed.send(Feed::Members(members.clone())).await;
@@ -440,13 +462,14 @@ impl<K: Kv> ApplyThread<K> {
         Ok(())
     }
 
-    /// Persists the store on a separate thread, so that apply continues. Concurrent writes may become durable early,
-    /// which is harmless.
+    /// Persists the store on a separate thread, so that apply can continue. Later writes may become durable along with
+    /// it, which is harmless.
     fn persist(&self, reply: Reply<AppliedState>) -> Option<crate::Error> {
         let kv = self.kv.clone();
         let state = self.applied.clone();
         let sequence = kv.sequence();
         wake(&self.wake_writer);
+
         let started = spawn_worker("persist", async move || {
             preemption_point().await;
             let persisted = kv.persist(sequence).await;
@@ -461,8 +484,9 @@ impl<K: Kv> ApplyThread<K> {
 
     async fn apply(&mut self, mut entries: &[Entry]) -> crate::Result<()> {
         if let Some(last) = self.applied.last {
-            // After a crash, the store may be older than the newest checkpoint. If it is rebuilt during the start, it
-            // then has entries that Raft has yet to replay.
+            // Skip the entries that the store already has. After a crash, the store may be older than the newest
+            // checkpoint. A rebuild from that checkpoint during startup then gives the store entries that Raft has not
+            // replayed yet.
             let known = entries.partition_point(|entry| entry.log_id.index <= last.index);
             entries = &entries[known..];
             debug_assert!(
@@ -473,6 +497,7 @@ impl<K: Kv> ApplyThread<K> {
             );
         }
         debug_assert!(entries.is_sorted_by(|a, b| a.log_id.index + 1 == b.log_id.index));
+
         while !entries.is_empty() {
             let count = self.apply_batch(entries).await?;
             entries = &entries[count..];
@@ -480,12 +505,15 @@ impl<K: Kv> ApplyThread<K> {
         Ok(())
     }
 
-    /// Applies entries up to the first that begins a check, and returns their number.
+    /// Applies `entries` as one batch, stopping after the first entry that begins a check. Returns the number of
+    /// entries applied.
     async fn apply_batch(&mut self, entries: &[Entry]) -> crate::Result<usize> {
         self.kv.wait_for_room().await?;
         let started = now();
         let disk = self.drives.system.clone();
         let disk_watch = disk.watch(IoSource::Metadata);
+
+        // Execute the commands, and charge the access keys for any expensive work.
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
         let prefetched = match &self.prefetcher {
@@ -497,6 +525,8 @@ impl<K: Kv> ApplyThread<K> {
             let debts = &self.progress.debts;
             debts.charge(&self.applier.work, started, now());
         }
+
+        // The batch records how far the log is applied, so that the rows and their position are written atomically.
         let entries = &entries[..check_after.unwrap_or(entries.len())];
         let last = &entries[entries.len() - 1];
         self.applied.last = Some(last.log_id);
@@ -504,10 +534,14 @@ impl<K: Kv> ApplyThread<K> {
         if let Some(digest) = self.progress.digests.latest() {
             batch.put(DIGEST, digest.to_row());
         }
+
+        // Announce the updates before staging the batch. A reader that sees the new rows must know to wait for the
+        // cores.
         self.progress.announce_batch(&updates, last.log_id.index);
         preemption_point().await;
         self.recent_writes.record(&batch, self.kv.sequence() + 1);
         self.kv.stage(batch);
+
         if check_after.is_some() {
             let rows = self.boxed_snapshot();
             self.progress.durability.lock().pinned = Some(rows);
@@ -516,30 +550,33 @@ impl<K: Kv> ApplyThread<K> {
             wake(&self.wake_writer);
         }
         drop(disk_watch);
+
         if let Some((totals, changed)) = self.applier.census_changes() {
             self.progress.census.update(totals, changed);
         }
         self.progress.census.count_moves(self.applier.take_moves());
         preemption_point().await;
         self.record_stats(entries.len(), started.elapsed().as_micros());
-        // Send to core 0 last: it also waits for the reply to this batch, so one wake-up serves
-        // both.
+
+        // Send to core 0 last. That core also waits for the reply to this batch, so one wake-up serves both messages.
         for (mut update, feed) in updates.into_iter().zip(&self.feeds).rev() {
             if update.is_empty() {
                 continue;
             }
             update.index = last.log_id.index;
-            // A core that has stopped needs no update. A full mailbox blocks apply, and with it all proposers.
+            // A core that has stopped needs no update. A full mailbox blocks apply, and therefore all proposers.
             let _ = feed.send(Feed::Applied(update)).await;
             preemption_point().await;
         }
+
+        // Report the batch as applied only after its updates have been sent.
         self.progress.set_applied(last.log_id.index);
         self.progress.log_signals.raise(&self.applier.changed_logs);
         Ok(entries.len())
     }
 
-    /// Returns the changes of the rows. If it has stopped at an entry that begins a check, also returns how many entries
-    /// it has executed.
+    /// Executes `entries`, adds their changes and outcomes to the cores' `updates`, and returns the batch of row
+    /// changes. If execution stops at an entry that begins a check, also returns the number of entries executed.
     fn execute(
         &mut self,
         entries: &[Entry],
@@ -549,6 +586,7 @@ impl<K: Kv> ApplyThread<K> {
         let snapshot = prefetched.over(self.kv.snapshot());
         let mut transaction = self.applier.begin(&snapshot);
         let mut changes = Vec::new();
+
         for (position, entry) in entries.iter().enumerate() {
             let proposal = match &entry.payload {
                 Payload::Blank => continue,
@@ -559,6 +597,7 @@ impl<K: Kv> ApplyThread<K> {
                 }
                 Payload::Normal(proposal) => proposal,
             };
+
             let Commands {
                 at_ms,
                 commands,
@@ -571,6 +610,7 @@ impl<K: Kv> ApplyThread<K> {
                     .digests
                     .add(entry.log_id.index, proposal.bytes(), stamp.digest)?;
             }
+
             transaction.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
             for command in commands {
                 let id = command.command_id;
@@ -581,11 +621,12 @@ impl<K: Kv> ApplyThread<K> {
                     .into_iter()
                     .flat_map(BlobRecord::shards);
                 let origin = Origin::of(id.to_bytes()).map(|(origin, _)| origin);
-                // The arrivals list only the shards that other nodes have written here.
+                // `drives.arrivals` lists only the shards that other nodes have written to this node.
                 let is_foreign = origin.is_some_and(|origin| origin.node != self.drives.node);
                 let arrived_shards: SmallVec<_, 2> = shards
                     .filter(|shard| is_foreign && shard.drive.node() == self.drives.node)
                     .collect();
+
                 let Some(outcome) = transaction.apply(command, &mut changes)? else {
                     continue;
                 };
@@ -601,7 +642,7 @@ impl<K: Kv> ApplyThread<K> {
                     }
                 }
 
-                // The shards of a stale command are neither referenced nor released, so they may still become orphans.
+                // A stale command neither references nor releases its shards, so they may still become orphans.
                 if matches!(outcome, Outcome::Stale(_)) {
                     debug_assert!(changes.is_empty(), "a stale command changes nothing");
                 } else {
@@ -610,12 +651,14 @@ impl<K: Kv> ApplyThread<K> {
                     }
                 }
 
-                // This node reclaims only the blobs of which it holds a shard.
+                // This node reclaims a blob only if it holds one of the blob's shards.
                 changes.retain(|change| match change {
                     Change::Reclaim(released) => released.blob.is_held_by(self.drives.node),
                     _ => true,
                 });
                 distribute(updates, &mut changes);
+
+                // The outcome goes to the core that proposed the command, if that core is on this node.
                 if let Some(origin) = origin
                     && origin.node == self.drives.node
                     && let Some(update) = updates.get_mut(usize::from(origin.core))
@@ -648,6 +691,8 @@ impl<K: Kv> ApplyThread<K> {
 
     async fn reopen(&mut self) -> crate::Result<AppliedState> {
         self.applied = AppliedState::read(&self.kv.store().snapshot())?;
+
+        // As for a batch, announce the update before the new rows become visible.
         for core in 0..self.feeds.len() {
             self.progress.announce(core, self.applied.last_index());
         }
@@ -662,35 +707,42 @@ impl<K: Kv> ApplyThread<K> {
     ) -> crate::Result<AppliedState> {
         let check_and_announce = |snapshot_state: &AppliedState| {
             if snapshot_state != expected {
-                // The log would resume at a different entry from the last one applied to the rows.
+                // Otherwise the log would resume at an entry that does not follow the last one applied to the rows.
                 return Err(crate::Error::Corrupt {
                     what: "snapshot",
                     why: "its rows do not match the announced applied state",
                 });
             }
+
             for core in 0..self.feeds.len() {
                 self.progress.announce(core, snapshot_state.last_index());
             }
             Ok(())
         };
         let install = |store: &K| snapshot::install(store, source, check_and_announce);
+
+        // The result of the last check, and any rows pinned for a check, do not apply to the new rows.
         self.progress.durability.set_trust(Trust::Unchecked);
         self.progress.durability.lock().pinned = None;
+
         wake(&self.wake_writer);
         self.applied = self.kv.replace_with(install).await?;
         self.adopt_rows().await
     }
 
-    /// Makes this thread and the cores drop all that they know about the rows, after they were replaced.
+    /// Makes this thread and the cores discard everything that they have cached, after the rows have been replaced.
     async fn adopt_rows(&mut self) -> crate::Result<AppliedState> {
         self.applier.reset();
         self.recent_writes.record_all(self.kv.sequence());
-        // A read barrier ends when the cores have seen `Installed`, so the keys, members and settings must reach them first.
+
+        // A read barrier completes once the cores have seen `Installed`, so the keys, members and settings must reach
+        // them first.
         self.publish_keys().await?;
         self.publish_cluster_state().await?;
         for feed in self.feeds.iter().rev() {
             let _ = feed.send(Feed::Installed(self.applied.last_index())).await;
         }
+
         self.progress.set_applied(self.applied.last_index());
         self.progress.log_signals.raise_all();
         Ok(self.applied.clone())
@@ -698,7 +750,7 @@ impl<K: Kv> ApplyThread<K> {
 }
 
 fn wake(writer: &flume::Sender<()>) {
-    // If this fails, a wake-up is pending already.
+    // This fails if a wake-up is already pending, which is just as good.
     let _ = writer.try_send(());
 }
 

@@ -1,4 +1,5 @@
-//! Works on a store that no running node uses: restores its rows, and applies entries exactly as the apply thread would.
+//! Rebuilds a store that no running node is using: restores its rows from a checkpoint, and applies log entries exactly
+//! as the apply thread would.
 
 use std::sync::Arc;
 
@@ -17,12 +18,12 @@ use crate::consensus::types::Entry;
 use crate::state::apply::Applier;
 use crate::state::kv::{Kv, WriteBehind};
 
-/// A store of any type. Its operations begin at once, on threads of their own.
+/// A store with its type erased. Each operation starts immediately, on its own thread.
 pub trait Store: Send + Sync {
-    /// Replaces all rows with those of a verified checkpoint, or with none.
+    /// Replaces all rows with the rows of a verified checkpoint. Without a checkpoint, leaves the store empty.
     fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>>;
 
-    /// Applies entries until their sender is dropped.
+    /// Applies the entries from the channel until its sender is dropped.
     fn replay(self: Arc<Self>, entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>>;
 
     /// See [`Kv::scrub`].
@@ -36,7 +37,7 @@ impl<K: Kv> Store for K {
 
     fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>> {
         Box::pin(on_thread("rebuild", async move || {
-            // This frees the space of the old rows first.
+            // Empty the store first, to free the space of the old rows.
             self.replace(&mut std::iter::empty())?;
             checkpoint.map_or(Ok(()), |mut source| snapshot::restore(&*self, &mut source))
         }))
@@ -53,14 +54,11 @@ impl<K: Kv> Store for K {
     }
 }
 
-/// Applies entries to a store that nothing else writes. Its calls block.
+/// Applies entries to a store that has no other writer. Its methods block.
 pub struct Replayer<K>(ApplyThread<K>);
 
 impl<K: Kv> Replayer<K> {
-    /// Continues after the last entry in the store.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Creates a replayer that continues after the last entry in the store.
     pub fn new(store: Arc<K>) -> Result<Replayer<K>> {
         let rows = store.snapshot();
         let thread = ApplyThread::offline(store, AppliedState::read(&rows)?);
@@ -69,15 +67,13 @@ impl<K: Kv> Replayer<K> {
     }
 
     /// Applies the next entries.
-    ///
-    /// # Errors
-    /// The store fails, or an entry cannot be applied.
     pub async fn apply(&mut self, mut entries: &[Entry]) -> Result<()> {
         let kv = self.0.kv.clone();
         while !entries.is_empty() {
             let applied = self.0.apply_batch(entries).await;
             let count = applied.map_err(|error| kv.damage().unwrap_or(error))?;
             entries = &entries[count..];
+
             self.0.progress.durability.lock().pinned = None;
             kv.write_staged()?;
         }
@@ -95,7 +91,7 @@ impl<K: Kv> ApplyThread<K> {
             prefetcher: None,
             recent_writes: RecentWrites::default(),
             wake_writer,
-            // Its path must not take over the threads of any real directory.
+            // Use a dummy path, so that this disk does not take over the threads of a real directory.
             drives: NodeDrives::single(0, 1, Disk::new("/dev/null")),
             kv: Arc::new(WriteBehind::new(store)),
             feeds: vec![feed],

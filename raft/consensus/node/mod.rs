@@ -65,8 +65,8 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a starting node waits to apply the log up to a read index before it requests a new
 /// index.
 const READ_INDEX_RENEWAL: Duration = Duration::from_secs(5);
-/// A copy of the only voter's directory waits this long before it serves, so that members that joined after the copy
-/// can connect.
+/// A node that is the only voter and runs on a copied data directory waits this long before it serves. This gives
+/// members that joined after the copy was made time to connect.
 const COPY_DELAY: Duration = Duration::from_secs(3);
 
 /// This node's Raft configuration.
@@ -74,37 +74,39 @@ const COPY_DELAY: Duration = Duration::from_secs(3);
 pub struct GroupConfig {
     /// This node's id in the group; 1 for the founder.
     pub node_id: u64,
-    /// Whether the node may found (bootstrap) the group: only between `init` and its first complete start.
+    /// Whether the node may found (bootstrap) the group. This is allowed only between `init` and the node's first
+    /// complete startup.
     pub founds: bool,
-    /// Whether the node has given up its log and its store, and gets them from the leader again.
+    /// Whether the node has discarded its log and its store, and fetches them from the leader again.
     pub resyncs: bool,
     /// The generations that this node supports.
     pub generation: GenerationGuard,
-    /// The member record that this node publishes at each start.
+    /// The member record that this node publishes at every startup.
     pub member: MemberRecord,
     /// Replaces `member.signing` in a cluster that does not use stretched fingerprints yet.
     pub legacy_signing: Option<SigningRecord>,
     /// The group's name in log messages.
     pub cluster_name: String,
-    /// The log.
+    /// The configuration of the log.
     pub wal: WalConfig,
     /// Identifies this node's checkpoints and mirrors.
     pub provenance: Provenance,
     /// This node's master keys, for the mirrors of a cluster that encrypts at rest.
     pub master_keys: Arc<KeyRing>,
-    /// A checkpoint is due after this many entries or one full-sized segment of the log, once they have outgrown the last one.
+    /// A checkpoint is due after this many entries or one full-sized log segment, but only once those entries are also
+    /// larger than the last checkpoint.
     pub snapshot_every: u64,
     /// Number of cores.
     pub cores: usize,
     /// The drives of this node.
     pub drives: Arc<NodeDrives>,
-    /// Bytes of version records that all cores together cache.
+    /// The total size of the version records that all cores may cache, in bytes.
     pub row_cache_bytes: usize,
-    /// The number of threads that the memory allows for reads that wait for the disk.
+    /// The number of threads for reads that wait for the disk, as limited by the available memory.
     pub cold_readers: usize,
-    /// Called from any thread on a fatal error; must report the message and end the process.
+    /// Called from any thread on a fatal error. It must report the message and terminate the process.
     pub on_fatal: OnFatal,
-    /// Like `on_fatal`, if the store of the running node cannot be rebuilt from its data directory.
+    /// Called instead of `on_fatal` if the store of the running node cannot be rebuilt from its data directory.
     pub on_lost: OnFatal,
 }
 
@@ -167,23 +169,24 @@ pub(crate) struct CoreInit {
     pub(crate) alone: Arc<AtomicBool>,
 }
 
-/// Identifies this incarnation (one start of this node) in the ids that it generates.
+/// Identifies this incarnation (one run of this node's process) in the ids that it generates.
 #[derive(Debug)]
 pub(crate) struct LocalIncarnation {
     /// The node's number.
     pub(crate) node: u16,
-    /// Chosen randomly at start-up; never 0.
+    /// Chosen randomly at startup; never 0.
     pub(crate) nonce: u64,
     /// The incarnation number. Set once the Raft group has committed it.
     pub(crate) number: OnceLock<u32>,
 }
 
-/// Starts the apply and reader threads, and returns the start-up state of the Raft core and of every core.
+/// Starts the apply and reader threads, and returns the initial state of the Raft core and of every core.
 pub(crate) fn start_threads<K: Kv>(
     config: GroupConfig,
     kv: Arc<K>,
 ) -> Result<(NodeInit, Vec<CoreInit>)> {
-    // The log may be purged up to the entries that the store has now. If they do not last, a rebuild brings them back.
+    // Persist the store first, because the log may be purged up to the entries that the store contains now. A failure
+    // is not fatal: if those entries are lost, a rebuild restores them.
     if let Err(error) = kv.persist() {
         tracing::warn!(%error, "cannot persist the metadata store");
     }
@@ -235,6 +238,7 @@ pub(crate) fn start_threads<K: Kv>(
             cache_bytes: config.row_cache_bytes / config.cores,
         })
         .collect();
+
     let init = NodeInit {
         config,
         applier,
@@ -271,24 +275,27 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         cluster_name: config.cluster_name.clone(),
         heartbeat_interval: 150,
         // A restarted leader does not know which of its last entries are committed, and openraft would let it serve
-        // reads without them. A new term begins with an entry that reads wait for.
+        // reads without them. Force a new term instead, which begins with an entry that reads wait for.
         enable_leader_restore: Some(false),
         // Pre-vote keeps a partitioned member from deposing the leader when it reconnects.
         enable_pre_vote: Some(true),
-        // A follower whose log went backwards stops at the handshake. If it does not, it must not stop the leader.
+        // A follower whose log has gone backwards normally stops at the handshake. If it is not detected there, it must
+        // not stop the leader.
         allow_log_reversion: Some(true),
-        // The monitor allows elections once the log is long enough to name the current voters.
+        // A resynchronising node does not campaign. The monitor enables elections once the log is long enough to list
+        // the current voters.
         enable_elect: !config.resyncs,
         election_timeout_min: 600,
         election_timeout_max: 1000,
-        // A leader without a quorum pauses all its requests for this long. Otherwise the voters that it still reaches would
-        // keep following it, and refuse to elect another.
+        // A leader without a quorum pauses all its requests for this long. Otherwise the voters that it still reaches
+        // would keep following it, and refuse to elect another leader.
         quorum_loss_probe_interval: Some(2500),
         snapshot_policy: SnapshotPolicy::Never,
-        // Only `compact_log` purges: a second policy could contradict it, which openraft does not expect.
+        // Only `compact_log` purges the log. A second policy could contradict it, which openraft does not expect.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     };
+
     settings
         .validate()
         .map(Arc::new)
@@ -299,10 +306,11 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
 const FOUNDER: u64 = 1;
 
 impl NodeInit {
-    /// Opens the log and starts Raft. If neither log nor store exists, fails unless `may_found` succeeds.
+    /// Opens the log and starts Raft. If neither the log nor the store exists, fails unless `may_found` succeeds.
     ///
     /// # Errors
-    /// The log is damaged, the directory is unusable, or log and store do not match. The message gives the next step.
+    /// Fails if the log is damaged, the directory is unusable, or the log and the store do not match. The message gives
+    /// the next step.
     pub async fn open(
         self,
         may_found: impl Future<Output = Result<()>>,
@@ -313,6 +321,8 @@ impl NodeInit {
         let checkpoints = Checkpoints::default();
         let mirrors = self.open_mirrors(&wal, &checkpoints).await?;
         let machine = StateMachine::new(rebuilder.clone(), mirrors.clone(), applied);
+
+        // Create the state that Raft's senders and handlers share.
         let id = self.config.node_id;
         let dir = self.config.wal.directory.clone();
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
@@ -332,6 +342,8 @@ impl NodeInit {
             shared: shared.clone(),
             outbox: outbox.clone(),
         };
+
+        // Start Raft, and the tasks that it needs from the beginning.
         let group = Raft::new(
             id,
             raft_config(&self.config)?,
@@ -347,16 +359,19 @@ impl NodeInit {
             wal: wal.clone(),
             shared,
         };
+
         spawn(exit_on_raft_failure(
             raft.clone(),
             self.config.on_fatal.clone(),
         ));
         spawn(rebuilder.clone().watch(raft.clone()));
         spawn(self.applier.write_periodically());
+
         self.found_or_elect(&raft).await?;
         if !self.config.founds && !raft.is_only_voter() {
             wal.expect_purges();
         }
+
         let checker = Rc::new(Checker {
             raft: raft.clone(),
             rebuilder,
@@ -371,6 +386,7 @@ impl NodeInit {
         let applier = self.applier.clone();
         let readers = self.readers.clone();
         let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir)?;
+
         let node = Node(Rc::new(RunningNode {
             raft,
             monitor,
@@ -395,10 +411,12 @@ impl NodeInit {
             .is_initialized()
             .await
             .map_err(|error| raft_error(&error))?;
+
         if self.config.founds && !is_initialized {
             bootstrap_group(raft, &self.config.member.address).await?;
         }
-        // The only voter need not wait for an election timeout.
+
+        // A node that is the only voter need not wait for an election timeout.
         if is_initialized && raft.is_only_voter() {
             let with_pre_vote = false;
             raft.group
@@ -423,7 +441,7 @@ impl NodeInit {
         Ok(mirrors)
     }
 
-    /// Opens the log, checks that it and the store may be used together, and rebuilds the store if need be.
+    /// Opens the log, checks that the log and the store may be used together, and rebuilds the store if necessary.
     async fn open_log(
         &self,
         may_found: impl Future<Output = Result<()>>,
@@ -432,10 +450,12 @@ impl NodeInit {
         let wal = Wal::open(self.config.wal.clone(), move |why| on_fatal(why))
             .await
             .map_err(log_error)?;
+
         let contents = LogContents::of(&wal, &self.store);
         let action = reconcile::decide(&contents, &self.store, self.config.node_id)?;
         let trust = initial_trust(&wal).await.map_err(log_error)?;
         self.progress.durability.set_trust(trust);
+
         let rebuilder = Rc::new(Rebuilder {
             wal,
             applier: self.applier.clone(),
@@ -445,7 +465,9 @@ impl NodeInit {
             lock: Semaphore::new(1),
             rebuilds: Cell::new(0),
         });
-        // The apply thread answers once it has read the cluster's state, which may reveal damage.
+
+        // The apply thread answers only after it has read the cluster's state, which may reveal that the store is
+        // damaged.
         let mut applied = self.applier.applied().await?;
         match &action {
             StartAction::New if self.config.resyncs => {}
@@ -455,6 +477,8 @@ impl NodeInit {
             }
             StartAction::Apply => drop(rebuilder.heal().await?),
         }
+
+        // A node without a log must be either founding the cluster, joining it, or resynchronising.
         if action == StartAction::New {
             let evidence = Evidence::NoLog {
                 is_founder: self.config.node_id == FOUNDER,
@@ -471,7 +495,7 @@ impl NodeInit {
     /// Founds or opens a group of one member, and starts it.
     ///
     /// # Errors
-    /// See [`NodeInit::open`] and [`Starting::join`].
+    /// Fails like [`NodeInit::open`] and [`Starting::join`].
     pub async fn start(mut self, may_found: impl Future<Output = Result<()>>) -> Result<Node> {
         self.config.founds = true;
         self.open(may_found, Rc::new(NoPeers)).await?.join().await
@@ -496,13 +520,15 @@ async fn bootstrap_group(RaftHandle { id, group, .. }: &RaftHandle, address: &st
         .map_err(|error| raft_error(&error))
 }
 
-/// Ends the process if openraft fails.
+/// Terminates the process if openraft fails.
 async fn exit_on_raft_failure(raft: RaftHandle, on_fatal: OnFatal) {
     while raft.is_running() {
         sleep(FAILURE_CHECK_INTERVAL).await;
     }
+
     let state = raft.group.metrics().borrow_watched().running_state.clone();
-    // openraft may also report a failure of the state machine as a stop.
+    // openraft may report a failure of the state machine as `Fatal::Stopped`, so a stop is normal only if this node
+    // requested it.
     if let Err(error) = state
         && !(matches!(error, Fatal::Stopped) && raft.shared.is_shut_down.get())
     {
@@ -553,15 +579,17 @@ impl Starting {
     /// the proposer. Waits for a quorum without a deadline: drop the future to cancel.
     ///
     /// # Errors
-    /// Raft has stopped, or another incarnation of this node has started.
+    /// Fails if Raft has stopped, or another incarnation of this node has started.
     pub async fn join(self) -> Result<Node> {
         let Starting { init, node, .. } = self;
         let raft = &node.0.raft;
         if !init.config.founds && !raft.shared.fence.is_confirmed() && raft.is_only_voter() {
             sleep(COPY_DELAY).await;
         }
+
         let mut is_purging = false;
-        // On a full disk, the entries that this node has missed may not fit into its log all at once.
+        // On a full disk, the entries that this node has missed may not all fit into its log. In that case, start
+        // purging before the node has caught up.
         let purge_early = async {
             while !raft.wal.awaits_purge() {
                 sleep(DURABILITY_INTERVAL).await;
@@ -571,12 +599,16 @@ impl Starting {
             future::pending().await
         };
         future::or(node.commit_incarnation(&init), purge_early).await?;
-        // A core that is still behind would serve a row that a later log entry replaced.
+
+        // Wait for the cores, because a core that is still behind would serve a row that a later log entry has
+        // replaced.
         init.progress.wait().await;
+
         if !is_purging {
             node.start_checks_and_purges();
         }
         node.0.mirrors.start(raft.clone(), init.process.nonce).await;
+
         let pacer = Pacer::new(init.writers);
         let counts = node.0.proposals.clone();
         spawn(proposer::run(
@@ -623,6 +655,7 @@ impl Node {
                 .running_state
                 .clone()
                 .map_err(|error| raft_error(&error))?;
+
             let may_read =
                 raft.leader().is_some() && (raft.shared.fence.is_open() || raft.is_only_voter());
             if may_read && let Some(index) = monitor.test_quorum().await {
@@ -643,7 +676,8 @@ impl Node {
         }
     }
 
-    /// Commits a new incarnation of this node. From then on, apply ignores proposals of its earlier incarnations.
+    /// Commits a new incarnation of this node. From then on, apply ignores proposals from the node's earlier
+    /// incarnations.
     async fn commit_incarnation(
         &self,
         NodeInit {
@@ -657,12 +691,17 @@ impl Node {
         let node = process.node;
         let nonce = process.nonce;
         let fence = &raft.shared.fence;
+
         self.read_barrier().await?;
         let settings = raft.shared.progress.durability.lock().settings.clone();
         generation::require_recent(settings.raised_generation)?;
+
+        // Record the nonce on disk before proposing it, so that the directory knows every incarnation that may be
+        // committed.
         let known_nonces = fence.record_start(nonce).await?;
         let check_known = fence.knows_starts();
-        // A new cluster has the generation 0 until this command gives it that of its founder.
+
+        // A new cluster has generation 0 until this command sets it to the generation of the founder.
         let is_legacy = (1..STRETCHED_ROOT_GENERATION).contains(&settings.raised_generation);
         let signing = if is_legacy {
             &config.legacy_signing
@@ -681,6 +720,7 @@ impl Node {
             known_nonces,
             check_known,
         };
+
         let proposal = Proposal::of(
             unix_ms(),
             vec![Command::new(
@@ -692,6 +732,9 @@ impl Node {
         {
             sleep(LEADER_RETRY_PAUSE).await;
         }
+
+        // Read the committed incarnation back. If it has another nonce, this node's start was not accepted, or was
+        // superseded.
         self.read_barrier().await?;
         let read_latest = || readers.read(move |view| read::incarnation(view, node));
         let mut latest = read_latest().await;
@@ -701,6 +744,7 @@ impl Node {
         }
         let (_, latest) = latest?;
         let latest = latest.unwrap_or_default();
+
         let evidence = Evidence::StartCommitted {
             own_nonce: nonce,
             latest_nonce: latest.nonce,
@@ -710,7 +754,9 @@ impl Node {
             return Err(fence.mark_stale(cause).await);
         }
         process.number.get_or_init(|| latest.incarnation);
-        // A follower applies entries before they are durable in its own log.
+
+        // Flush the log before confirming the directory, because a follower applies entries before they are durable in
+        // its own log.
         self.0
             .wal
             .flush()
@@ -719,10 +765,7 @@ impl Node {
         fence.confirm(nonce, latest.incarnation).await
     }
 
-    /// Returns the cluster's root credential and region from the local store; `None` if no node has served S3.
-    ///
-    /// # Errors
-    /// The store can't be read.
+    /// Returns the cluster's root credentials and region from the local store; `None` if no node has served S3 yet.
     pub async fn signing(&self) -> Result<Option<SigningRecord>> {
         let readers = &self.0.readers;
         let (_, signing) = readers
@@ -740,31 +783,26 @@ impl Node {
         self.0.raft.group.metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Writes a backup: a point-in-time copy of all metadata rows as one checksummed stream. Returns the index of its last
-    /// log entry.
-    ///
-    /// # Errors
-    /// The store can't be read, or the target can't be written.
+    /// Writes a backup, which is a point-in-time copy of all metadata rows as one checksummed stream. Returns the index
+    /// of the last log entry that the backup includes.
     pub async fn export(&self, backup: BackupRecord, target: Target) -> std::io::Result<u64> {
         let applied = self.0.applier.export(target, Some(backup)).await?;
         Ok(applied.last_index())
     }
 
-    /// Declines leadership from now on, and hands it over if this node leads. Call it when the node begins to stop. It takes
-    /// at most a few seconds.
+    /// Declines leadership from now on, and hands it over if this node is the leader. Call this when the node begins to
+    /// stop. It takes at most a few seconds.
     pub async fn resign(&self) {
         self.0.monitor.resign().await;
     }
 
-    /// Waits until a file of the log was removed or replaced. The node must then stop, because its entries are not durable.
+    /// Waits until a file of the log has been removed or replaced. The node must then stop, because its entries are no
+    /// longer durable.
     pub async fn wait_for_lost_file(&self) -> std::io::Error {
         self.0.wal.wait_for_lost_file().await
     }
 
-    /// Stops voting and acknowledging entries. It may be called again.
-    ///
-    /// # Errors
-    /// The task of openraft cannot be joined.
+    /// Stops voting and acknowledging entries. Calling this more than once is harmless.
     pub async fn stop_raft(&self) -> Result<()> {
         self.0.raft.shared.is_shut_down.set(true);
         let stopped = self.0.raft.group.shutdown().await;
@@ -772,9 +810,6 @@ impl Node {
     }
 
     /// Stops Raft and closes the log. Unacknowledged commands may be lost.
-    ///
-    /// # Errors
-    /// The log fails to close.
     pub async fn stop(&self) -> Result<()> {
         let store_error = |error: std::io::Error| Error::Store(error.to_string());
         let closed = async {
@@ -782,9 +817,11 @@ impl Node {
             self.0.mirrors.close().await;
             self.0.wal.clone().close().await.map_err(store_error)
         };
+
         // A log that has lost a file prepares no more segments, so a write may wait forever.
         let lost = async { Err(store_error(self.wait_for_lost_file().await)) };
         let closed = future::or(closed, lost).await;
+
         if let Err(error) = self.0.applier.persist().await {
             tracing::warn!(%error, "cannot persist the metadata store; the next start replays the log");
         }

@@ -21,15 +21,16 @@ pub struct Stats {
     pub leader: Option<u64>,
     /// Why the metadata cannot serve requests; `None` if it can.
     pub unavailable: Option<Unavailable>,
-    /// How far this node's clock is ahead of the cluster's time, milliseconds; negative if it is behind.
+    /// How far this node's clock is ahead of the cluster's time, in milliseconds; negative if it is behind.
     pub clock_skew_ms: i64,
     /// Like `clock_skew_ms`, but also non-zero when two clocks disagree and no third breaks the tie.
     pub possible_clock_skew_ms: i64,
-    /// How far the clock of each reachable member is ahead of this node's, milliseconds.
+    /// How far the clock of each reachable member is ahead of this node's, in milliseconds.
     pub clock_offsets_ms: BTreeMap<u64, i64>,
     /// The members that vote.
     pub voters: Vec<u64>,
-    /// The next voters while the voters change (joint consensus); otherwise empty. Both sets then need a quorum.
+    /// The new set of voters during a change of voters (joint consensus); otherwise empty. During the change, both sets
+    /// need a quorum.
     pub incoming_voters: Vec<u64>,
     /// Index of the last entry in the log.
     pub last_log: u64,
@@ -41,17 +42,17 @@ pub struct Stats {
     pub snapshot: u64,
     /// Index of the last purged entry.
     pub purged: u64,
-    /// The log.
+    /// The statistics of the log.
     pub wal: WalStats,
-    /// Whether the log takes no entries until it is purged.
+    /// Whether the log accepts no entries until it is purged.
     pub is_log_full: bool,
-    /// The checks and the mirrors.
+    /// The state of the checks and the mirrors.
     pub durability: DurabilityStats,
     /// Entries proposed to the group.
     pub proposals: u64,
     /// Commands in those entries.
     pub commands: u64,
-    /// Commands that were refused.
+    /// Commands that were rejected before they entered the log.
     pub refused: u64,
     /// Batches applied to the store.
     pub apply_batches: u64,
@@ -59,11 +60,11 @@ pub struct Stats {
     pub apply_entries: u64,
     /// Entries in the largest of those batches.
     pub apply_largest_batch: u64,
-    /// Time that the apply thread was busy, microseconds.
+    /// Time for which the apply thread was busy, in microseconds.
     pub apply_busy_us: u64,
     /// Writes to the store that took more than 10 ms.
     pub kv_stalls: u64,
-    /// The longest write to the store, microseconds.
+    /// The duration of the longest write to the store, in microseconds.
     pub kv_longest_write_us: u64,
 }
 
@@ -73,15 +74,18 @@ impl Node {
         let metrics = self.0.raft.group.metrics().borrow_watched().clone();
         let applier = self.0.applier.stats();
         let proposals = self.0.proposals.get();
+
         let unavailable = self.0.monitor.unavailable_to_clients();
         let has_quorum = matches!(
             unavailable,
             None | Some(Unavailable::Behind | Unavailable::Rebuilding | Unavailable::Inconsistent)
         );
+
         let time = self.0.raft.time();
         let voter_sets = metrics.membership_config.membership().get_joint_config();
         let mut durability = self.0.checker.stats();
         self.0.mirrors.describe(&mut durability);
+
         Stats {
             durability,
             unavailable,

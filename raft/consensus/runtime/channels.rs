@@ -1,5 +1,5 @@
-//! openraft's channel traits over tokio's channels and our own watch channel. Each type is a newtype that only
-//! forwards.
+//! Implements openraft's channel traits on tokio's channels and our own watch channel. Each type is a newtype that only
+//! forwards calls.
 
 use std::future::Future;
 use std::ops::{Deref, RangeInclusive};

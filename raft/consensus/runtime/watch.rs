@@ -9,7 +9,7 @@ use engine::io::WaitQueue;
 
 struct Channel<T> {
     value: RefCell<T>,
-    /// How often the value was set.
+    /// The number of times that the value has been set.
     version: Cell<u64>,
     senders: Cell<usize>,
     receivers: Cell<usize>,
@@ -43,6 +43,7 @@ impl<T> Sender<T> {
         if self.0.receivers.get() == 0 {
             return Err(value);
         }
+
         let old_value = self.0.value.replace(value);
         self.changed();
         drop(old_value);
