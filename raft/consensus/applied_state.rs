@@ -52,7 +52,7 @@ impl AppliedState {
         }
         AppliedState::parse(row).ok_or(crate::Error::Corrupt {
             what: "applied state",
-            why: "it does not parse",
+            why: "it cannot be decoded",
         })
     }
 

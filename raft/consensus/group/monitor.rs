@@ -67,8 +67,8 @@ impl fmt::Display for Unavailable {
                  `hamster join --readmit`)"
             }
             Self::Inconsistent => {
-                "metadata that passes its check (start all members; if this lasts, see `hamster \
-                 help recover`)"
+                "metadata that passes its check (start all members; if this persists, see \
+                 `hamster help recover`)"
             }
             Self::Rebuilding => "the rebuild of its damaged metadata store",
             Self::Behind => "the Raft log (this node is behind the leader)",
@@ -198,7 +198,9 @@ impl Monitor {
             match fence.invalidate_copies().await {
                 Ok(()) => recorded = state,
                 Err(error) => {
-                    tracing::warn!("cannot update the file that detects stale copies: {error}")
+                    tracing::warn!(
+                        "cannot update the file that detects stale copies of the data directory: {error}"
+                    )
                 }
             }
             sleep(COPY_INTERVAL).await;

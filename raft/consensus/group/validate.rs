@@ -247,7 +247,7 @@ fn forwarded_commands(from: u64, entry: &Commands) -> io::Result<()> {
         if let Some(CommandKind::StartIncarnation(start)) = &command.kind {
             require(
                 u64::from(start.node) == from,
-                "a forwarded command starts another node",
+                "a forwarded command starts an incarnation of another node",
             )?;
         }
     }

@@ -823,7 +823,7 @@ impl Node {
         let closed = future::or(closed, lost).await;
 
         if let Err(error) = self.0.applier.persist().await {
-            tracing::warn!(%error, "cannot persist the metadata store; the next start replays the log");
+            tracing::warn!(%error, "cannot persist the metadata store; the next startup will replay the log");
         }
         closed
     }

@@ -318,7 +318,7 @@ impl Checker {
                 Ok(true) => {}
                 Ok(false) => sleep(DURABILITY_INTERVAL).await,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot read the Raft log back");
+                    tracing::warn!(%error, "cannot verify a segment of the Raft log");
                     sleep(CHECK_RETRY_DELAY).await;
                 }
             }
@@ -560,7 +560,7 @@ impl Checker {
             (Err(Error::Inconsistent(why)), ..) => Some(why),
             (Err(error), ..) => return Err(error),
             (_, Agreement::Outvoted | Agreement::Disputed, _) => Some(format!(
-                "it differs from that of other members at log entry {index}"
+                "it differs from the metadata of other members at log entry {index}"
             )),
             // Rows that have failed before remain suspect if no other member has confirmed them.
             (_, Agreement::Unopposed, Trust::Suspect(why) | Trust::Inconsistent(why)) => {
@@ -587,7 +587,7 @@ impl Checker {
             if agreement == Agreement::Outvoted {
                 (self.rebuilder.on_lost)(&cause.to_string());
             }
-            tracing::error!("{cause}, and a rebuild does not help: see `hamster status`");
+            tracing::error!("{cause}, and a rebuild cannot repair it: see `hamster status`");
             self.signals().set_trust(Trust::Inconsistent(why));
             self.state.retry_at.set(after_a_rest(began));
         } else {

@@ -104,7 +104,10 @@ pub fn decrypt_entries(entries: &mut [Entry], keys: &KeyRing) -> Result<()> {
             && let Payload::Normal(proposal) = &mut entry.payload
         {
             let plain = decrypt_commands(proposal.bytes(), find_key(keys, fingerprint)?);
-            let plain = plain.ok_or(corrupt("log entry", "it fails its authentication"))?;
+            let plain = plain.ok_or(corrupt(
+                "log entry",
+                "its authentication tag does not match",
+            ))?;
             *proposal = Proposal::from_bytes(plain);
         }
     }

@@ -96,7 +96,8 @@ pub enum PossibleLoss {
     #[error("the drives hold no copy of the metadata that is known to be current")]
     NoManifest,
     #[error(
-        "only {present} of its {total} drives were found, and the others may have newer metadata"
+        "only {present} of the node's {total} drives were found, and the others may have newer \
+         metadata"
     )]
     TooFewDrives { present: usize, total: usize },
     #[error("no drive had a current copy of the metadata")]
@@ -105,11 +106,12 @@ pub enum PossibleLoss {
     CurrentMirrorLost { drive: u32 },
     #[error(
         "the current copy of the metadata, on drive {drive}, is missing or damaged, and the copy \
-         on drive {trailing} may lack the last second before the node stopped"
+         on drive {trailing} may be missing the writes of the last second before the node stopped"
     )]
     OnlyTrailingMirror { drive: u32, trailing: u32 },
     #[error(
-        "the copies end at log entry {last_index}, but the node had reached entry {reached_index}"
+        "the copies of the metadata end at log entry {last_index}, but the node had reached entry \
+         {reached_index}"
     )]
     LogTooShort { last_index: u64, reached_index: u64 },
     #[error("the metadata is inconsistent ({0})")]

@@ -215,7 +215,7 @@ impl Wal {
         );
         debug_assert!(
             len <= MAX_BATCH_BYTES,
-            "recovery reads and zeroes no longer batch"
+            "a batch fits the range that recovery reads and zeroes"
         );
 
         let disk = &self.0.config.disk;
@@ -321,7 +321,7 @@ impl Wal {
                     .segments
                     .back()
                     .is_none_or(|last| last.id + 1 == blank.id),
-                "recovery takes a gap between the ids for a lost segment"
+                "segment ids are consecutive, because recovery treats a gap as a lost segment"
             );
             let active = Segment::new(blank.id, blank.file, blank.bytes, state.sequence);
             state.segments.push_back(active);
@@ -496,7 +496,7 @@ fn write_failure(error: io::Error) -> String {
     // Segments are allocated before they are used, so a write needs new space only on a copy-on-write file system.
     let advice = match error.kind() {
         io::ErrorKind::StorageFull => {
-            ": free some space, such as that of snapshots, and start the node"
+            ": free some space, for example by deleting file system snapshots, and start the node"
         }
         _ => "",
     };

@@ -557,7 +557,7 @@ impl Wal {
             .first()
             .is_none_or(|first| first.log_id.index != from)
         {
-            let message = format!("the log lacks entry {from}");
+            let message = format!("entry {from} is missing from the Raft log");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         Ok(entries)

@@ -239,13 +239,13 @@ fn check_succession(
     if !recovered.blanks.is_empty() {
         return Err(refused(
             path,
-            "the log segment before it has lost its header",
+            "the previous log segment has lost its header",
         ));
     }
 
     if let Some(last) = recovered.segments.last() {
         if last.id + 1 != found.id {
-            return Err(refused(path, "the log segment before it is missing"));
+            return Err(refused(path, "the previous log segment is missing"));
         }
         if header.first_sequence != recovered.sequence {
             let why = format!("the log is damaged at byte {}", recovered.position);

@@ -86,7 +86,7 @@ def test_half_of_the_drives_prove_nothing(lab):
     node = lab.add(drives=4)
     node.stop()
     with unmounted(node.data_dir, *node.drives[2:]):
-        assert "only 2 of its 4 drives" in refusal(node)
+        assert "only 2 of the node's 4 drives" in refusal(node)
 
 
 @pytest.mark.ci
@@ -288,7 +288,7 @@ def test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed(l
     node.process.wait(60)
     shutil.rmtree(node.data_dir)
     with unmounted(*(path / "metadata" for path in node.drives if path != left_behind)):
-        assert "only 1 of its 4 drives" in refusal(node)
+        assert "only 1 of the node's 4 drives" in refusal(node)
     with unmounted(*(next(path.glob("metadata/*/")) for path in current)):
         assert "the current copy of the metadata" in refusal(node)
     serve(node)

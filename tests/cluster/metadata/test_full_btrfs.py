@@ -113,7 +113,7 @@ def test_a_log_whose_blocks_a_snapshot_shares_stops_the_node_with_advice_and_los
         for number in range(1000):
             node.s3().delete_object(Bucket=BUCKET, Key=f"absent{number}")
     assert node.process.wait(40) == 1
-    assert "free some space, such as that of snapshots" in node.log()
+    assert "free some space, for example by deleting file system snapshots" in node.log()
 
     (point / "ballast").unlink()
     node.start()

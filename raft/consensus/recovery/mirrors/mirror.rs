@@ -240,7 +240,8 @@ impl Mirror {
                 continue;
             } else {
                 // The logs have diverged, or the entries that the mirror needs are purged.
-                let too_old = || io::Error::other("it has fallen too far behind");
+                let too_old =
+                    || io::Error::other("the copy has fallen too far behind the Raft log");
                 let common = last_in_common(primary, log).ok_or_else(too_old)?;
                 log.truncate_after(Some(common)).await?;
             }
@@ -332,7 +333,7 @@ impl Mirror {
             while log.summarise_next().await? {}
             if log.last_damaged_index().is_some() {
                 count_damage();
-                return Err(io::Error::other("its log is damaged"));
+                return Err(io::Error::other("the copy's log is damaged"));
             }
 
             if files_checked_at.elapsed() >= FILE_CHECK_INTERVAL {
@@ -450,7 +451,7 @@ async fn read_back(log: &Wal) -> io::Result<()> {
         log.remove_summaries().await?;
         let index = next_index(reached);
         return Err(io::Error::other(format!(
-            "its log is damaged at entry {index}"
+            "the copy's log is damaged at entry {index}"
         )));
     }
     Ok(())
@@ -462,7 +463,7 @@ async fn check_files(log: &Wal, held: Option<&Checkpoint>) -> io::Result<()> {
 
     let indexes = checkpoint::list(&log.config().directory).await?;
     if held.is_some_and(|held| !indexes.contains(&held.last.index)) {
-        return Err(io::Error::other("its checkpoint was removed"));
+        return Err(io::Error::other("the copy's checkpoint was removed"));
     }
     Ok(())
 }

@@ -246,7 +246,7 @@ impl Mirrors {
 
         if timeout(2 * MIRROR_STALL_TIMEOUT, closed).await.is_err() {
             tracing::warn!(
-                "cannot record the shutdown on all drives, because one does not respond"
+                "cannot record the shutdown on all drives, because a drive does not respond"
             );
         }
     }

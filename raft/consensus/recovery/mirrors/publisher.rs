@@ -156,7 +156,7 @@ impl Publisher {
                 Some(Ok(())) => _ = written.send(number),
                 Some(Err(error)) => {
                     let path = disk.path().display();
-                    tracing::warn!(%error, "cannot record the copies of the metadata on {path}");
+                    tracing::warn!(%error, "cannot update the list of metadata copies on {path}");
                 }
                 None => {}
             }
