@@ -202,7 +202,7 @@ impl Checker {
             }
 
             self.state.draft.take();
-            self.end_hurry();
+            self.clear_awaited_check();
             self.make_room().await;
             sleep(DURABILITY_INTERVAL).await;
         }
@@ -327,7 +327,7 @@ impl Checker {
 
     /// Clears the flag that says that a member is waiting for this node's check, unless rows are pinned for another
     /// check. A check that apply is just about to pin may lose its urgency, which only makes that check slower.
-    fn end_hurry(&self) {
+    fn clear_awaited_check(&self) {
         let mut shared = self.signals().lock();
         shared.is_check_awaited &= shared.pinned.is_some();
     }
@@ -399,7 +399,7 @@ impl Checker {
             }
         };
 
-        let is_doubted = shared.wants_check && now() >= self.state.rested_at.get();
+        let is_damage_suspected = shared.wants_check && now() >= self.state.rested_at.get();
         let newest_index = self.newest().map_or(0, |newest| newest.last.index);
 
         // A checkpoint is also wanted to replace a damaged part of the log.
@@ -414,7 +414,7 @@ impl Checker {
             .any(|index| newest_index < index && index <= applied_index);
 
         is_old
-            || is_doubted
+            || is_damage_suspected
             || is_wanted
             || shared.trust != Trust::Sound
             || stats.checkpoint_error.is_some()

@@ -71,16 +71,17 @@ impl Fence {
     /// # Errors
     /// Fails if the incarnation log cannot be read, or shows that the directory is stale.
     pub fn open(dir: PathBuf, resyncs: bool, on_fatal: OnFatal) -> Result<Fence> {
-        let stored_history = IncarnationLog::read(&dir).map_err(|error| disk_failed(&error))?;
+        let stored_incarnations =
+            IncarnationLog::read(&dir).map_err(|error| disk_failed(&error))?;
         let verdict = judge(Evidence::Start {
-            incarnations: stored_history.as_ref(),
+            incarnations: stored_incarnations.as_ref(),
             resyncs,
         });
         if let Verdict::Stale(cause) = verdict {
             return Err(Error::stale(cause));
         }
 
-        let mut incarnations = stored_history.unwrap_or_default();
+        let mut incarnations = stored_incarnations.unwrap_or_default();
         incarnations.unconfirmed = verdict == Verdict::Unconfirmed;
         let knows_starts = !resyncs || incarnations.has_served();
         let is_catching_up = Cell::new(resyncs);

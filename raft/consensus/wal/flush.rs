@@ -192,13 +192,13 @@ impl Wal {
         };
 
         // Encode the batch. A new segment starts with its header, and a copy of the vote and the markers.
-        let checkpoint = if is_new_segment {
-            self.checkpoint()
+        let preamble = if is_new_segment {
+            self.preamble()
         } else {
             Vec::new()
         };
         let (buf, locations) = encode_batch(
-            &checkpoint,
+            &preamble,
             &batch.records,
             id,
             header,
@@ -264,7 +264,7 @@ impl Wal {
     }
 
     /// Returns the records at the start of each segment: the vote, and the purge and commit markers.
-    fn checkpoint(&self) -> Vec<LogRecord> {
+    fn preamble(&self) -> Vec<LogRecord> {
         let state = self.0.state.borrow();
         let index = &state.index;
         let vote = index.vote.map(LogRecord::Vote);
@@ -283,11 +283,11 @@ impl Wal {
             let active = state.segments.back();
             // Switch away early from a segment that is being erased or is damaged, so that it can be purged. Do this
             // only if the next segment is ready, so that no write has to wait.
-            let is_left = |active: &Segment| {
+            let should_leave = |active: &Segment| {
                 let is_damaged = active.verification == Verification::Failed;
                 (is_damaged || state.erasure.is_old(active.id)) && state.next.is_some()
             };
-            active.is_some_and(|active| end <= active.bytes && !is_left(active))
+            active.is_some_and(|active| end <= active.bytes && !should_leave(active))
         };
         if fits {
             return Ok(false);
@@ -507,18 +507,18 @@ fn write_failure(error: io::Error) -> String {
 /// `header` supplies the salt and the batch's sequence number. In a new segment, the header itself
 /// is written before the batch.
 fn encode_batch(
-    checkpoint: &[LogRecord],
+    preamble: &[LogRecord],
     records: &[LogRecord],
     segment: u64,
     header: Header,
     position: u64,
     is_new_segment: bool,
 ) -> (Buf, Vec<(LogId, RecordLocation)>) {
-    let all_records = checkpoint.iter().chain(records);
+    let all_records = preamble.iter().chain(records);
     let mut bytes = Vec::with_capacity(all_records.clone().map(LogRecord::encoded_len).sum());
     let mut locations = Vec::with_capacity(records.len());
     let salt = segment::salt(header.log_salt, segment);
-    let record_count = checkpoint.len() + records.len();
+    let record_count = preamble.len() + records.len();
 
     for (number, record) in all_records.enumerate() {
         let start = bytes.len();

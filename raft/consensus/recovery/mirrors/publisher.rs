@@ -119,12 +119,12 @@ impl Publisher {
 
         loop {
             let has_majority = 2 * self.informed.borrow().len() > manifest.drives.len();
-            let patience = if has_majority {
+            let wait_limit = if has_majority {
                 MIRROR_STALL_TIMEOUT / 20
             } else {
                 DISK_TIMEOUT
             };
-            let Ok(Ok(number)) = timeout(patience, results.recv_async()).await else {
+            let Ok(Ok(number)) = timeout(wait_limit, results.recv_async()).await else {
                 return;
             };
             self.informed.borrow_mut().insert(number);
