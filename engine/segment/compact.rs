@@ -11,13 +11,13 @@ use std::sync::Arc;
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::damaged::MAX_ATTEMPTS;
 use super::extent::Reservation;
+use super::load::load_batches;
 use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
 use super::read_range::{self, ReadRange};
 use super::recovery::Damage;
-use super::state::{blob_slot, key_of, slot_offset};
-use super::store::entry_of;
-use super::{Class, IndexSlot, Key, open};
+use super::state::{blob_slot, entry_of, key_of, slot_offset};
+use super::{Class, IndexSlot, Key};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
     BlobHeader, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt,
@@ -373,7 +373,7 @@ impl SharedStore {
             return Ok(());
         }
         let file = self.file_to_rewrite(id).await?;
-        let loaded = open::load_batches(&file, salt, length).await?;
+        let loaded = load_batches(&file, salt, length).await?;
         let mut window = ReadWindow {
             end: length,
             start: 0,

@@ -13,7 +13,7 @@ use super::index::IndexSlot;
 use super::log::{SharedStore, prepare_in_background, run};
 use super::names::Role;
 use super::recovery::Report;
-use super::state::{blob_slot, slot_offset};
+use super::state::{blob_slot, entry_of, slot_offset};
 use super::stats::Stats;
 use super::{Class, Config, Location, open};
 use crate::backoff::Backoff;
@@ -752,24 +752,6 @@ async fn reclaim_loop(shared: Rc<SharedStore>) {
                 }
             }
         }
-    }
-}
-
-pub(super) fn entry_of(blob: &BlobHeader, kind: EntryKind) -> SegmentEntry {
-    let BlobHeader {
-        data_id,
-        shard,
-        extent,
-        last,
-        ..
-    } = *blob;
-    SegmentEntry {
-        data_id,
-        shard,
-        extent,
-        last,
-        record: 0,
-        kind,
     }
 }
 

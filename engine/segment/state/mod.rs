@@ -9,7 +9,9 @@ use super::extent::Extents;
 use super::index::{Index, IndexSlot, Key};
 use super::log_usage::Logs;
 use super::summary::Summaries;
-use crate::format::{EntryKind, HEADER_BYTES, Publish, SegmentEntry, UNIT_BYTES, record_bytes};
+use crate::format::{
+    BlobHeader, EntryKind, HEADER_BYTES, Publish, SegmentEntry, UNIT_BYTES, record_bytes,
+};
 use crate::ids::DataId;
 
 /// Length of a publish record.
@@ -59,6 +61,24 @@ enum Reuse {
 
 pub(super) fn blob_bytes(length: u32) -> u64 {
     record_bytes(length as usize) as u64
+}
+
+pub(super) fn entry_of(blob: &BlobHeader, kind: EntryKind) -> SegmentEntry {
+    let BlobHeader {
+        data_id,
+        shard,
+        extent,
+        last,
+        ..
+    } = *blob;
+    SegmentEntry {
+        data_id,
+        shard,
+        extent,
+        last,
+        record: 0,
+        kind,
+    }
 }
 
 pub(super) fn key_of(entry: &SegmentEntry) -> Key {

@@ -19,10 +19,10 @@ use std::sync::atomic::Ordering;
 use plan::Piece;
 pub(super) use plan::Summaries;
 
+use super::load::load_sealed;
 use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
 use super::names::{Role, Span, file_name};
-use super::open::load_sealed;
 use super::prepare::remove_unfinished;
 use super::store::is_open;
 use super::vanished::{Listing, list_segments};

@@ -1,6 +1,7 @@
 use std::cell::Cell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::log::Fail;
 use super::log_usage::Stage;

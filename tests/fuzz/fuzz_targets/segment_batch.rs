@@ -89,7 +89,7 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
     }
 }
 
-/// Scans a whole segment, as `engine/segment/open.rs` does with a file.
+/// Scans a whole segment, as `engine/segment/load.rs` does with a file.
 fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
     let mut entries = Vec::new();
     let mut damaged = 0;
