@@ -1,254 +1,79 @@
-//! Space reclamation: compacts log segments that are mostly dead, recycles them, and punches holes for free extents.
+//! Compacts one log segment. [`super::reclaim`] chooses the segment, and retires it afterwards.
 //!
 //! Compaction appends a segment's live records to the log through ordinary group commits. The segment is reused only
 //! when all copies are durable and its last reader has finished. In the meantime it is shadowed, and extends the range
 //! of new tombstones ([`super::log_usage`]). A segment from which a needed record cannot be read stays, and is
 //! compacted again later ([`super::damaged`]).
+//!
+//! Invariants of [`Compactor`]:
+//! - Records are copied only from a log that is being compacted or is damaged, never from one that is still being
+//!   written.
+//! - A record is checked to be live with no `await` before its copy is queued, so a copy never follows its blob's
+//!   tombstone.
+//! - A log becomes dead only when none of its bytes is needed.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::damaged::MAX_ATTEMPTS;
-use super::extent::Reservation;
+use super::index::{IndexSlot, Key};
 use super::load::load_batches;
-use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
 use super::read_range::{self, ReadRange};
 use super::recovery::Damage;
+use super::shared::SharedStore;
 use super::state::{blob_slot, entry_of, key_of, slot_offset};
-use super::{Class, IndexSlot, Key};
+use super::vanished::FileWatch;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt,
-    SegmentEntry, Tombstone, encode_tombstones, record_bytes,
+    BlobHeader, Class, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind,
+    Salt, SegmentEntry, Tombstone, encode_tombstones, record_bytes,
 };
 use crate::frame::{BlockId, verify_block};
-use crate::io::{self, Fallback, File};
+use crate::io::{self, File};
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
 
-/// A log segment is compacted when less than this share of it is live.
-const COMPACT_PERCENT: u64 = 50;
-/// Replaces [`COMPACT_PERCENT`] while disk space is low.
-const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
-/// Replaces it while moves read the drive from front to back. The rest of the segment that they have reached is about to leave.
-const MOVING_COMPACT_PERCENT: u64 = 1;
-/// Free log segments kept while disk space is low: deletes and compaction need them.
-const LOW_SPACE_FREE_SEGMENTS: usize = 2;
 /// Records of tombstones that compaction queues in one step. Other writers wait for the step, and it fits the queue.
 const TOMBSTONE_RECORDS_PER_STEP: usize = 32;
 
-impl SharedStore {
-    /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
-    pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool> {
-        let _reclaiming = self.reclaiming.acquire(1).await;
-        // A rescue may need the space that the rest of the pass frees.
-        let rescued = self.rescue_vanished_logs().await;
-        let low_space = self.low_on_space();
-        let mut has_reclaimed = self.retire_dead_logs().await?;
-        let damaged = self.choose_damaged(low_space);
-        if let Some(victim) = damaged.or_else(|| self.choose_victim(low_space)) {
-            self.compact(victim).await?;
-            self.retire_dead_logs().await?;
-            has_reclaimed = true;
-        }
-        if low_space {
-            crate::reach!("space-reclaimed-while-short");
-            self.shrink_pool(LOW_SPACE_FREE_SEGMENTS).await?;
-        }
-        has_reclaimed |= self.punch_free_extents(low_space).await?;
-        if has_reclaimed {
-            self.config.disk.measure().await;
-        }
-        if self.pool.is_starved() {
-            match self.prepare_ahead().await {
-                Ok(()) => has_reclaimed = true,
-                // Logged when preparing a segment first failed for lack of space.
-                Err(Error::Full) => {}
-                Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
-            }
-        }
-        rescued?;
-        Ok(has_reclaimed)
-    }
+/// Copies the needed records of one store's log segments to the end of its log.
+pub(super) struct Compactor {
+    shared: Rc<SharedStore>,
+    watch: Rc<FileWatch>,
+}
 
-    /// Returns the log segment to compact next, if any is worth it.
-    fn choose_victim(&self, low_space: bool) -> Option<u32> {
-        let logs = &self.state.borrow().logs;
-        if !low_space && self.config.disk.is_read_in_order() {
-            return logs.victim(MOVING_COMPACT_PERCENT);
+impl Compactor {
+    pub(super) fn new(shared: &Rc<SharedStore>, watch: &Rc<FileWatch>) -> Compactor {
+        Compactor {
+            shared: shared.clone(),
+            watch: watch.clone(),
         }
-        if !low_space {
-            return logs.victim(COMPACT_PERCENT);
-        }
-        logs.victim(LOW_SPACE_COMPACT_PERCENT)
-            .filter(|victim| self.has_room_to_compact(*victim))
-    }
-
-    /// Returns a damaged log segment that is no longer needed, or whose next compaction is due.
-    fn choose_damaged(&self, low_space: bool) -> Option<u32> {
-        let state = self.state.borrow();
-        // The read errors of a faulty disk say nothing about one segment, and must not use up its attempts.
-        let may_read =
-            |id| self.config.disk.fault().is_none() && (!low_space || self.has_room_to_compact(id));
-
-        let mut candidates = state.damaged.candidates();
-        let chosen = candidates.find(|&(id, due_at)| {
-            let is_waiting = state
-                .logs
-                .get(id)
-                .is_some_and(|log| log.stage == Stage::Damaged);
-            is_waiting
-                && (state.logs.needed_bytes(id) == 0 || (due_at <= io::now() && may_read(id)))
-        });
-        chosen.map(|(id, _)| id)
-    }
-
-    /// Whether the copies of a segment's records fit. Otherwise they would use up the space that deletes need,
-    /// and free none.
-    fn has_room_to_compact(&self, id: u32) -> bool {
-        let logs = &self.state.borrow().logs;
-        logs.needed_bytes(id) <= self.room_for_logs().max(logs.active_room() / 2)
-    }
-
-    /// Retires the dead log segments that have no readers. Returns whether there were any.
-    async fn retire_dead_logs(&self) -> Result<bool> {
-        let reusable = self.state.borrow().logs.reusable();
-        let mut result = Ok(!reusable.is_empty());
-        for id in reusable {
-            let length = self
-                .state
-                .borrow()
-                .logs
-                .get(id)
-                .map(|segment| segment.length);
-            let Some(length) = length else { continue };
-            crate::reach!("dead-log-retired");
-            let retired = self.retire(id, length).await;
-            self.files.forget(self.config.core, Class::Log, id);
-            match retired {
-                Ok(()) => {
-                    self.state.borrow_mut().logs.remove(id);
-                    self.state.borrow_mut().summaries.forget(id);
-                    self.state.borrow_mut().damaged.forget(id);
-                    self.watch.forget(id);
-                }
-                Err(error) => result = result.and(Err(error)),
-            }
-        }
-        result
-    }
-
-    /// Returns free extent space to the file system. Returns whether there was any.
-    async fn punch_free_extents(&self, low_space: bool) -> Result<bool> {
-        let keep_bytes = if low_space {
-            0
-        } else {
-            self.config.sizes.kept_free_extent_bytes
-        };
-        let ranges = self
-            .state
-            .borrow_mut()
-            .extents
-            .take_for_punching(keep_bytes, low_space);
-        let mut has_freed = false;
-        let mut tails = Vec::new();
-        for range in ranges {
-            let result = if Fallback::NoHolePunching.is_enabled() {
-                Ok(())
-            } else {
-                self.punch_hole(range).await
-            };
-            // Check again: the attempt enables the fallback if the file system cannot punch holes.
-            if Fallback::NoHolePunching.is_enabled() {
-                // The range keeps its disk space. As a sparse range, it could not be reused on a full disk.
-                let extents = &mut self.state.borrow_mut().extents;
-                if extents.is_tail(range) {
-                    tails.push(range);
-                } else {
-                    extents.add_backed(range);
-                }
-                continue;
-            }
-            match result {
-                Ok(()) => crate::reach!("hole-punched"),
-                Err(error) => {
-                    crate::reach!("hole-not-punched");
-                    tracing::warn!(segment = range.segment, %error, "cannot return free space to the file system");
-                }
-            }
-            // A range that can't be punched is still free.
-            self.state.borrow_mut().extents.add_sparse(range);
-            has_freed = true;
-        }
-        let step = self.config.extent_growth_bytes;
-        tails.extend(self.state.borrow_mut().extents.take_tails(keep_bytes, step));
-        for range in tails {
-            has_freed |= self.truncate_tail(range).await;
-        }
-        Ok(has_freed)
-    }
-
-    async fn punch_hole(&self, range: Reservation) -> Result<()> {
-        let file = self.segment_file(Class::Extent, range.segment).await?;
-        file.punch_hole(range.offset, range.length)
-            .await
-            .map_err(|error| Error::io("punch a hole", &error))
-    }
-
-    async fn truncate(&self, range: Reservation) -> Result<()> {
-        let file = self.segment_file(Class::Extent, range.segment).await?;
-        file.truncate(range.offset)
-            .await
-            .map_err(|error| Error::io("truncate an extent segment", &error))
-    }
-
-    /// Cuts a free range off the end of an extent segment. Returns false, and keeps the range for reuse, if that is not possible.
-    async fn truncate_tail(&self, range: Reservation) -> bool {
-        let _growing = self.growing.acquire(1).await;
-        // The file may have grown during the wait.
-        let is_tail = self.state.borrow().extents.is_tail(range);
-        let mut is_truncated = false;
-        if is_tail {
-            match self.truncate(range).await {
-                Ok(()) => is_truncated = true,
-                Err(error) => {
-                    tracing::warn!(segment = range.segment, %error, "cannot return free space to the file system");
-                }
-            }
-        }
-        let extents = &mut self.state.borrow_mut().extents;
-        if is_truncated {
-            extents.shrink(range)
-        } else {
-            extents.add_backed(range)
-        }
-        is_truncated
     }
 
     /// Compacts a log segment. On failure it stays as it was.
-    pub(super) async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
+    pub(super) async fn compact(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             stage,
             generation,
             length,
             ..
-        }) = self.state.borrow().logs.get(id)
+        }) = self.shared.state().logs.get(id)
         else {
             return Ok(());
         };
-        self.state
-            .borrow_mut()
+        self.shared
+            .state_mut()
             .logs
             .set_stage(id, Stage::Compacting);
-        self.state.borrow_mut().logs.shadow(id);
+        self.shared.state_mut().logs.shadow(id);
         crate::reach!("compaction-begun");
         let salt = Salt {
             segment: id,
             generation,
         };
         let result = self.rewrite(id, salt, length).await;
-        let mut state = self.state.borrow_mut();
+        let mut state = self.shared.state_mut();
         match result {
             Ok(()) => {
                 crate::reach!("compaction-finished");
@@ -256,9 +81,10 @@ impl SharedStore {
                     "compacted-log-still-read",
                     state.logs.get(id).is_some_and(|log| log.pins > 0)
                 );
+                debug_assert_eq!(state.logs.needed_bytes(id), 0);
                 state.logs.set_stage(id, Stage::Dead);
                 drop(state);
-                self.counters.borrow_mut().compactions += 1;
+                self.shared.counters.borrow_mut().compactions += 1;
                 Ok(())
             }
             // The damaged records stay in place for repair; the intact records have been copied.
@@ -278,17 +104,17 @@ impl SharedStore {
 
     /// Keeps a segment in which a compaction has found damage, and has its remaining shards verified.
     fn keep_damaged(&self, id: u32, error: &Error) {
-        let directory = self.dir.display();
+        let directory = self.shared.dir.display();
         tracing::error!(%directory, segment = id, %error, "cannot compact a log segment yet; check the drive");
         crate::reach!("compaction-found-damage");
 
-        let mut state = self.state.borrow_mut();
+        let mut state = self.shared.state_mut();
         state.logs.set_stage(id, Stage::Damaged);
         let attempts = state.damaged.note_damage(id, io::now());
 
         // This asks for an inventory, which verifies the shards that `Store::mark` does not vouch for.
         if attempts == 1 {
-            self.config.disk.note_orphans();
+            self.shared.config.disk.note_orphans();
         }
 
         if attempts >= MAX_ATTEMPTS && state.logs.needed_tombstones(id) > 0 {
@@ -301,11 +127,11 @@ impl SharedStore {
     pub(super) async fn copy_intact_records(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             generation, length, ..
-        }) = self.state.borrow().logs.get(id)
+        }) = self.shared.state().logs.get(id)
         else {
             return Ok(());
         };
-        self.state.borrow_mut().logs.shadow(id);
+        self.shared.state_mut().logs.shadow(id);
         let salt = Salt {
             segment: id,
             generation,
@@ -320,12 +146,12 @@ impl SharedStore {
     /// Writes the live publish records of a shadowed log segment again, without reading it. Their headers have only the fields that
     /// recovery uses.
     pub(super) async fn republish_extents(&self, id: u32) -> Result<()> {
-        let segments: Vec<u32> = self.state.borrow().extents.ids().collect();
+        let segments: Vec<u32> = self.shared.state().extents.ids().collect();
         let mut outcomes = Vec::new();
         for segment in segments {
-            let keys = self.state.borrow().extents.published_in(segment, id);
+            let keys = self.shared.state().extents.published_in(segment, id);
             for key in keys {
-                let Some(slot) = self.state.borrow().index.get(&key) else {
+                let Some(slot) = self.shared.state().index.get(&key) else {
                     continue;
                 };
                 let extent = Publish {
@@ -354,7 +180,7 @@ impl SharedStore {
         if let Some(file) = self.watch.unsaved_file(id) {
             return Ok(file);
         }
-        match self.segment_file(Class::Log, id).await {
+        match self.shared.segment_file(Class::Log, id).await {
             // Treated as damage, or this segment would be chosen again and again.
             Err(Error::Io {
                 kind: std::io::ErrorKind::NotFound,
@@ -369,7 +195,11 @@ impl SharedStore {
     /// # Errors
     /// [`Error::Corrupt`] if a needed record cannot be read. All others are copied.
     async fn rewrite(&self, id: u32, salt: Salt, length: u64) -> Result<()> {
-        if self.state.borrow().logs.needed_bytes(id) == 0 {
+        debug_assert!(matches!(
+            self.shared.stage_of(id),
+            Some(Stage::Compacting | Stage::Damaged)
+        ));
+        if self.shared.state().logs.needed_bytes(id) == 0 {
             return Ok(());
         }
         let file = self.file_to_rewrite(id).await?;
@@ -384,7 +214,7 @@ impl SharedStore {
             .copy_records(&file, &mut window, &loaded.entries, salt)
             .await?;
         self.move_tombstones(id, &loaded.entries).await?;
-        if self.state.borrow().logs.needed_bytes(id) == 0 && found.is_empty() {
+        if self.shared.state().logs.needed_bytes(id) == 0 && found.is_empty() {
             return Ok(());
         }
 
@@ -393,18 +223,18 @@ impl SharedStore {
             found = loaded.bad;
         }
         let cause = found.first().map_or(Corrupt::Body, |damage| damage.cause);
-        if self.state.borrow().damaged.attempts(id) == 0 {
+        if self.shared.state().damaged.attempts(id) == 0 {
             found
                 .into_iter()
-                .for_each(|damage| self.report_damage(damage));
+                .for_each(|damage| self.shared.report_damage(damage));
         }
 
         self.republish_extents(id).await?;
         self.copy_without_headers(&file, &mut window, id).await?;
 
-        let logs = &mut self.state.borrow_mut().logs;
+        let logs = &mut self.shared.state_mut().logs;
         if logs.needed_bytes(id) == 0 {
-            let directory = self.dir.display();
+            let directory = self.shared.dir.display();
             tracing::warn!(%directory, segment = id, %cause, "rewrote damaged records of a log; check the drive");
             return Ok(());
         }
@@ -463,7 +293,7 @@ impl SharedStore {
     async fn move_tombstones(&self, id: u32, entries: &[SegmentEntry]) -> Result<()> {
         let mut tombstones = Vec::new();
         let needed_count = {
-            let logs = &self.state.borrow().logs;
+            let logs = &self.shared.state().logs;
             for entry in entries {
                 if let EntryKind::Tombstone { oldest, newest } = entry.kind
                     && logs.tombstone_needed(id, (oldest, newest.min(id)))
@@ -491,7 +321,7 @@ impl SharedStore {
         }
 
         if tombstones.len() as u64 >= needed_count {
-            self.state.borrow_mut().logs.forget_tombstones(id);
+            self.shared.state_mut().logs.forget_tombstones(id);
         }
         Ok(())
     }
@@ -506,11 +336,11 @@ impl SharedStore {
         id: u32,
     ) -> Result<()> {
         let mut shards = Vec::new();
-        let tables = self.state.borrow().index.tables();
+        let tables = self.shared.state().index.tables();
         for table in 0..tables {
             shards.extend(
-                self.state
-                    .borrow()
+                self.shared
+                    .state()
                     .index
                     .entries_in(table)
                     .filter(|(_, slot)| !slot.in_extent && slot.segment == id),
@@ -555,14 +385,9 @@ impl SharedStore {
         Ok(())
     }
 
-    pub(super) fn report_damage(&self, damage: Damage) {
-        self.counters.borrow_mut().damaged += 1;
-        self.report.borrow_mut().add(damage);
-    }
-
     /// Returns the original that a copy of the record would replace; `None` if the record is dead.
     fn live_original(&self, entry: &SegmentEntry, id: u32) -> Option<Moved> {
-        let state = self.state.borrow();
+        let state = self.shared.state();
         let key = key_of(entry);
         match entry.kind {
             EntryKind::Blob { length } => {
@@ -613,13 +438,13 @@ impl SharedStore {
         entry: &SegmentEntry,
         id: u32,
     ) -> Result<Option<Rc<Outcome>>> {
-        let room = self.permit(record).await;
+        let room = self.shared.queue.permit(record).await;
         // Check again after the wait: a copy that followed its blob's tombstone would undo the delete.
         let Some(moved) = self.live_original(entry, id) else {
             crate::reach!("record-died-before-its-copy");
             return Ok(None);
         };
-        let ticket = self.push(record, room, |offset, pending| {
+        let ticket = self.shared.queue.push(record, room, |offset, pending| {
             pending.push(PendingEntry {
                 entry: SegmentEntry {
                     record: offset,
@@ -629,13 +454,13 @@ impl SharedStore {
                 frees: Vec::new(),
             });
         })?;
-        self.state.borrow_mut().copy_queued(entry.data_id);
+        self.shared.state_mut().copy_queued(entry.data_id);
         Ok(Some(ticket.outcome))
     }
 
     /// Whether a tombstone in segment `id` must be copied before that segment is reused.
     fn must_copy(&self, id: u32, tombstone: &Tombstone) -> bool {
-        let state = self.state.borrow();
+        let state = self.shared.state();
         let range = (tombstone.oldest, tombstone.newest);
         // A blob that was stored again under its id must not be deleted by a copy written after it.
         state.logs.tombstone_needed(id, range) && !state.index.contains(tombstone.data_id)
@@ -649,7 +474,7 @@ impl SharedStore {
             return Ok(Vec::new());
         }
         // Taking all room in the queue waits until every earlier record is durable, and so is in the index.
-        let mut room = Some(self.room.acquire(MAX_QUEUED_BYTES).await);
+        let mut room = Some(self.shared.queue.room.acquire(MAX_QUEUED_BYTES).await);
         let tombstones: Vec<Tombstone> = tombstones
             .iter()
             .filter(|tombstone| self.must_copy(id, tombstone))
@@ -667,7 +492,7 @@ impl SharedStore {
             };
             let is_last = chunks.len() == 0;
             let permit = if is_last { room.take() } else { None };
-            let ticket = self.push(&record, permit, |offset, pending| {
+            let ticket = self.shared.queue.push(&record, permit, |offset, pending| {
                 pending.extend(chunk.iter().map(|tombstone| PendingEntry {
                     moved: Some(Moved::Tombstone),
                     ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))

@@ -8,10 +8,12 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{Class, Location, segment_path};
+use super::location::Location;
+use super::names::segment_path;
 use crate::buf::Buf;
 use crate::drives::{OpenFiles, SegmentKey};
 use crate::error::{Corrupt, Error, IoOperation, Result};
+use crate::format::Class;
 use crate::io::{self, File};
 
 /// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a reader

@@ -1,86 +1,40 @@
-//! The log writer task of one core, and the state that it shares with the rest of the store. It takes batches from the
-//! group commit queue, writes and syncs each, and reports the outcome.
+//! [`LogWriter`] is the task that appends to a store's log. It takes batches from the commit queue, writes and
+//! syncs each batch, and reports the outcome.
 //!
-//! One batch is in flight at a time, and the next forms meanwhile. A batch that was synced is never written again. A
-//! failed write or sync poisons the segment: the batch fails, nothing more is written to that segment (recovery scans
-//! it), and the next batch goes to a new one.
+//! One batch is in flight at a time, and the next batch forms meanwhile. If a write or a sync fails, the batch
+//! fails and its segment is abandoned. The next batch goes to a new segment, and startup scans the abandoned one.
+//!
+//! Invariants:
+//! - A record enters the index, and its caller is answered, only after its batch is durable.
+//! - A batch that has been synced is never written again, and nothing is appended to an abandoned segment.
+//! - Each new active segment has a higher id than the previous one, because startup replays logs in the order of
+//!   their ids.
+//! - The store's accounts agree with the writer about which segment is active and where its batches end.
+//!
+//! # Clean shutdown
+//!
+//! Startup must read a log without a footer to its end, because a damaged batch may hide later ones. To avoid that
+//! scan, a clean shutdown seals the active log, and turns the prepared log into a free file. The next startup loads
+//! the footer and verifies the batches before it. Only then does it remove the footer's trailer and continue the
+//! log.
 
-use std::cell::{Cell, RefCell};
-use std::path::PathBuf;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::batch::{Batch, BatchLocation, NewRecord, Outcome, Queue, Ticket};
-use super::file_cache::Files;
+use super::batch::{Batch, BatchLocation, Outcome};
 use super::log_usage::Stage;
-use super::prepare::{Pool, PreparedSegment};
+use super::prepare::{Preallocator, PreparedSegment};
 use super::read_back::ReadBack;
-use super::recovery::Report;
-use super::state::StoreState;
-use super::stats::Counters;
-use super::syncs::Syncs;
+use super::shared::SharedStore;
+use super::summary::Summariser;
 use super::vanished::FileWatch;
-use super::{Class, Config, Reservation};
 use crate::buf::Buf;
-use crate::drives::{IoSource, StoreUsage};
 use crate::error::{Error, Result};
-use crate::format::{FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, encode_entries};
+use crate::format::{Class, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, encode_entries};
 use crate::hash::crc32c;
-use crate::io::{self, Event, File, Semaphore};
-use crate::limits::{FIRST_GROWTH_BYTES, FOOTER_PIECE_BYTES, MAX_QUEUED_BYTES};
-
-/// Maximum number of background tasks that touch files: more than there are segments to sync, seal or prepare at once.
-const MAX_TASKS: usize = 1024;
-
-/// The state that the tasks of one core's store share.
-pub(super) struct SharedStore {
-    pub(super) config: Config,
-    pub(super) dir: PathBuf,
-    pub(super) state: RefCell<StoreState>,
-    pub(super) queue: Queue,
-    /// Bytes that may still be queued.
-    pub(super) room: Semaphore,
-    /// The writers whose blobs or extents are about to reach the log.
-    pub(super) writers: io::Writers,
-    pacer: io::Pacer,
-    /// A batch is waiting, or the queue was closed.
-    pub(super) work: Event,
-    /// There may be space to reclaim, or the queue was closed.
-    pub(super) reclaim: Event,
-    pub(super) files: Files,
-    pub(super) pool: Pool,
-    pub(super) next_id: Cell<u32>,
-    pub(super) counters: RefCell<Counters>,
-    /// Each background task that touches files holds a permit; shutdown waits for all of them.
-    tasks: Semaphore,
-    /// Held while an extent segment grows.
-    pub(super) growing: Semaphore,
-    /// Held while space is reclaimed.
-    pub(super) reclaiming: Semaphore,
-    /// Data syncs of extent segments.
-    pub(super) syncs: Syncs,
-    pub(super) report: RefCell<Report>,
-    /// The usage that this store last added to its disk's total.
-    pub(super) published: Cell<StoreUsage>,
-    /// The pages on which the latest trials have failed.
-    pub(super) trial_pages: RefCell<Vec<Reservation>>,
-    pub(super) watch: FileWatch,
-    pub(super) read_back: ReadBack,
-    /// The number of pins of locations.
-    pub(super) pins: Cell<usize>,
-    /// Whether the writer seals the active segment when it ends.
-    pub(super) is_closing: Cell<bool>,
-    /// Set when the writer has ended.
-    pub(super) ended: Outcome<()>,
-    #[cfg(test)]
-    pub(super) fail: Cell<Option<Fail>>,
-    /// The next sync of an extent segment fails.
-    #[cfg(test)]
-    pub(super) fail_extent_sync: Cell<bool>,
-    /// The next sync of the directory after a segment was retired fails.
-    #[cfg(test)]
-    pub(super) fail_dir_sync: Cell<bool>,
-}
+use crate::io::{self, File};
+use crate::limits::FOOTER_PIECE_BYTES;
 
 /// The failure that a test injects into the next flush.
 #[cfg(test)]
@@ -150,228 +104,306 @@ fn encoded_bytes(entries: usize) -> u64 {
     (entries * crate::format::ENTRY_BYTES) as u64
 }
 
-impl SharedStore {
+/// Appends the queued batches of one store to its log.
+pub(super) struct LogWriter {
+    shared: Rc<SharedStore>,
+    watch: Rc<FileWatch>,
+    read_back: Rc<ReadBack>,
+    preallocator: Rc<Preallocator>,
+    summariser: Rc<Summariser>,
+    /// Whether the writer seals the active segment when it ends.
+    is_closing: Cell<bool>,
+    /// Set when the writer has ended.
+    ended: Outcome<()>,
+    #[cfg(test)]
+    pub(super) fail: Cell<Option<Fail>>,
+}
+
+impl LogWriter {
     pub(super) fn new(
-        config: Config,
-        dir: PathBuf,
-        next_id: u32,
-        state: StoreState,
-    ) -> SharedStore {
-        let max_batch = (config.sizes.log_segment_bytes / 4) as usize;
-        let writers = io::Writers::default();
-        SharedStore {
-            files: Files::sharing(config.data_dir.clone(), config.open_files.clone()),
-            dir,
-            state: RefCell::new(state),
-            queue: Queue::new(max_batch),
-            pacer: io::Pacer::new(writers.clone()),
-            writers,
-            room: Semaphore::new(MAX_QUEUED_BYTES),
-            work: Event::new(),
-            reclaim: Event::new(),
-            pool: Pool::default(),
-            next_id: Cell::new(next_id),
-            counters: RefCell::new(Counters::new()),
-            tasks: Semaphore::new(MAX_TASKS),
-            growing: Semaphore::new(1),
-            reclaiming: Semaphore::new(1),
-            syncs: Syncs::default(),
-            report: RefCell::default(),
-            published: Cell::default(),
-            trial_pages: RefCell::default(),
-            watch: FileWatch::new(),
-            read_back: ReadBack::default(),
-            pins: Cell::new(0),
+        shared: &Rc<SharedStore>,
+        watch: &Rc<FileWatch>,
+        read_back: &Rc<ReadBack>,
+        preallocator: &Rc<Preallocator>,
+        summariser: &Rc<Summariser>,
+    ) -> LogWriter {
+        LogWriter {
+            shared: shared.clone(),
+            watch: watch.clone(),
+            read_back: read_back.clone(),
+            preallocator: preallocator.clone(),
+            summariser: summariser.clone(),
             is_closing: Cell::new(false),
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),
-            #[cfg(test)]
-            fail_extent_sync: Cell::new(false),
-            #[cfg(test)]
-            fail_dir_sync: Cell::new(false),
-            config,
         }
     }
 
-    pub(super) fn take_id(&self) -> u32 {
-        let id = self.next_id.get();
-        self.next_id.set(
-            id.checked_add(1)
-                .unwrap_or_else(|| unreachable!("all 2^32 segment ids are used")),
-        );
-        id
+    /// Sets whether the writer seals the active segment before it exits.
+    pub(super) fn set_seal_on_exit(&self, should_seal: bool) {
+        self.is_closing.set(should_seal);
+    }
+
+    /// Waits until [`LogWriter::run`] has returned.
+    pub(super) async fn wait_for_exit(&self) {
+        let _ = self.ended.get().await;
+    }
+
+    /// Runs until the queue is closed and empty.
+    pub(super) async fn run(self: Rc<Self>, mut active: Option<ActiveSegment>) {
+        let shared = &self.shared;
+        loop {
+            if let Some(left) = active.take_if(|active| self.watch.has_vanished(active.id)) {
+                shared.state_mut().logs.set_stage(left.id, Stage::Unsealed);
+                shared.reclaim.notify();
+            }
+            let queued = shared.queue.records();
+            if queued > 0 {
+                shared.queue.pacer.wait(queued).await;
+            }
+            match shared.queue.take() {
+                Some(batch) => {
+                    self.flush(&mut active, batch).await;
+                }
+                None if shared.queue.is_closed() => break,
+                None => shared.queue.work.wait().await,
+            }
+        }
+        if let Some(active) = active
+            && self.is_closing.get()
+        {
+            self.close_log(&active).await;
+        }
+        self.ended.set(Ok(()));
+    }
+
+    async fn flush(self: &Rc<Self>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
+        let shared = &self.shared;
+        let started = shared.queue.pacer.started();
+        match self.write(active, &mut batch).await {
+            Ok(location) => {
+                let took = started.elapsed();
+                shared.queue.pacer.committed(took);
+                let records = batch.records();
+                let mut state = shared.state_mut();
+                let mut frees_space = false;
+                for pending in &batch.pending {
+                    state.apply_durable(pending, location.segment);
+                    frees_space |= pending.moved.is_some() || !pending.frees.is_empty();
+                }
+                drop(state);
+                shared.counters.borrow_mut().record_batch(
+                    records,
+                    written_bytes(active, location),
+                    took.as_micros() as u64,
+                );
+                batch.outcome.set(Ok(location));
+                if frees_space {
+                    shared.reclaim.notify();
+                }
+            }
+            Err(error) => {
+                crate::reach!("batch-failed");
+                tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
+                let mut state = shared.state_mut();
+                for pending in &batch.pending {
+                    state.apply_failed(pending);
+                }
+                drop(state);
+                shared.counters.borrow_mut().failed_batches += 1;
+                // The next start may still find the batch's blobs, or the blobs that it should have deleted.
+                shared.config.disk.note_orphans();
+                batch.outcome.set(Err(error));
+            }
+        }
+    }
+
+    /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
+    async fn write(
+        self: &Rc<Self>,
+        active: &mut Option<ActiveSegment>,
+        batch: &mut Batch,
+    ) -> Result<BatchLocation> {
+        let shared = &self.shared;
+        if !active.as_ref().is_some_and(|active| active.fits(batch)) {
+            self.rotate(active, batch).await?;
+        }
+        let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {
+            return Err(Error::Invalid("the batch is larger than a log segment"));
+        };
+        debug_assert!(self.is_in_step_with(segment));
+        let offset = segment.tail;
+        let bytes = batch.bytes();
+        let buf = batch.finish(segment.salt(), segment.batch + 1);
+        debug_assert_eq!(buf.len() as u64, bytes);
+        match self.write_synced(&segment.file, buf, offset).await {
+            Ok(()) => {
+                segment.tail += bytes;
+                segment.batch += 1;
+                for pending in &mut batch.pending {
+                    pending.entry.record += offset;
+                    self.read_back.note_record(segment.id, &pending.entry);
+                    segment.entries.push(pending.entry);
+                }
+                shared.state_mut().logs.add_used(segment.id, bytes);
+                debug_assert!(self.is_in_step_with(segment));
+                Ok(BatchLocation {
+                    segment: segment.id,
+                    offset,
+                })
+            }
+            Err(error) => {
+                crate::reach!("log-abandoned");
+                shared
+                    .state_mut()
+                    .logs
+                    .set_stage(segment.id, Stage::Unsealed);
+                *active = None;
+                Err(error)
+            }
+        }
+    }
+
+    async fn write_synced(&self, file: &File, buf: Buf, offset: u64) -> Result<()> {
+        let shared = &self.shared;
+        #[cfg(test)]
+        let fail = self.fail.take();
+        #[cfg(test)]
+        if fail == Some(Fail::Write) {
+            return Err(Error::io(
+                "write a log segment",
+                &std::io::Error::other("injected"),
+            ));
+        }
+        shared
+            .track(file.write_synced(buf, offset))
+            .await
+            .map_err(|error| Error::io("write a log segment", &error))?;
+        #[cfg(test)]
+        if fail == Some(Fail::Sync) {
+            return Err(Error::io(
+                "sync a log segment",
+                &std::io::Error::other("injected"),
+            ));
+        }
+        Ok(())
     }
 
     /// Whether the accounts of the logs agree with the writer about the active segment.
     fn is_in_step_with(&self, active: &ActiveSegment) -> bool {
-        let state = self.state.borrow();
+        let state = self.shared.state();
         state.logs.get(active.id).is_some_and(|log| {
             log.stage == Stage::Active && PAGE_BYTES as u64 + log.used == active.tail
         })
     }
 
-    /// Spawns a background task. Shutdown waits for it; the caller does not, because a sync task runs for as long as
-    /// other writers request more syncs.
-    pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
-        let permit = self.task_permit().await;
-        io::spawn(async move {
-            task.await;
-            drop(permit);
-        });
+    /// Seals the active segment, and opens another that has room for `batch`.
+    async fn rotate(
+        self: &Rc<Self>,
+        active: &mut Option<ActiveSegment>,
+        batch: &Batch,
+    ) -> Result<()> {
+        let shared = &self.shared;
+        let previous_id = active.as_ref().map(|full| full.id);
+        if let Some(full) = active.take() {
+            self.preallocator.note_batches(full.batch, full.tail);
+            self.seal_in_background(full).await;
+        }
+        let needed_bytes =
+            batch.bytes() + io::align_up(batch.footer_bytes()) + 2 * PAGE_BYTES as u64;
+        let min_bytes = needed_bytes.min(shared.config.sizes.log_segment_bytes);
+        let prepared = self.preallocator.take_prepared(min_bytes).await?;
+        debug_assert!(prepared.length >= min_bytes);
+        debug_assert!(
+            previous_id < Some(prepared.id),
+            "logs are replayed in the order of their ids"
+        );
+        shared.state_mut().logs.add(
+            prepared.id,
+            prepared.generation,
+            prepared.length,
+            Stage::Active,
+        );
+        shared.files.insert(
+            (shared.config.core, Class::Log, prepared.id),
+            prepared.file.clone(),
+        );
+        let next = active.insert(ActiveSegment::new(prepared));
+        self.watch.set_active(next.id, &next.file);
+        self.preallocator.prepare_in_background().await;
+        Ok(())
     }
 
-    /// Makes a shutdown wait until the permit is dropped.
-    pub(super) async fn task_permit(&self) -> io::Permit {
-        self.tasks.acquire(1).await
+    /// Starts a task that seals a segment. Nothing more is appended to the segment.
+    pub(super) async fn seal_in_background(self: &Rc<Self>, full: ActiveSegment) {
+        let shared = &self.shared;
+        shared.state_mut().logs.set_stage(full.id, Stage::Sealing);
+        shared.spawn_task(self.clone().seal(full)).await;
     }
 
-    /// Returns the handle of one of this store's segments.
-    pub(super) fn segment_file(
-        &self,
-        class: Class,
-        id: u32,
-    ) -> impl Future<Output = Result<Arc<File>>> {
-        self.files.get(self.config.core, class, id)
-    }
-
-    /// Runs a write or a sync and reports it to the disk monitor.
-    pub(super) fn track<T>(
-        &self,
-        write: impl Future<Output = std::io::Result<T>>,
-    ) -> impl Future<Output = std::io::Result<T>> {
-        self.config.disk.track(IoSource::Segments, write)
-    }
-
-    /// Waits until no background task touches files.
-    pub(super) async fn quiesce(&self) {
-        drop(self.reclaiming.acquire(1).await);
-        drop(self.tasks.acquire(MAX_TASKS).await);
-    }
-
-    /// Waits for room in the queue.
-    pub(super) async fn permit(&self, record: &NewRecord<'_>) -> io::Permit {
-        self.room.acquire(record.bytes()).await
-    }
-
-    /// Puts a record into the batch being formed and wakes the writer.
-    pub(super) fn push(
-        &self,
-        record: &NewRecord<'_>,
-        room: impl Into<Option<io::Permit>>,
-        pending: impl FnOnce(u64, &mut Vec<super::batch::PendingEntry>),
-    ) -> Result<Ticket> {
-        let ticket = self.queue.push(record, room.into(), pending)?;
-        self.pacer.queued(self.queue.records());
-        self.work.notify();
-        Ok(ticket)
-    }
-
-    /// Updates this store's part of its disk's usage.
-    pub(super) fn publish_usage(&self) {
-        let state = self.state.borrow();
-        let log_live_bytes = state.logs.totals().needed_bytes;
-        let extent_live_bytes = state.extents.totals().taken_bytes;
-        let usage = StoreUsage {
-            live_bytes: log_live_bytes + extent_live_bytes,
-            reusable_bytes: state.extents.backed_bytes(),
-            index_bytes: state.memory_bytes() as u64,
+    /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
+    async fn seal(self: Rc<Self>, full: ActiveSegment) {
+        let shared = &self.shared;
+        let stage = match write_footer(&full, 0).await {
+            Ok(()) => Stage::Sealed,
+            Err(error) => {
+                tracing::warn!(core = shared.config.core, segment = full.id, %error, "cannot seal a log segment");
+                Stage::Unsealed
+            }
         };
-        self.config
-            .disk
-            .replace_usage(self.published.replace(usage), usage);
+        crate::reach!("log-sealed", stage == Stage::Sealed);
+        crate::reach!(
+            "log-sealed-to-the-brim",
+            full.room() <= 2 * PAGE_BYTES as u64
+        );
+        crate::reach!("footer-failed", stage == Stage::Unsealed);
+        shared.state_mut().logs.set_stage(full.id, stage);
+        if stage == Stage::Sealed {
+            self.summariser.add_sealed(full.id);
+        }
+        shared.reclaim.notify();
     }
 
-    /// Whether `bytes` of new data leave the reserve untouched.
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
-        self.config.disk.unclaimed_bytes() >= self.config.reserve().saturating_add(bytes)
+    /// Seals the active log so that the next start may continue it.
+    async fn close_log(&self, active: &ActiveSegment) {
+        if let Err(error) = write_footer(active, active.batch).await {
+            tracing::warn!(directory = %self.shared.dir.display(), segment = active.id, %error, "cannot seal a log segment; the next start scans it");
+        }
     }
 
-    /// Returns the step by which files of `present_bytes` grow, at most `max_bytes`.
-    pub(super) fn growth_bytes(&self, present_bytes: u64, max_bytes: u64) -> u64 {
-        present_bytes
-            .next_power_of_two()
-            .clamp(FIRST_GROWTH_BYTES, self.config.disk.max_growth_bytes())
-            .min(max_bytes)
-    }
-
-    /// Whether there is too little space to grow by the largest step.
-    pub(super) fn low_on_space(&self) -> bool {
-        let config = &self.config;
-        let step = config
-            .extent_growth_bytes
-            .max(config.sizes.log_segment_bytes);
-        !self.has_room(step)
-    }
-}
-
-/// Runs until the queue is closed and empty.
-pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegment>) {
-    loop {
-        if let Some(left) = active.take_if(|active| shared.watch.has_vanished(active.id)) {
-            shared
-                .state
-                .borrow_mut()
+    /// Continues the log that a clean shutdown has sealed, if its trailer can be replaced. That must be durable before the next batch
+    /// is, or a later start would load the old footer and miss the batch.
+    pub(super) async fn reopen_log(&self, log: ActiveSegment) -> Option<ActiveSegment> {
+        let page = self.preallocator.header_page(log.salt(), log.length);
+        let trailer_offset = log.length - PAGE_BYTES as u64;
+        if let Err(error) = log.file.write_synced(page, trailer_offset).await {
+            tracing::warn!(directory = %self.shared.dir.display(), segment = log.id, %error, "cannot continue a log segment; starting another");
+            self.shared
+                .state_mut()
                 .logs
-                .set_stage(left.id, Stage::Unsealed);
-            shared.reclaim.notify();
+                .set_stage(log.id, Stage::Unsealed);
+            return None;
         }
-        let queued = shared.queue.records();
-        if queued > 0 {
-            shared.pacer.wait(queued).await;
-        }
-        match shared.queue.take() {
-            Some(batch) => {
-                flush(&shared, &mut active, batch).await;
-            }
-            None if shared.queue.is_closed() => break,
-            None => shared.work.wait().await,
-        }
+        self.continue_log(&log);
+        Some(log)
     }
-    if let Some(active) = active
-        && shared.is_closing.get()
-    {
-        shared.close_log(&active).await;
-    }
-    shared.ended.set(Ok(()));
-}
 
-async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
-    let started = shared.pacer.started();
-    match write(shared, active, &mut batch).await {
-        Ok(location) => {
-            let took = started.elapsed();
-            shared.pacer.committed(took);
-            let records = batch.records();
-            let mut state = shared.state.borrow_mut();
-            let mut frees_space = false;
-            for pending in &batch.pending {
-                state.apply_durable(pending, location.segment);
-                frees_space |= pending.moved.is_some() || !pending.frees.is_empty();
-            }
-            drop(state);
-            shared.counters.borrow_mut().record_batch(
-                records,
-                written_bytes(active, location),
-                took.as_micros() as u64,
-            );
-            batch.outcome.set(Ok(location));
-            if frees_space {
-                shared.reclaim.notify();
-            }
-        }
-        Err(error) => {
-            crate::reach!("batch-failed");
-            tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
-            let mut state = shared.state.borrow_mut();
-            for pending in &batch.pending {
-                state.apply_failed(pending);
-            }
-            drop(state);
-            shared.counters.borrow_mut().failed_batches += 1;
-            // The next start may still find the batch's blobs, or the blobs that it should have deleted.
-            shared.config.disk.note_orphans();
-            batch.outcome.set(Err(error));
+    /// Makes a log that recovery has loaded the active one.
+    pub(super) fn continue_log(&self, log: &ActiveSegment) {
+        crate::reach!("log-continued-at-open");
+        self.shared
+            .state_mut()
+            .logs
+            .set_stage(log.id, Stage::Active);
+        self.summariser.forget(log.id);
+        self.shared.files.insert(
+            (self.shared.config.core, Class::Log, log.id),
+            log.file.clone(),
+        );
+        self.watch.set_active(log.id, &log.file);
+        if let Some(last) = log.entries.last() {
+            self.read_back.note_record(log.id, last);
         }
     }
 }
@@ -382,152 +414,8 @@ fn written_bytes(active: &Option<ActiveSegment>, location: BatchLocation) -> u64
         .map_or(0, |active| active.tail - location.offset)
 }
 
-/// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
-async fn write(
-    shared: &Rc<SharedStore>,
-    active: &mut Option<ActiveSegment>,
-    batch: &mut Batch,
-) -> Result<BatchLocation> {
-    if !active.as_ref().is_some_and(|active| active.fits(batch)) {
-        rotate(shared, active, batch).await?;
-    }
-    let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {
-        return Err(Error::Invalid("the batch is larger than a log segment"));
-    };
-    debug_assert!(shared.is_in_step_with(segment));
-    let offset = segment.tail;
-    let bytes = batch.bytes();
-    let buf = batch.finish(segment.salt(), segment.batch + 1);
-    debug_assert_eq!(buf.len() as u64, bytes);
-    match write_synced(shared, &segment.file, buf, offset).await {
-        Ok(()) => {
-            segment.tail += bytes;
-            segment.batch += 1;
-            for pending in &mut batch.pending {
-                pending.entry.record += offset;
-                shared.read_back.note_record(segment.id, &pending.entry);
-                segment.entries.push(pending.entry);
-            }
-            shared.state.borrow_mut().logs.add_used(segment.id, bytes);
-            debug_assert!(shared.is_in_step_with(segment));
-            Ok(BatchLocation {
-                segment: segment.id,
-                offset,
-            })
-        }
-        Err(error) => {
-            crate::reach!("log-abandoned");
-            shared
-                .state
-                .borrow_mut()
-                .logs
-                .set_stage(segment.id, Stage::Unsealed);
-            *active = None;
-            Err(error)
-        }
-    }
-}
-
-async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) -> Result<()> {
-    #[cfg(test)]
-    let fail = shared.fail.take();
-    #[cfg(test)]
-    if fail == Some(Fail::Write) {
-        return Err(Error::io(
-            "write a log segment",
-            &std::io::Error::other("injected"),
-        ));
-    }
-    shared
-        .track(file.write_synced(buf, offset))
-        .await
-        .map_err(|error| Error::io("write a log segment", &error))?;
-    #[cfg(test)]
-    if fail == Some(Fail::Sync) {
-        return Err(Error::io(
-            "sync a log segment",
-            &std::io::Error::other("injected"),
-        ));
-    }
-    Ok(())
-}
-
-/// Seals the active segment, and opens another that has room for `batch`.
-async fn rotate(
-    shared: &Rc<SharedStore>,
-    active: &mut Option<ActiveSegment>,
-    batch: &Batch,
-) -> Result<()> {
-    let previous_id = active.as_ref().map(|full| full.id);
-    if let Some(full) = active.take() {
-        shared.pool.note_batches(full.batch, full.tail);
-        shared
-            .state
-            .borrow_mut()
-            .logs
-            .set_stage(full.id, Stage::Sealing);
-        shared.spawn_task(seal(shared.clone(), full)).await;
-    }
-    let needed_bytes = batch.bytes() + io::align_up(batch.footer_bytes()) + 2 * PAGE_BYTES as u64;
-    let min_bytes = needed_bytes.min(shared.config.sizes.log_segment_bytes);
-    let prepared = shared.take_prepared(min_bytes).await?;
-    debug_assert!(
-        previous_id < Some(prepared.id),
-        "logs are replayed in the order of their ids"
-    );
-    shared.state.borrow_mut().logs.add(
-        prepared.id,
-        prepared.generation,
-        prepared.length,
-        Stage::Active,
-    );
-    shared.files.insert(
-        (shared.config.core, Class::Log, prepared.id),
-        prepared.file.clone(),
-    );
-    let next = active.insert(ActiveSegment::new(prepared));
-    shared.watch.set_active(next);
-    prepare_in_background(shared).await;
-    Ok(())
-}
-
-/// Prepares the segment after the active one.
-pub(super) async fn prepare_in_background(shared: &Rc<SharedStore>) {
-    let store = shared.clone();
-    let task = async move {
-        // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
-        if let Err(error) = store.prepare_ahead().await {
-            tracing::warn!(core = store.config.core, %error, "cannot prepare the next log segment");
-            store.reclaim.notify();
-        }
-    };
-    shared.spawn_task(task).await;
-}
-
-/// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
-pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
-    let stage = match write_footer(&full, 0).await {
-        Ok(()) => Stage::Sealed,
-        Err(error) => {
-            tracing::warn!(core = shared.config.core, segment = full.id, %error, "cannot seal a log segment");
-            Stage::Unsealed
-        }
-    };
-    crate::reach!("log-sealed", stage == Stage::Sealed);
-    crate::reach!(
-        "log-sealed-to-the-brim",
-        full.room() <= 2 * PAGE_BYTES as u64
-    );
-    crate::reach!("footer-failed", stage == Stage::Unsealed);
-    shared.state.borrow_mut().logs.set_stage(full.id, stage);
-    if stage == Stage::Sealed {
-        shared.state.borrow_mut().summaries.add_sealed(full.id);
-    }
-    shared.reclaim.notify();
-}
-
 /// Writes and syncs a footer, with this [`FooterTrailer::last_batch`].
-pub(super) async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<()> {
+async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<()> {
     let encoded = encode_entries(&full.entries);
     let mut offset = full.tail;
     for piece in encoded.chunks(FOOTER_PIECE_BYTES) {

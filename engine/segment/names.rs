@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Class;
+use crate::format::Class;
 
 /// The role of a file in a core's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

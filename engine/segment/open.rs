@@ -46,20 +46,22 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::config::Config;
 use super::extent::Extents;
 use super::identity::{Identity, MISPLACED, identify, salt_at_end};
 use super::load::{load_batches, scan};
-use super::log::{ActiveSegment, SharedStore};
+use super::log::ActiveSegment;
 use super::log_usage::Stage;
-use super::names::{self, Role, Span, file_name};
+use super::names::{self, Role, Span, core_dir, file_name};
+use super::parts::Parts;
 use super::prepare::{FreeFile, PreparedSegment, open_free_file};
 use super::recovery::{Damage, Report};
-use super::state::StoreState;
-use super::summary::SummaryReader;
-use super::{Class, Config, core_dir};
+use super::shared::SharedStore;
+use super::state::{StoreState, slot_offset};
+use super::summary::{Summaries, SummaryReader};
 use crate::drives::{Disk, StoreUsage};
 use crate::error::{Corrupt, Error, Result, busy};
-use crate::format::{LogSummary, PAGE_BYTES, Salt, SegmentEntry};
+use crate::format::{Class, LogSummary, PAGE_BYTES, Salt, SegmentEntry};
 use crate::io::{self, File, SpaceReuse};
 
 /// Entries replayed at a time. The core serves requests in between.
@@ -78,8 +80,8 @@ fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
     }
 }
 
-/// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
-pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<ActiveSegment>)> {
+/// Opens a core's directory, creating it if necessary. Returns the parts of the store and the segment to append to.
+pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegment>)> {
     config.disk.note_opening_step();
     let dir = core_dir(&config.data_dir, config.core);
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
@@ -109,6 +111,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         dir: &dir,
         state,
         report,
+        summaries: Summaries::default(),
         unsealed: Vec::new(),
         closed: None,
         missing_headers: Vec::new(),
@@ -118,6 +121,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     let Replay {
         mut state,
         mut report,
+        summaries,
         unsealed,
         closed,
         missing_headers,
@@ -133,31 +137,24 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     }
     state.index.end_recovery();
     report.entries = state.index.len();
-    let damaged = report.damaged;
-    let shared = Rc::new(SharedStore::new(
-        config.clone(),
-        dir.clone(),
-        next_id,
-        state,
-    ));
-    *shared.report.borrow_mut() = report;
-    shared.counters.borrow_mut().damaged = damaged;
+    let shared = SharedStore::new(config.clone(), dir.clone(), next_id, state, report);
+    let parts = Rc::new(Parts::new(shared, summaries));
     for id in take_ids(Role::Free) {
-        adopt_free(&shared, id).await?;
+        adopt_free(&parts, id).await?;
     }
-    sync_recovered(&shared, &unsealed).await?;
+    sync_recovered(&parts.shared, &unsealed).await?;
     for header in missing_headers {
-        header.restore(&shared).await;
+        header.restore(&parts).await;
     }
-    let mut active = resume(&shared, unsealed, newest).await?;
+    let mut active = resume(&parts, unsealed, newest).await?;
     if let Some(log) = closed.filter(|log| log.id == newest)
-        && has_intact_batches(&shared, &log).await?
+        && has_intact_batches(&parts.shared, &log).await?
     {
-        active = shared.reopen_log(log).await;
+        active = parts.writer.reopen_log(log).await;
     }
-    shared.begin_watching().await?;
+    parts.watch.begin_watching().await?;
     config.disk.measure().await;
-    Ok((shared, active))
+    Ok((parts, active))
 }
 
 /// Whether a sealed log could be replayed without its footer. No read and no scrub would notice a damaged publish record.
@@ -203,12 +200,12 @@ async fn load_extents(
     Ok(())
 }
 
-async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
-    let path = shared.dir.join(file_name(Role::Free, id));
-    let opened = open_free_file(&path, |length| shared.is_log_length(length)).await;
+async fn adopt_free(parts: &Parts, id: u32) -> Result<()> {
+    let path = parts.shared.dir.join(file_name(Role::Free, id));
+    let opened = open_free_file(&path, |length| parts.preallocator.is_log_length(length)).await;
     if let Ok(Some((_, length))) = opened {
         crate::reach!("free-segment-found-at-open");
-        shared.pool.add(FreeFile { length, id });
+        parts.preallocator.add_free_file(FreeFile { length, id });
     }
     ignore_read_only_error(opened.map(drop))
 }
@@ -230,10 +227,10 @@ struct MissingHeader {
 
 impl MissingHeader {
     /// Writes the page, which also makes a disk remap a bad sector. The segment is usable even if this fails.
-    async fn restore(self, shared: &SharedStore) {
-        let page = shared.header_page(self.salt, self.length);
+    async fn restore(self, parts: &Parts) {
+        let page = parts.preallocator.header_page(self.salt, self.length);
         if let Err(error) = self.file.write_synced(page, self.offset).await {
-            let directory = shared.dir.display();
+            let directory = parts.shared.dir.display();
             tracing::warn!(%directory, segment = self.salt.segment, %error, "cannot restore the header of a log segment");
         }
     }
@@ -272,6 +269,7 @@ struct Replay<'a> {
     dir: &'a Path,
     state: StoreState,
     report: Report,
+    summaries: Summaries,
     /// In the order of their ids.
     unsealed: Vec<UnsealedSegment>,
     /// The last segment that a clean shutdown has sealed.
@@ -287,14 +285,14 @@ impl Replay<'_> {
         let disk = &self.config.disk;
         disk.note_logs_found(ids.len());
         let mut memory = ReplayMemory::new(disk);
-        let summaries = &mut self.state.summaries;
+        let summaries = &mut self.summaries;
         let mut reader = SummaryReader::new(self.config, spans, summaries).await?;
         for id in ids {
             // The path of a missing drive may lead to another drive's files by now.
             if disk.missing_cause().is_some() {
                 return Err(Error::Busy(busy::DRIVE_MISSING));
             }
-            match reader.take(id, &mut self.state.summaries).await {
+            match reader.take(id, &mut self.summaries).await {
                 Some(summary) => self.replay_summary(summary).await,
                 None => self.replay_log(id).await?,
             }
@@ -341,7 +339,7 @@ impl Replay<'_> {
         };
         self.state.logs.add(id, salt.generation, length, stage);
         if stage == Stage::Sealed {
-            self.state.summaries.add_sealed(id);
+            self.summaries.add_sealed(id);
         } else if stage == Stage::Damaged {
             self.state.damaged.withhold(id);
         }
@@ -440,7 +438,7 @@ impl Replay<'_> {
     fn check_extents(&mut self, table: usize) {
         let entries = self.state.index.entries_in(table);
         for (key, slot) in entries.filter(|(_, slot)| slot.in_extent) {
-            let offset = super::state::slot_offset(slot);
+            let offset = slot_offset(slot);
             let end = offset + u64::from(slot.length);
             if !self.state.extents.in_file(slot.segment, end) {
                 crate::reach!("extent-outside-its-file");
@@ -472,26 +470,24 @@ async fn sync_recovered(shared: &SharedStore, unsealed: &[UnsealedSegment]) -> R
 /// Picks the segment to append to, keeps an empty segment as the next, and seals or frees the others. Segments are
 /// replayed in id order, so nothing may be appended to a segment older than `newest`, the last non-empty segment.
 async fn resume(
-    shared: &Rc<SharedStore>,
+    parts: &Parts,
     unsealed: Vec<UnsealedSegment>,
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {
     let mut active = None;
     for UnsealedSegment { segment, must_seal } in unsealed.into_iter().rev() {
         let id = segment.id;
-        let is_next = segment.batch == 0 && id > newest && shared.is_log_length(segment.length);
+        let is_next =
+            segment.batch == 0 && id > newest && parts.preallocator.is_log_length(segment.length);
         if segment.batch > 0 && id == newest && !must_seal {
-            shared.continue_log(&segment);
+            parts.writer.continue_log(&segment);
             active = Some(segment);
         } else if segment.batch > 0 {
             crate::reach!("log-sealed-at-open");
             crate::reach!("last-log-sealed-at-open", id == newest);
-            shared.state.borrow_mut().logs.set_stage(id, Stage::Sealing);
-            shared
-                .spawn_task(super::log::seal(shared.clone(), segment))
-                .await;
+            parts.writer.seal_in_background(segment).await;
         } else {
-            shared.state.borrow_mut().logs.remove(id);
+            parts.shared.state_mut().logs.remove(id);
             let ActiveSegment {
                 generation,
                 length,
@@ -504,12 +500,12 @@ async fn resume(
                 length,
                 file,
             };
-            if is_next && shared.pool.offer_ready(prepared) {
+            if is_next && parts.preallocator.offer_ready(prepared) {
                 crate::reach!("prepared-log-kept-at-open");
                 continue;
             }
             crate::reach!("unused-log-retired-at-open");
-            match shared.retire(id, length).await {
+            match parts.preallocator.retire(id, length).await {
                 // The next start finds the empty segment again.
                 Err(Error::Io {
                     kind: ErrorKind::ReadOnlyFilesystem,

@@ -3,19 +3,27 @@
 //!
 //! The order of the steps makes a crash harmless: a file is named `new-` until it is filled and synced, and `free-`
 //! while it awaits reuse. Its header is written and synced before the rename that makes it a `log-`.
+//!
+//! Invariants of [`Preallocator`]:
+//! - Only one segment is prepared at a time, and at most one is ready. The writer therefore receives segments in
+//!   the order of their ids, which is the order in which startup replays them.
+//! - The segment that is ready is empty, and is not yet among the store's logs.
+//! - Only a dead or empty log is retired. Its file is offered for reuse only after its new name is durable.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::log::SharedStore;
 use super::names::{Role, file_name};
+use super::shared::{SharedStore, remove_unfinished};
+use super::vanished::FileWatch;
 use crate::buf::Buf;
 use crate::error::{Error, Result, busy};
-use crate::format::{PAGE_BYTES, Salt, SegmentHeader};
+use crate::format::{Class, PAGE_BYTES, Salt, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
 use crate::limits::{FIRST_GROWTH_BYTES, LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
@@ -49,8 +57,10 @@ pub(super) struct FreeFile {
     pub(super) id: u32,
 }
 
-/// Files ready to become log segments.
-pub(super) struct Pool {
+/// Supplies one store with empty log segments, and takes back the dead ones.
+pub(super) struct Preallocator {
+    shared: Rc<SharedStore>,
+    watch: Rc<FileWatch>,
     /// The next segment, if it is ready.
     ready: RefCell<Option<PreparedSegment>>,
     free: RefCell<BTreeSet<FreeFile>>,
@@ -59,38 +69,43 @@ pub(super) struct Pool {
     starved: Cell<bool>,
     /// Whether the last full segment was written in large batches.
     has_large_batches: Cell<bool>,
+    /// The next sync of the directory after a segment was retired fails.
+    #[cfg(test)]
+    pub(super) fail_dir_sync: Cell<bool>,
 }
 
-impl Default for Pool {
-    fn default() -> Pool {
-        Pool {
+impl Preallocator {
+    pub(super) fn new(shared: &Rc<SharedStore>, watch: &Rc<FileWatch>) -> Preallocator {
+        Preallocator {
+            shared: shared.clone(),
+            watch: watch.clone(),
             ready: RefCell::new(None),
             free: RefCell::default(),
             busy: Semaphore::new(1),
             starved: Cell::new(false),
             has_large_batches: Cell::new(false),
+            #[cfg(test)]
+            fail_dir_sync: Cell::new(false),
         }
     }
-}
 
-impl Pool {
     /// Notes how many batches have filled a segment with `bytes`, which decides whether new files are zero-filled.
     pub(super) fn note_batches(&self, batches: u32, bytes: u64) {
         self.has_large_batches
             .set(bytes >= u64::from(batches) * LARGE_BATCH_BYTES);
     }
 
-    pub(super) fn add(&self, file: FreeFile) {
+    pub(super) fn add_free_file(&self, file: FreeFile) {
         self.free.borrow_mut().insert(file);
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn free_files(&self) -> usize {
         self.free.borrow().len()
     }
 
     /// Whether a segment is available without new space on disk.
     fn has_spare(&self) -> bool {
-        self.ready.borrow().is_some() || self.len() > 0
+        self.ready.borrow().is_some() || self.free_files() > 0
     }
 
     /// Returns the total length of the segments that are available without new space on disk.
@@ -125,6 +140,7 @@ impl Pool {
 
     /// Makes an empty segment the next one, unless one is ready already. Returns whether it did.
     pub(super) fn offer_ready(&self, prepared: PreparedSegment) -> bool {
+        debug_assert_eq!(self.shared.stage_of(prepared.id), None);
         let mut ready = self.ready.borrow_mut();
         let is_accepted = ready.is_none();
         if is_accepted {
@@ -132,68 +148,39 @@ impl Pool {
         }
         is_accepted
     }
-}
 
-fn prepare_error(error: &std::io::Error) -> Error {
-    Error::io("prepare a log segment", error)
-}
-
-/// Removes a file that could not be completed, if it exists.
-pub(super) async fn remove_unfinished(path: &Path) {
-    if let Err(error) = io::remove_file(path).await
-        && error.kind() != ErrorKind::NotFound
-    {
-        tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished file");
-    }
-}
-
-/// Opens a free file for reuse, and returns it with its length, unless it is gone. One of the wrong length is removed:
-/// it may have holes, or be shorter than its header would say. So is one with copy-on-write, which could not be
-/// written on a full disk.
-pub(super) async fn open_free_file(
-    path: &Path,
-    is_right_length: impl Fn(u64) -> bool,
-) -> std::io::Result<Option<(File, u64)>> {
-    let file = match File::open(path).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
-    let length = file.len().await?;
-    if !is_right_length(length) || file.space_reuse().await? == io::SpaceReuse::PunchOnly {
-        io::remove_file(path).await?;
-        return Ok(None);
-    }
-    Ok(Some((file, length)))
-}
-
-impl SharedStore {
     /// Returns the bytes of log segments that can follow the active one without taking the space of the metadata.
     pub(super) fn room_for_logs(&self) -> u64 {
-        let reserve = self.config.reserve() / RESERVE_DIVISOR;
-        let new_bytes = self.config.disk.unclaimed_bytes().saturating_sub(reserve);
-        new_bytes.saturating_add(self.pool.spare_bytes())
+        let reserve = self.shared.config.reserve() / RESERVE_DIVISOR;
+        let new_bytes = self
+            .shared
+            .config
+            .disk
+            .unclaimed_bytes()
+            .saturating_sub(reserve);
+        new_bytes.saturating_add(self.spare_bytes())
     }
 
     /// Whether a file of this length may become a log segment.
     pub(super) fn is_log_length(&self, length: u64) -> bool {
-        let max_bytes = self.config.sizes.log_segment_bytes;
+        let max_bytes = self.shared.config.sizes.log_segment_bytes;
         let lengths = FIRST_GROWTH_BYTES.min(max_bytes)..=max_bytes;
         lengths.contains(&length) && length.is_multiple_of(PAGE_BYTES as u64)
     }
 
     /// Takes the next segment, preparing it now if none of at least `min_bytes` is ready.
     pub(super) async fn take_prepared(&self, min_bytes: u64) -> Result<PreparedSegment> {
-        let _busy = self.pool.busy.acquire(1).await;
+        let _busy = self.busy.acquire(1).await;
         // The space of a removed log comes back once its records are copied.
         let share = if self.watch.has_unsaved_logs() {
             RESCUE_RESERVE_DIVISOR
         } else {
             RESERVE_DIVISOR
         };
-        let mut reserve = self.config.reserve() / share;
-        if let Some(prepared) = self.pool.take_ready() {
+        let mut reserve = self.shared.config.reserve() / share;
+        if let Some(prepared) = self.take_ready() {
             // It may have waited for days, and the periodic check does not cover it.
-            let path = self.dir.join(file_name(Role::Log, prepared.id));
+            let path = self.shared.dir.join(file_name(Role::Log, prepared.id));
             if prepared.length >= min_bytes {
                 if self.refresh(&prepared, &path).await {
                     return Ok(prepared);
@@ -207,7 +194,7 @@ impl SharedStore {
         crate::reach!("log-segment-not-ready");
         self.prepare(min_bytes, reserve)
             .await
-            .inspect_err(|_| self.reclaim.notify())
+            .inspect_err(|_| self.shared.reclaim.notify())
     }
 
     /// Writes the headers of a prepared segment again, and returns whether the next start would accept it.
@@ -233,14 +220,27 @@ impl SharedStore {
         }
     }
 
+    /// Prepares the segment after the active one.
+    pub(super) async fn prepare_in_background(self: &Rc<Self>) {
+        let preallocator = self.clone();
+        let task = async move {
+            // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
+            if let Err(error) = preallocator.prepare_ahead().await {
+                tracing::warn!(core = preallocator.shared.config.core, %error, "cannot prepare the next log segment");
+                preallocator.shared.reclaim.notify();
+            }
+        };
+        self.shared.spawn_task(task).await;
+    }
+
     /// Prepares the next segment, unless one is ready.
     pub(super) async fn prepare_ahead(&self) -> Result<()> {
-        let _busy = self.pool.busy.acquire(1).await;
-        if self.pool.ready.borrow().is_none() && !self.queue.is_closed() {
+        let _busy = self.busy.acquire(1).await;
+        if self.ready.borrow().is_none() && !self.shared.queue.is_closed() {
             let prepared = self
-                .prepare(0, self.config.reserve() / RESERVE_DIVISOR)
+                .prepare(0, self.shared.config.reserve() / RESERVE_DIVISOR)
                 .await?;
-            self.pool.offer_ready(prepared);
+            self.offer_ready(prepared);
         }
         Ok(())
     }
@@ -248,30 +248,33 @@ impl SharedStore {
     /// Prepares one segment of at least `min_bytes`, and leaves `reserve` bytes free. The caller holds `busy`, so that ids come into
     /// use in order.
     async fn prepare(&self, min_bytes: u64, reserve: u64) -> Result<PreparedSegment> {
+        debug_assert_eq!(self.busy.available(), 0);
+
         // The path of a missing drive may lead to another drive's files by now.
-        if self.config.disk.missing_cause().is_some() {
+        if self.shared.config.disk.missing_cause().is_some() {
             return Err(Error::Busy(busy::DRIVE_MISSING));
         }
-        let present_bytes = self.state.borrow().logs.totals().file_bytes;
-        let max_bytes = self.config.sizes.log_segment_bytes;
+        let present_bytes = self.shared.state().logs.totals().file_bytes;
+        let max_bytes = self.shared.config.sizes.log_segment_bytes;
         let length = self
+            .shared
             .growth_bytes(present_bytes.max(min_bytes), max_bytes)
             .max(min_bytes);
         if let Some(prepared) = self.reuse_free_file(length).await? {
             return Ok(prepared);
         }
-        let Some(growth) = self.config.disk.claim(length, reserve).await else {
+        let Some(growth) = self.shared.config.disk.claim(length, reserve).await else {
             if let Some(shorter) = self.reuse_free_file(min_bytes).await? {
                 return Ok(shorter);
             }
-            self.pool.starved.set(true);
+            self.starved.set(true);
             crate::reach!("no-space-for-a-log-segment");
             return Err(Error::Full);
         };
-        self.pool.starved.set(false);
+        self.starved.set(false);
         // The log has outgrown these files.
         self.shrink_pool(0).await?;
-        let file_id = self.take_id();
+        let file_id = self.shared.take_id();
         let filled = self.create_file(file_id, length).await;
         growth.settle().await;
         match filled {
@@ -282,7 +285,7 @@ impl SharedStore {
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: remove the partial file.
-                remove_unfinished(&self.dir.join(file_name(Role::New, file_id))).await;
+                remove_unfinished(&self.shared.dir.join(file_name(Role::New, file_id))).await;
                 Err(prepare_error(&error))
             }
         }
@@ -290,9 +293,9 @@ impl SharedStore {
 
     /// Makes a segment of a free file, if there is one of at least `min_bytes`.
     async fn reuse_free_file(&self, min_bytes: u64) -> Result<Option<PreparedSegment>> {
-        while let Some(free) = self.pool.take_longest(min_bytes) {
-            let path = self.dir.join(file_name(Role::Free, free.id));
-            self.pool.starved.set(false);
+        while let Some(free) = self.take_longest(min_bytes) {
+            let path = self.shared.dir.join(file_name(Role::Free, free.id));
+            self.starved.set(false);
             crate::reach!("free-segment-reused");
             let file = match open_free_file(&path, |length| length == free.length).await {
                 Ok(Some((file, _))) => file,
@@ -301,7 +304,7 @@ impl SharedStore {
                     continue;
                 }
                 Err(error) => {
-                    self.pool.add(free);
+                    self.add_free_file(free);
                     return Err(prepare_error(&error));
                 }
             };
@@ -313,19 +316,13 @@ impl SharedStore {
         Ok(None)
     }
 
-    /// Creates a segment's file, whose blocks will be overwritten in place.
-    pub(super) async fn create_empty_file(&self, role: Role, id: u32) -> std::io::Result<File> {
-        let path = self.dir.join(file_name(role, id));
-        self.track(File::create(&path)).await
-    }
-
     /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file
     /// system's journal, but writes every byte twice. That pays only if batches are small.
     async fn create_file(&self, file_id: u32, length: u64) -> std::io::Result<File> {
-        let file = self.create_empty_file(Role::New, file_id).await?;
-        if self.pool.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
+        let file = self.shared.create_empty_file(Role::New, file_id).await?;
+        if self.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
             crate::reach!("log-segment-only-allocated");
-            self.track(file.allocate(0, length)).await?;
+            self.shared.track(file.allocate(0, length)).await?;
             file.sync_data().await?;
             return Ok(file);
         }
@@ -335,7 +332,7 @@ impl SharedStore {
             let mut zeros = Buf::with_capacity(piece as usize);
             zeros.set_len(piece as usize);
             zeros.fill(0);
-            self.track(file.write_at(zeros, offset)).await?;
+            self.shared.track(file.write_at(zeros, offset)).await?;
             offset += piece;
             io::yield_if_needed().await;
         }
@@ -351,19 +348,19 @@ impl SharedStore {
         length: u64,
     ) -> std::io::Result<PreparedSegment> {
         let prepared = PreparedSegment {
-            id: self.take_id(),
+            id: self.shared.take_id(),
             // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
             // records.
             generation: io::random_u64() as u32,
             length,
             file: Arc::new(file),
         };
-        let old_path = self.dir.join(file_name(role, file_id));
-        let path = self.dir.join(file_name(Role::Log, prepared.id));
+        let old_path = self.shared.dir.join(file_name(role, file_id));
+        let path = self.shared.dir.join(file_name(Role::Log, prepared.id));
         let named = async {
             self.write_headers(&prepared).await?;
             io::rename(&old_path, &path).await?;
-            io::sync_dir(&self.dir).await?;
+            io::sync_dir(&self.shared.dir).await?;
             Ok(())
         };
         if let Err(error) = named.await {
@@ -383,7 +380,9 @@ impl SharedStore {
         };
         for offset in [0, segment.length - PAGE_BYTES as u64] {
             let page = self.header_page(salt, segment.length);
-            self.track(segment.file.write_synced(page, offset)).await?;
+            self.shared
+                .track(segment.file.write_synced(page, offset))
+                .await?;
         }
         Ok(())
     }
@@ -393,7 +392,7 @@ impl SharedStore {
         let header = SegmentHeader {
             segment: salt.segment,
             generation: salt.generation,
-            core: self.config.core as u32,
+            core: self.shared.config.core as u32,
             length,
             created_ms: io::unix_ms(),
         };
@@ -406,13 +405,15 @@ impl SharedStore {
     /// Turns a dead log segment into a free file, or removes it if enough are kept. It may be called again
     /// after an error.
     pub(super) async fn retire(&self, id: u32, length: u64) -> Result<()> {
-        let path = self.dir.join(file_name(Role::Log, id));
-        let free = self.dir.join(file_name(Role::Free, id));
+        debug_assert!(self.shared.is_dead((Class::Log, id)));
+
+        let path = self.shared.dir.join(file_name(Role::Log, id));
+        let free = self.shared.dir.join(file_name(Role::Free, id));
         // A file that has replaced the log may have any length, or be a hard link to an operator's copy.
         let mut keep = self.is_log_length(length)
             && !self.watch.has_vanished(id)
-            && !self.state.borrow().damaged.contains(id)
-            && self.pool.len() < self.config.free_log_segments;
+            && !self.shared.state().damaged.contains(id)
+            && self.free_files() < self.shared.config.free_log_segments;
         let result = if keep {
             io::rename(&path, &free).await
         } else {
@@ -433,22 +434,22 @@ impl SharedStore {
                 &std::io::Error::other("injected"),
             ));
         }
-        io::sync_dir(&self.dir)
+        io::sync_dir(&self.shared.dir)
             .await
             .map_err(|error| Error::io("sync a data directory", &error))?;
         if keep {
-            self.pool.add(FreeFile { length, id });
+            self.add_free_file(FreeFile { length, id });
         }
         Ok(())
     }
 
     /// Removes free files beyond `keep`, to free their space.
     pub(super) async fn shrink_pool(&self, keep: usize) -> Result<()> {
-        while self.pool.len() > keep
-            && let Some(FreeFile { id, .. }) = self.pool.take_shortest()
+        while self.free_files() > keep
+            && let Some(FreeFile { id, .. }) = self.take_shortest()
         {
             crate::reach!("free-segment-removed");
-            let path = self.dir.join(file_name(Role::Free, id));
+            let path = self.shared.dir.join(file_name(Role::Free, id));
             if let Err(error) = io::remove_file(&path).await
                 && error.kind() != ErrorKind::NotFound
             {
@@ -457,4 +458,27 @@ impl SharedStore {
         }
         Ok(())
     }
+}
+
+fn prepare_error(error: &std::io::Error) -> Error {
+    Error::io("prepare a log segment", error)
+}
+
+/// Opens a free file for reuse, and returns it with its length, unless it is gone. One of the wrong length is removed:
+/// it may have holes, or be shorter than its header would say. So is one with copy-on-write, which could not be
+/// written on a full disk.
+pub(super) async fn open_free_file(
+    path: &Path,
+    is_right_length: impl Fn(u64) -> bool,
+) -> std::io::Result<Option<(File, u64)>> {
+    let file = match File::open(path).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let length = file.len().await?;
+    if !is_right_length(length) || file.space_reuse().await? == io::SpaceReuse::PunchOnly {
+        io::remove_file(path).await?;
+        return Ok(None);
+    }
+    Ok(Some((file, length)))
 }

@@ -3,17 +3,22 @@
 //! The scrub reads shards, but not the publish records of large ones, whose loss would show only at the next start. So each check
 //! reads back the publish records that were written since the last one, the end of the active log,
 //! and the trailers of a few sealed logs in turn.
+//!
+//! Invariants of [`ReadBack`]:
+//! - Records are noted in the order of the log, and only once they are durable.
+//! - A record is dropped from the list after [`READ_ATTEMPTS`] failed reads.
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use super::file_cache::read_range;
-use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
-use super::{Class, segment_path};
+use super::shared::SharedStore;
+use super::vanished::FileWatch;
 use crate::error::{Error, Result};
 use crate::format::{
-    EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentEntry,
+    Class, EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentEntry,
 };
 use crate::io::{File, random_u64};
 
@@ -46,9 +51,10 @@ enum Place<'a> {
     Trailer,
 }
 
-/// What the next check reads.
-#[derive(Default)]
+/// Reads back the logs of one store, and remembers what the next check must read.
 pub(super) struct ReadBack {
+    shared: Rc<SharedStore>,
+    watch: Rc<FileWatch>,
     newest: Cell<Option<Record>>,
     /// The newest record at the last check, and the later publish records. An intact record says nothing about earlier ones,
     /// because it may have been appended to an overwritten file.
@@ -58,6 +64,16 @@ pub(super) struct ReadBack {
 }
 
 impl ReadBack {
+    pub(super) fn new(shared: &Rc<SharedStore>, watch: &Rc<FileWatch>) -> ReadBack {
+        ReadBack {
+            shared: shared.clone(),
+            watch: watch.clone(),
+            newest: Cell::default(),
+            unchecked: RefCell::default(),
+            cursor: Cell::default(),
+        }
+    }
+
     /// Notes that this record of the active log is durable.
     pub(super) fn note_record(&self, log: u32, entry: &SegmentEntry) {
         let record = Record {
@@ -65,6 +81,7 @@ impl ReadBack {
             offset: entry.record,
             failed_reads: 0,
         };
+        debug_assert!(self.newest.get() <= Some(record));
         self.newest.set(Some(record));
         let mut unchecked = self.unchecked.borrow_mut();
         if matches!(entry.kind, EntryKind::Publish(_)) || unchecked.is_empty() {
@@ -72,28 +89,9 @@ impl ReadBack {
         }
     }
 
-    fn take_records(&self) -> Vec<Record> {
-        let newest = self.newest.get();
-        let mut records = self.unchecked.replace(Vec::from_iter(newest));
-        records.extend(newest);
-        records.sort_unstable();
-        records
-    }
-
-    fn retry(&self, records: &[Record]) {
-        for mut record in records.iter().copied() {
-            record.failed_reads += 1;
-            if record.failed_reads < READ_ATTEMPTS {
-                self.unchecked.borrow_mut().push(record);
-            }
-        }
-    }
-}
-
-impl SharedStore {
     /// Reads back some logs, and treats those that have changed as vanished.
-    pub(super) async fn read_back_logs(&self) {
-        let records = self.read_back.take_records();
+    pub(super) async fn check_logs(&self) {
+        let records = self.take_records();
         for neighbours in records.chunk_by(Record::shares_read_with) {
             self.check_place(neighbours[0].log, Place::Records(neighbours))
                 .await;
@@ -105,22 +103,22 @@ impl SharedStore {
 
     async fn check_place(&self, id: u32, place: Place<'_>) {
         let checked = match self.read_place(id, place).await {
-            Err(Error::Corrupt(_)) => self.note_vanished(Class::Log, id).await,
+            Err(Error::Corrupt(_)) => self.watch.note_vanished(Class::Log, id).await,
             read => read,
         };
         if let Err(error) = &checked
-            && !self.is_dead((Class::Log, id))
+            && !self.shared.is_dead((Class::Log, id))
         {
-            tracing::warn!(directory = %self.dir.display(), segment = id, %error, "cannot read back a log segment");
+            tracing::warn!(directory = %self.shared.dir.display(), segment = id, %error, "cannot read back a log segment");
             if let Place::Records(records) = place {
-                self.read_back.retry(records);
+                self.retry(records);
             }
         }
     }
 
     fn next_sealed_logs(&self) -> Vec<u32> {
-        let cursor = &self.read_back.cursor;
-        let logs = &self.state.borrow().logs;
+        let cursor = &self.cursor;
+        let logs = &self.shared.state().logs;
         let sealed = || {
             logs.iter()
                 .filter(|(_, log)| log.stage == Stage::Sealed)
@@ -141,18 +139,18 @@ impl SharedStore {
     async fn read_place(&self, id: u32, place: Place<'_>) -> Result<()> {
         let Some(&LogSegment {
             generation, length, ..
-        }) = self.state.borrow().logs.get(id)
+        }) = self.shared.state().logs.get(id)
         else {
             return Ok(());
         };
         if self.watch.has_vanished(id) {
             return Ok(());
         }
-        let file = match self.open_file(Class::Log, id) {
+        let file = match self.watch.open_file(Class::Log, id) {
             Some(file) => file,
             // The table must not get the handle, because the log may be retired meanwhile.
             None => {
-                let path = segment_path(&self.config.data_dir, self.config.core, Class::Log, id);
+                let path = self.shared.segment_path(Class::Log, id);
                 let opened = File::open(&path).await;
                 Arc::new(opened.map_err(|error| Error::io("open a log segment", &error))?)
             }
@@ -178,5 +176,27 @@ impl SharedStore {
             }
         }
         Ok(())
+    }
+
+    fn take_records(&self) -> Vec<Record> {
+        let newest = self.newest.get();
+        let mut records = self.unchecked.replace(Vec::from_iter(newest));
+        records.extend(newest);
+        records.sort_unstable();
+        debug_assert!(
+            records
+                .iter()
+                .all(|record| record.failed_reads < READ_ATTEMPTS)
+        );
+        records
+    }
+
+    fn retry(&self, records: &[Record]) {
+        for mut record in records.iter().copied() {
+            record.failed_reads += 1;
+            if record.failed_reads < READ_ATTEMPTS {
+                self.unchecked.borrow_mut().push(record);
+            }
+        }
     }
 }

@@ -1,44 +1,37 @@
 //! [`Store`], the public interface to one core's segments: append, reserve, publish, locate, pin and delete.
 
 use std::collections::BTreeSet;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use super::batch::{NewRecord, PendingEntry};
+use super::config::Config;
 use super::extent::Reservation;
 use super::index::IndexSlot;
-use super::log::{SharedStore, prepare_in_background, run};
-use super::names::Role;
+use super::location::Location;
+use super::open;
+use super::parts::Parts;
 use super::recovery::Report;
+use super::shared::SharedStore;
 use super::state::{blob_slot, entry_of, slot_offset};
 use super::stats::Stats;
-use super::{Class, Config, Location, open};
-use crate::backoff::Backoff;
-use crate::drives::{Disk, StoreUsage};
+use crate::drives::Disk;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES,
+    BlobHeader, Class, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES,
     encode_tombstones,
 };
 use crate::ids::DataId;
-use crate::io::{self, File, SpaceReuse};
-use crate::limits::{
-    EXTENT_BYTES, FILE_CHECK_INTERVAL, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES,
-};
+use crate::io;
+use crate::limits::{EXTENT_BYTES, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES};
 use crate::placement::group::BlobCount;
-
-/// How often reclaiming checks for work without being notified.
-const RECLAIM_EVERY: Duration = Duration::from_secs(1);
-/// The pause after a failed compaction.
-const RECLAIM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(64));
 
 /// One core's store. It is cheap to clone and stays on its core.
 #[derive(Clone)]
 pub struct Store {
-    shared: Rc<SharedStore>,
+    parts: Rc<Parts>,
 }
 
 /// An extent to publish.
@@ -59,26 +52,19 @@ impl Store {
     /// [`Error::Io`]; [`Error::Unsupported`] if a newer version wrote to the directory. Damage is not an error:
     /// [`Store::report`] lists it.
     pub async fn open(config: Config) -> Result<Store> {
-        let background = config.background;
-        let (shared, active) = open::open(config).await?;
-        shared.publish_usage();
-        io::spawn(run(shared.clone(), active));
-        prepare_in_background(&shared).await;
-        if background {
-            io::spawn(reclaim_loop(shared.clone()));
-            io::spawn(check_files_loop(Rc::downgrade(&shared)));
-        }
-        Ok(Store { shared })
+        let (parts, active) = open::open(config).await?;
+        parts.start(active).await;
+        Ok(Store { parts })
     }
 
     /// Returns the recovery report, including damage found since.
     pub fn report(&self) -> Report {
-        self.shared.report.borrow().clone()
+        self.shared().report.borrow().clone()
     }
 
     /// Registers a writer whose blob or extents are certain to reach the log. Group commits wait for it.
     pub fn writer(&self) -> io::Writer {
-        self.shared.writers.enter()
+        self.shared().queue.writers.enter()
     }
 
     /// Stores a small shard. `parts`, concatenated, are its framed blocks. Returns when it is durable and
@@ -87,7 +73,7 @@ impl Store {
     /// # Errors
     /// [`Error::Full`], [`Error::Invalid`] for more than [`MAX_RECORD_BODY_BYTES`], [`Error::Io`], [`Error::Closed`].
     pub async fn append_blob(&self, blob: BlobHeader, parts: &[&[u8]]) -> Result<Location> {
-        let shared = &self.shared;
+        let shared = self.shared();
         let record = NewRecord {
             kind: RecordKind::Blob,
             blob,
@@ -105,10 +91,10 @@ impl Store {
             crate::reach!("log-full");
             return Err(Error::Full);
         }
-        let room = shared.permit(&record).await;
+        let room = shared.queue.permit(&record).await;
         let length = bytes as u32;
         let mut entry = entry_of(&blob, EntryKind::Blob { length });
-        let ticket = shared.push(&record, room, |record, pending| {
+        let ticket = shared.queue.push(&record, room, |record, pending| {
             pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
         })?;
         let batch = ticket.outcome.get().await?;
@@ -123,7 +109,7 @@ impl Store {
     /// # Errors
     /// [`Error::Full`], [`Error::Invalid`] for 0 or more than [`EXTENT_BYTES`], [`Error::Io`], [`Error::Closed`].
     pub async fn reserve(&self, length: u64) -> Result<Reservation> {
-        let shared = &self.shared;
+        let shared = self.shared();
         if length == 0 || length > EXTENT_BYTES.min(shared.config.sizes.extent_segment_bytes) {
             return Err(Error::Invalid("the extent length is zero or too large"));
         }
@@ -132,139 +118,22 @@ impl Store {
             if shared.queue.is_closed() {
                 return Err(Error::Closed);
             }
-            let reserved = shared.state.borrow_mut().extents.reserve(length);
+            let reserved = shared.state_mut().extents.reserve(length);
             if let Some(reservation) = reserved {
                 return Ok(reservation);
             }
             match growing {
                 // Another task may free space in the meantime: retry, but keep the permit. If each task released it and
                 // queued again, it would circulate among the waiters forever.
-                None => growing = Some(shared.growing.acquire(1).await),
-                Some(_) => self.grow(length).await?,
+                None => growing = Some(self.parts.extent_files.lock_lengths().await),
+                Some(_) => self.parts.extent_files.grow(length).await?,
             }
         }
-    }
-
-    /// Allocates disk space for an extent of `length` bytes: a whole growth step, if the disk has room for it.
-    async fn grow(&self, length: u64) -> Result<()> {
-        let shared = &self.shared;
-        let config = &shared.config;
-        let min_bytes = io::align_up(length);
-        let taken_bytes = shared.state.borrow().extents.totals().taken_bytes;
-        let max_bytes = shared
-            .growth_bytes(taken_bytes, config.extent_growth_bytes)
-            .clamp(min_bytes, config.sizes.extent_segment_bytes.max(min_bytes));
-        for step in [max_bytes, min_bytes] {
-            if let Some(claim) = config.disk.claim(step, config.reserve()).await {
-                crate::reach!("extents-grow-by-less-than-a-step", step < max_bytes);
-                let allocated = self.allocate(min_bytes, step).await;
-                shared.publish_usage();
-                claim.settle().await;
-                return allocated;
-            }
-        }
-        crate::reach!("no-space-for-an-extent");
-        shared.reclaim.notify();
-        Err(Error::Full)
-    }
-
-    /// Allocates from `min_bytes` to `step` bytes of disk space for extents, in a hole or at the end of a segment.
-    async fn allocate(&self, min_bytes: u64, step: u64) -> Result<()> {
-        let shared = &self.shared;
-        let sparse = shared
-            .state
-            .borrow_mut()
-            .extents
-            .take_sparse(min_bytes, step);
-        if let Some(range) = sparse {
-            let backed = match shared.segment_file(Class::Extent, range.segment).await {
-                Ok(file) => self.allocate_range(&file, range.offset, range.length).await,
-                Err(error) => Err(error),
-            };
-            let extents = &mut shared.state.borrow_mut().extents;
-            crate::reach!("hollow-range-backed", backed.is_ok());
-            crate::reach!("hollow-range-not-backed", backed.is_err());
-            match &backed {
-                Ok(()) => extents.add_backed(range),
-                Err(_) => extents.add_sparse(range),
-            }
-            return backed;
-        }
-        let limit = shared.config.sizes.extent_segment_bytes;
-        let growable = shared.state.borrow().extents.growable(step, limit);
-        let (id, file_bytes, file) = match growable {
-            Some((id, file_bytes)) => {
-                crate::reach!("extent-segment-grown");
-                (
-                    id,
-                    file_bytes,
-                    shared.segment_file(Class::Extent, id).await?,
-                )
-            }
-            None => {
-                crate::reach!("extent-segment-created");
-                let id = shared.take_id();
-                (id, 0, self.create_extent_segment(id).await?)
-            }
-        };
-        self.allocate_range(&file, file_bytes, step).await?;
-        // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
-        // sync goes through the shared rounds, because a failure may also lose other writers' bytes in this file.
-        let synced = match shared.start_sync(id).await {
-            Ok(round) => round.get().await,
-            Err(error) => Err(error),
-        };
-        let extents = &mut shared.state.borrow_mut().extents;
-        // Record the growth of a sealed segment too, so that its free space is punched out.
-        if synced.is_ok() || extents.is_sealed(id) {
-            extents.grow(id, file_bytes + step);
-        }
-        synced
-    }
-
-    async fn allocate_range(&self, file: &File, offset: u64, length: u64) -> Result<()> {
-        let shared = &self.shared;
-        let end = offset + length;
-        let mut start = offset;
-        while start < end {
-            // No allocation may cross a place at which the file can be cut.
-            let stop = if shared.state.borrow().extents.avoids_holes() {
-                end.min((start + 1).next_multiple_of(shared.config.extent_growth_bytes))
-            } else {
-                end
-            };
-            let allocated = shared.track(file.allocate(start, stop - start)).await;
-            allocated.map_err(|error| Error::io("extend an extent segment", &error))?;
-            start = stop;
-        }
-        Ok(())
-    }
-
-    /// Creates and registers an empty extent segment.
-    async fn create_extent_segment(&self, id: u32) -> Result<Arc<File>> {
-        let shared = &self.shared;
-        let failed = |error| Error::io("create an extent segment", &error);
-        let file = shared
-            .create_empty_file(Role::Extent, id)
-            .await
-            .map_err(failed)?;
-        if file.space_reuse().await.map_err(failed)? == SpaceReuse::OverwriteOnly {
-            shared.state.borrow_mut().extents.avoid_holes();
-        }
-        io::sync_dir(&shared.dir)
-            .await
-            .map_err(|error| Error::io("sync a data directory", &error))?;
-        shared.state.borrow_mut().extents.add_segment(id, 0);
-        let file = Arc::new(file);
-        shared
-            .files
-            .insert((shared.config.core, Class::Extent, id), file.clone());
-        Ok(file)
     }
 
     /// Releases a reservation whose writer has no write in flight any more. Returns false if it is not a reservation.
     pub fn release(&self, reservation: Reservation) -> bool {
-        self.shared.state.borrow_mut().extents.release(reservation)
+        self.shared().state_mut().extents.release(reservation)
     }
 
     /// Assigns all written extents of a shard to their blob. Returns when they are durable: their bytes and their
@@ -278,7 +147,7 @@ impl Store {
     /// [`Error::Invalid`] for extents that are not reserved or exceed their reservation, [`Error::Io`],
     /// [`Error::Closed`]; [`Error::Busy`] if an earlier sync of their segment failed.
     pub async fn publish(&self, items: &[PublishItem]) -> Result<()> {
-        let shared = &self.shared;
+        let shared = self.shared();
         if items.is_empty() || items.len() > MAX_PUBLISH {
             return Err(Error::Invalid(
                 "the list of extents to publish is empty or too long",
@@ -292,7 +161,7 @@ impl Store {
         let segments: BTreeSet<u32> = items.iter().map(|item| item.at.segment).collect();
         let mut syncs = Vec::with_capacity(segments.len());
         for segment in segments {
-            syncs.push(shared.start_sync(segment).await?);
+            syncs.push(self.parts.syncs.start_sync(segment).await?);
         }
         let published = self.write_publish_records(items).await;
         let mut synced = Ok(());
@@ -300,8 +169,7 @@ impl Store {
             synced = synced.and(sync.get().await);
         }
         // The inventory that follows the loss of a file may have begun before these extents were indexed.
-        let is_lost =
-            |item: &PublishItem| shared.state.borrow().extents.is_missing(item.at.segment);
+        let is_lost = |item: &PublishItem| shared.state().extents.is_missing(item.at.segment);
         if items.iter().any(is_lost) {
             synced = Err(Error::Busy(crate::error::busy::SYNC_FAILED));
         }
@@ -321,16 +189,16 @@ impl Store {
     fn fits_reservation(&self, item: &PublishItem) -> bool {
         item.length > 0
             && u64::from(item.length) <= item.at.length
-            && self.shared.state.borrow().extents.is_reserved(item.at)
+            && self.shared().state().extents.is_reserved(item.at)
     }
 
     /// Writes publish records to the log. On an error, some of them may be durable.
     async fn write_publish_records(&self, items: &[PublishItem]) -> Result<()> {
-        let shared = &self.shared;
+        let shared = self.shared();
         let mut outcomes = Vec::new();
         let mut result = Ok(());
         for item in items {
-            shared.state.borrow_mut().extents.publishing(item.at);
+            shared.state_mut().extents.publishing(item.at);
             let extent = Publish {
                 segment: item.at.segment,
                 offset: item.at.offset,
@@ -342,9 +210,10 @@ impl Store {
                 blob: item.blob,
                 body: &[&body],
             };
-            let room = shared.permit(&record).await;
+            let room = shared.queue.permit(&record).await;
             let entry = entry_of(&item.blob, EntryKind::Publish(extent));
             let ticket = shared
+                .queue
                 .push(&record, room, |record, pending| {
                     pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
                 })
@@ -368,7 +237,7 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`] if none of the shard is here, [`Error::Corrupt`] if some of it is missing.
     pub fn locate(&self, data_id: DataId, shard: u8) -> Result<SmallVec<Location, 1>> {
-        let extents = self.shared.state.borrow().index.shard(data_id, shard);
+        let extents = self.shared().state().index.shard(data_id, shard);
         let Some((_, last_slot)) = extents.last() else {
             return Err(Error::NotFound);
         };
@@ -388,7 +257,7 @@ impl Store {
     /// Prevents the reuse of locations while they are read. Call it after [`Store::locate`], with no `await` in
     /// between. If any location no longer exists, it returns false and pins none.
     pub fn pin(&self, locations: &[Location]) -> bool {
-        let mut state = self.shared.state.borrow_mut();
+        let mut state = self.shared().state_mut();
         for (index, location) in locations.iter().enumerate() {
             let is_pinned = match location.class {
                 Class::Log => state.logs.pin(location.segment),
@@ -399,26 +268,26 @@ impl Store {
                 self.unpin(&locations[..index]);
                 return false;
             }
-            self.shared.pins.update(|count| count + 1);
+            self.parts.pins.update(|count| count + 1);
         }
         true
     }
 
     /// Whether no location is pinned.
     pub fn is_unpinned(&self) -> bool {
-        self.shared.pins.get() == 0
+        self.parts.pins.get() == 0
     }
 
     /// Unpins locations that were pinned.
     pub fn unpin(&self, locations: &[Location]) {
-        self.shared.pins.update(|count| count - locations.len());
-        let mut state = self.shared.state.borrow_mut();
+        self.parts.pins.update(|count| count - locations.len());
+        let mut state = self.shared().state_mut();
         for location in locations {
             match location.class {
                 Class::Log => {
                     if state.logs.unpin(location.segment) {
                         crate::reach!("dead-log-released-by-its-last-reader");
-                        self.shared.reclaim.notify();
+                        self.shared().reclaim.notify();
                     }
                 }
                 Class::Extent => state.extents.unpin(location.segment, location.offset),
@@ -433,19 +302,19 @@ impl Store {
     /// [`Error::Full`], [`Error::Io`], [`Error::Closed`]. The blobs may then be back after a restart, unless the delete
     /// is retried and succeeds.
     pub async fn delete(&self, ids: &[DataId]) -> Result<()> {
-        let shared = &self.shared;
+        let shared = self.shared();
         let mut outcomes = Vec::new();
         for chunk in ids.chunks(MAX_DELETES_PER_RECORD) {
             // Acquire queue space for the largest possible record first: once blobs are removed from the index, the
             // record must be queued without an `await` in between.
-            let room = shared.room.acquire(chunk.len() * 24 + 128).await;
+            let room = shared.queue.room.acquire(chunk.len() * 24 + 128).await;
             if shared.queue.is_closed() {
                 return Err(Error::Closed);
             }
             let mut tombstones = Vec::with_capacity(chunk.len());
             let mut frees = Vec::with_capacity(chunk.len());
             for &data_id in chunk {
-                let deletion = shared.state.borrow_mut().delete(data_id);
+                let deletion = shared.state_mut().delete(data_id);
                 if let Some((oldest, newest)) = deletion.range {
                     tombstones.push(Tombstone {
                         data_id,
@@ -473,7 +342,7 @@ impl Store {
                 blob,
                 body: &[&body],
             };
-            let ticket = shared.push(&record, room, |record, pending| {
+            let ticket = shared.queue.push(&record, room, |record, pending| {
                 pending.extend(tombstones.iter().zip(frees).map(|(tombstone, frees)| {
                     PendingEntry {
                         frees,
@@ -496,9 +365,8 @@ impl Store {
     /// Returns the ids of all blobs, for checks in the simulator.
     #[cfg(sim)]
     pub fn data_ids(&self) -> std::collections::BTreeSet<DataId> {
-        self.shared
-            .state
-            .borrow()
+        self.shared()
+            .state()
             .index
             .iter()
             .map(|(key, _)| key.data_id)
@@ -507,25 +375,25 @@ impl Store {
 
     /// Whether free extent space or a damaged log segment is withheld, because damage may have hidden records.
     pub fn withholds_space(&self) -> bool {
-        let state = self.shared.state.borrow();
+        let state = self.shared().state();
         state.extents.withholds_space() || state.damaged.withholds_space()
     }
 
     /// Lets compaction free the log segments that were damaged at startup. Call it once every referenced shard
     /// has been found.
     pub fn release_damaged_logs(&self) {
-        self.shared.state.borrow_mut().damaged.end_withholding();
+        self.shared().state_mut().damaged.end_withholding();
     }
 
     /// Releases the extent space that was withheld at start. Call it once every referenced extent has been found.
     pub fn end_withholding(&self) {
-        self.shared.state.borrow_mut().extents.end_withholding();
+        self.shared().state_mut().extents.end_withholding();
     }
 
     /// Marks a blob as referenced, for orphan garbage collection. Returns whether all of its extents are here, within
     /// their files, and compaction has not found it damaged.
     pub fn mark(&self, data_id: DataId) -> bool {
-        let mut state = self.shared.state.borrow_mut();
+        let mut state = self.shared().state_mut();
         let is_complete = state.index.mark(data_id);
         is_complete
             && state.index.slots_of(data_id).all(|slot| {
@@ -533,7 +401,7 @@ impl Store {
                     let end = slot_offset(slot) + u64::from(slot.length);
                     state.extents.in_file(slot.segment, end)
                 } else {
-                    !self.shared.watch.has_vanished(slot.segment)
+                    !self.parts.watch.has_vanished(slot.segment)
                         && state.damaged.attempts(slot.segment) == 0
                 }
             })
@@ -541,7 +409,7 @@ impl Store {
 
     /// Whether the store holds any part of a blob, and that is marked.
     pub fn is_marked(&self, data_id: DataId) -> bool {
-        self.shared.state.borrow().index.is_marked(data_id)
+        self.shared().state().index.is_marked(data_id)
     }
 
     /// Looks for segment files that were removed or replaced, which reads would not notice. This also runs in the background.
@@ -549,14 +417,23 @@ impl Store {
     /// # Errors
     /// [`Error::Io`].
     pub async fn check_files(&self) -> Result<()> {
-        self.shared.check_files().await
+        self.parts.check_files().await
+    }
+
+    /// Writes a page of free extent space, syncs it, and reads it back.
+    ///
+    /// # Errors
+    /// The errors of [`Store::reserve`]; [`Error::Io`]; [`Error::Corrupt`] if other bytes come back.
+    pub async fn try_write(&self) -> Result<()> {
+        let reservation = self.reserve(io::ALIGNMENT as u64).await?;
+        self.parts.trials.run(reservation).await
     }
 
     /// Removes all marks. Blobs that are stored from now on are marked.
     pub async fn unmark(&self) {
-        let tables = self.shared.state.borrow().index.tables();
+        let tables = self.shared().state().index.tables();
         for table in 0..tables {
-            self.shared.state.borrow_mut().index.unmark(table);
+            self.shared().state_mut().index.unmark(table);
             io::yield_if_needed().await;
         }
     }
@@ -564,9 +441,9 @@ impl Store {
     /// Returns the blobs that are not marked.
     pub async fn unmarked(&self) -> Vec<DataId> {
         let mut ids = Vec::new();
-        let tables = self.shared.state.borrow().index.tables();
+        let tables = self.shared().state().index.tables();
         for table in 0..tables {
-            ids.extend(self.shared.state.borrow().index.unmarked(table));
+            ids.extend(self.shared().state().index.unmarked(table));
             io::yield_if_needed().await;
         }
         ids
@@ -575,10 +452,10 @@ impl Store {
     /// Counts the blobs that are not marked, and their bytes in this store.
     pub async fn count_unmarked(&self) -> BlobCount {
         let mut count = BlobCount::default();
-        let tables = self.shared.state.borrow().index.tables();
+        let tables = self.shared().state().index.tables();
         for table in 0..tables {
-            count.blobs += self.shared.state.borrow().index.unmarked(table).len() as u64;
-            count.bytes += self.shared.state.borrow().index.unmarked_bytes(table);
+            count.blobs += self.shared().state().index.unmarked(table).len() as u64;
+            count.bytes += self.shared().state().index.unmarked_bytes(table);
             io::yield_if_needed().await;
         }
         count
@@ -592,7 +469,7 @@ impl Store {
         for chunk in ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
             crate::reach!("orphans-swept");
             self.delete(chunk).await?;
-            self.shared.counters.borrow_mut().orphans_deleted += chunk.len() as u64;
+            self.shared().counters.borrow_mut().orphans_deleted += chunk.len() as u64;
             io::yield_if_needed().await;
         }
         Ok(())
@@ -601,8 +478,9 @@ impl Store {
     /// Whether the log accepts new data: either the reserve is untouched and deletes have a segment to go to, or there
     /// are prepared segments beyond the one kept for deletes.
     fn has_room_in_log(&self, bytes: u64) -> bool {
-        let pool = &self.shared.pool;
-        (self.shared.has_room(bytes) && !pool.is_starved()) || pool.len() >= 2
+        let preallocator = &self.parts.preallocator;
+        (self.shared().has_room(bytes) && !preallocator.is_starved())
+            || preallocator.free_files() >= 2
     }
 
     /// Reclaims space now. Returns whether there was any to reclaim. This also runs in the background.
@@ -610,18 +488,18 @@ impl Store {
     /// # Errors
     /// [`Error::Io`]; the remaining work is retried later.
     pub async fn reclaim(&self) -> Result<bool> {
-        self.shared.reclaim_once().await
+        self.parts.reclaimer.reclaim_once().await
     }
 
     /// Records that this store may hold an orphan: a blob that no metadata will ever reference.
     pub fn note_orphans(&self) {
-        self.shared.config.disk.note_orphans();
+        self.shared().config.disk.note_orphans();
     }
 
     /// Returns a snapshot of the counters.
     pub fn stats(&self) -> Stats {
-        let shared = &self.shared;
-        let state = shared.state.borrow();
+        let shared = self.shared();
+        let state = shared.state();
         let counters = shared.counters.borrow();
         let logs = state.logs.totals();
         let extents = state.extents.totals();
@@ -635,7 +513,7 @@ impl Store {
             commit_us: counters.sync_us.clone(),
             log_segments: logs.intact_segments,
             damaged_log_segments: logs.damaged_segments,
-            free_log_segments: shared.pool.len(),
+            free_log_segments: self.parts.preallocator.free_files(),
             log_used_bytes: logs.used_bytes,
             log_live_bytes: logs.needed_bytes,
             extent_segments: extents.segments,
@@ -652,106 +530,68 @@ impl Store {
 
     /// The directory of the segments.
     pub fn directory(&self) -> &std::path::Path {
-        &self.shared.dir
+        &self.shared().dir
     }
 
     /// The disk that holds the segments.
     pub fn disk(&self) -> &Arc<Disk> {
-        &self.shared.config.disk
+        &self.shared().config.disk
     }
 
     /// Rejects new calls, and returns when all accepted writes are durable and no task uses the directory any more.
     pub async fn shutdown(&self) {
-        if is_open(&self.shared)
+        if self.shared().is_open()
             && !self.disk().is_hung()
-            && let Err(error) = self.shared.rescue_before_shutdown().await
+            && let Err(error) = self.parts.rescue_before_shutdown().await
         {
             let directory = self.directory().display();
             tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the next start reports any lost shards");
         }
-        self.shared.queue.close();
-        self.shared.work.notify();
-        self.shared.reclaim.notify();
-        let _ = self.shared.ended.get().await;
-        self.shared.quiesce().await;
+        self.shared().queue.close();
+        self.shared().reclaim.notify();
+        self.parts.writer.wait_for_exit().await;
+        self.parts.quiesce().await;
+    }
+
+    /// Like [`Store::shutdown`], and leaves the logs so that the next start does not read their unused space.
+    pub async fn close(&self) {
+        let shared = self.shared();
+        let can_write = shared.is_open() && !shared.config.disk.is_hung();
+        self.parts.writer.set_seal_on_exit(can_write);
+        self.shutdown().await;
+        let preallocator = &self.parts.preallocator;
+        if can_write
+            && let Some(prepared) = preallocator.take_ready()
+            && let Err(error) = preallocator.retire(prepared.id, prepared.length).await
+        {
+            tracing::warn!(directory = %shared.dir.display(), %error, "cannot put an empty log segment aside; the next start scans it");
+        }
     }
 
     /// Like [`Store::shutdown`], and then closes all files and frees the index, for a node that goes on without this store.
     pub async fn release_files(&self) {
         self.shutdown().await;
-        let shared = &self.shared;
-        shared.files.close();
-        shared.watch.close();
-        shared.pool.take_ready();
-        shared.state.take();
-        shared
-            .config
-            .disk
-            .replace_usage(shared.published.take(), StoreUsage::default());
+        let parts = &self.parts;
+        parts.shared.files.close();
+        parts.watch.close();
+        parts.preallocator.take_ready();
+        parts.summariser.close();
+        parts.shared.release_state();
     }
 
     /// Makes the next data sync of an extent segment fail.
     #[cfg(test)]
     pub(crate) fn fail_next_extent_sync(&self) {
-        self.shared.fail_extent_sync.set(true);
+        self.parts.syncs.fail_next.set(true);
     }
 
-    pub(super) fn shared(&self) -> &Rc<SharedStore> {
-        &self.shared
+    #[cfg(test)]
+    pub(super) fn parts(&self) -> &Parts {
+        &self.parts
     }
-}
 
-/// Whether the store may still change its files. The path of a missing drive may lead to another
-/// drive's files by now.
-pub(super) fn is_open(shared: &SharedStore) -> bool {
-    !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none()
-}
-
-async fn check_files_loop(store: Weak<SharedStore>) {
-    loop {
-        io::sleep(FILE_CHECK_INTERVAL).await;
-        let Some(shared) = store.upgrade().filter(|shared| is_open(shared)) else {
-            return;
-        };
-        if let Err(error) = shared.check_files().await {
-            tracing::warn!(directory = %shared.dir.display(), %error, "cannot look for removed segment files");
-            continue;
-        }
-        // One at a time, so that a drive without any summaries keeps most of its seeks for clients while it catches up.
-        let _task = shared.task_permit().await;
-        if let Err(error) = shared.summarise_once().await {
-            tracing::warn!(directory = %shared.dir.display(), %error, "cannot summarise log segments; the next start takes longer");
-        }
-    }
-}
-
-async fn reclaim_loop(shared: Rc<SharedStore>) {
-    let mut failures = 0u32;
-    while is_open(&shared) {
-        let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;
-        while is_open(&shared) {
-            shared.publish_usage();
-            let reclaimed = shared.reclaim_once().await;
-            if is_open(&shared) {
-                shared.publish_usage();
-            }
-            match reclaimed {
-                Ok(true) => failures = 0,
-                Ok(false) => break,
-                // Closing the store interrupts a compaction, which the next startup takes up again.
-                Err(_) if !is_open(&shared) => break,
-                Err(error) => {
-                    tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
-                    failures += 1;
-                    let retry_at = io::now() + RECLAIM_BACKOFF.pause(failures);
-                    // Sleep in steps, so that a closed drive can be unmounted sooner.
-                    while is_open(&shared) && io::now() < retry_at {
-                        io::sleep(RECLAIM_EVERY).await;
-                    }
-                    break;
-                }
-            }
-        }
+    pub(super) fn shared(&self) -> &SharedStore {
+        &self.parts.shared
     }
 }
 

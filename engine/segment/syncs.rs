@@ -7,22 +7,28 @@
 //! After a failed sync, the contents of all pages written since the last successful sync are unknown, for all writers,
 //! and the next sync would succeed without them. So the segment is sealed: all waiters fail, nothing more is reserved
 //! or published in the segment, and extents published earlier stay readable.
+//!
+//! Invariants of [`ExtentSyncs`]:
+//! - Each sync of an extent segment belongs to a round, and at most one round runs for each segment. A sync outside
+//!   the rounds could consume an error that concerns other writers' pages.
+//! - A caller never joins a round that is already running, because that round may have missed the caller's writes.
+//! - The outcome of each round is set exactly once.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::Class;
 use super::batch::Outcome;
-use super::log::SharedStore;
+use super::shared::SharedStore;
 use crate::error::{Error, Result};
+use crate::format::Class;
 
 /// The outcome of one sync.
 pub(super) type Round = Rc<Outcome<()>>;
 
 /// The segments that are being synced, each with its next round if that has waiters.
 #[derive(Default)]
-pub(super) struct Syncs(RefCell<BTreeMap<u32, Option<Round>>>);
+struct Rounds(RefCell<BTreeMap<u32, Option<Round>>>);
 
 /// The round that a caller waits for.
 enum Joined {
@@ -32,7 +38,11 @@ enum Joined {
     Next(Round),
 }
 
-impl Syncs {
+impl Rounds {
+    fn is_running(&self, segment: u32) -> bool {
+        self.0.borrow().contains_key(&segment)
+    }
+
     /// Returns the first round that covers everything written until now.
     fn join(&self, segment: u32) -> Joined {
         let mut running = self.0.borrow_mut();
@@ -56,7 +66,25 @@ impl Syncs {
     }
 }
 
-impl SharedStore {
+/// Syncs the extent segments of one store.
+pub(super) struct ExtentSyncs {
+    shared: Rc<SharedStore>,
+    rounds: Rounds,
+    /// Makes the next sync fail.
+    #[cfg(test)]
+    pub(super) fail_next: std::cell::Cell<bool>,
+}
+
+impl ExtentSyncs {
+    pub(super) fn new(shared: &Rc<SharedStore>) -> ExtentSyncs {
+        ExtentSyncs {
+            shared: shared.clone(),
+            rounds: Rounds::default(),
+            #[cfg(test)]
+            fail_next: false.into(),
+        }
+    }
+
     /// Starts to make everything written to an extent segment before this call durable. The round gives the outcome:
     /// [`Error::Io`] if the sync fails, and [`Error::Busy`] for later rounds, because the segment is sealed.
     ///
@@ -64,9 +92,10 @@ impl SharedStore {
     /// [`Error::Busy`] if the segment is already sealed.
     pub(super) async fn start_sync(self: &Rc<Self>, segment: u32) -> Result<Round> {
         self.check_sealed(segment)?;
-        match self.syncs.join(segment) {
+        match self.rounds.join(segment) {
             Joined::First(round) => {
-                self.spawn_task(run_rounds(self.clone(), segment, round.clone()))
+                self.shared
+                    .spawn_task(self.clone().run_rounds(segment, round.clone()))
                     .await;
                 Ok(round)
             }
@@ -75,7 +104,7 @@ impl SharedStore {
     }
 
     fn check_sealed(&self, segment: u32) -> Result<()> {
-        if self.state.borrow().extents.is_sealed(segment) {
+        if self.shared.state().extents.is_sealed(segment) {
             crate::reach!("sealed-extents-refused");
             return Err(Error::Busy(crate::error::busy::SYNC_FAILED));
         }
@@ -83,32 +112,34 @@ impl SharedStore {
     }
 
     async fn sync_now(&self, segment: u32) -> Result<()> {
+        debug_assert!(self.rounds.is_running(segment));
+
         let sealed = self.check_sealed(segment);
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
-        let file = self.segment_file(Class::Extent, segment).await?;
-        self.counters.borrow_mut().extent_syncs += 1;
-        let synced = self.track(file.sync_data()).await;
+        let file = self.shared.segment_file(Class::Extent, segment).await?;
+        self.shared.counters.borrow_mut().extent_syncs += 1;
+        let synced = self.shared.track(file.sync_data()).await;
         #[cfg(test)]
-        let synced = if self.fail_extent_sync.take() {
+        let synced = if self.fail_next.take() {
             Err(std::io::Error::other("injected"))
         } else {
             synced
         };
         if let Err(error) = synced {
-            tracing::error!(core = self.config.core, segment, %error, "cannot sync an extent segment");
-            self.state.borrow_mut().extents.seal(segment);
+            tracing::error!(core = self.shared.config.core, segment, %error, "cannot sync an extent segment");
+            self.shared.state_mut().extents.seal(segment);
             return Err(Error::io("sync an extent", &error));
         }
         Ok(())
     }
-}
 
-async fn run_rounds(shared: Rc<SharedStore>, segment: u32, first: Round) {
-    let mut round = Some(first);
-    while let Some(current) = round {
-        current.set(shared.sync_now(segment).await);
-        round = shared.syncs.next(segment);
+    async fn run_rounds(self: Rc<Self>, segment: u32, first: Round) {
+        let mut round = Some(first);
+        while let Some(current) = round {
+            current.set(self.sync_now(segment).await);
+            round = self.rounds.next(segment);
+        }
     }
 }
 
@@ -118,7 +149,7 @@ mod tests {
 
     #[test]
     fn all_that_arrive_during_a_sync_share_the_next_one() {
-        let syncs = Syncs::default();
+        let syncs = Rounds::default();
         assert!(matches!(syncs.join(1), Joined::First(_)));
         let waiters: Vec<_> = (0..24).map(|_| syncs.join(1)).collect();
         let next = syncs.next(1).expect("a second round");

@@ -1,35 +1,57 @@
 //! The trial that a store must pass after its drive has failed writes. It writes one page in the
 //! same way as a large blob is written.
+//!
+//! Invariant: fewer than [`FAILED_PAGES_MAX`] pages stay reserved between trials, and none after a trial that
+//! succeeded.
 
-use super::{Class, Reservation, Store};
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::extent::Reservation;
+use super::shared::SharedStore;
+use super::syncs::ExtentSyncs;
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
+use crate::format::Class;
 use crate::io::{self, ALIGNMENT};
 
 /// The number of different pages that consecutive trials use.
 const FAILED_PAGES_MAX: usize = 256;
 
-impl Store {
-    /// Writes a page of free extent space, syncs it, and reads it back.
-    ///
-    /// # Errors
-    /// The errors of [`Store::reserve`]; [`Error::Io`]; [`Error::Corrupt`] if other bytes come back.
-    pub async fn try_write(&self) -> Result<()> {
-        let reservation = self.reserve(ALIGNMENT as u64).await?;
+/// Runs the trial writes of one store.
+pub(super) struct Trials {
+    shared: Rc<SharedStore>,
+    syncs: Rc<ExtentSyncs>,
+    /// The pages on which the latest trials have failed.
+    failed_pages: RefCell<Vec<Reservation>>,
+}
+
+impl Trials {
+    pub(super) fn new(shared: &Rc<SharedStore>, syncs: &Rc<ExtentSyncs>) -> Trials {
+        Trials {
+            shared: shared.clone(),
+            syncs: syncs.clone(),
+            failed_pages: RefCell::default(),
+        }
+    }
+
+    /// Writes a reserved page, syncs it, and reads it back. Takes over the reservation.
+    pub(super) async fn run(&self, reservation: Reservation) -> Result<()> {
         let result = self.write_and_compare(reservation).await;
         // A page that fails stays reserved for a while, so that one bad sector does not fail every trial.
-        let mut reserved = self.shared().trial_pages.borrow_mut();
+        let mut reserved = self.failed_pages.borrow_mut();
+        debug_assert!(reserved.len() < FAILED_PAGES_MAX);
         reserved.push(reservation);
         if result.is_ok() || reserved.len() == FAILED_PAGES_MAX {
             for page in reserved.drain(..) {
-                self.release(page);
+                self.shared.state_mut().extents.release(page);
             }
         }
         result
     }
 
     async fn write_and_compare(&self, reservation: Reservation) -> Result<()> {
-        let shared = self.shared();
+        let shared = &self.shared;
         let file = shared
             .segment_file(Class::Extent, reservation.segment)
             .await?;
@@ -38,7 +60,11 @@ impl Store {
         io::fill_random(&mut page);
         let written = shared.track(file.write_at(page, reservation.offset)).await;
         let page = written.map_err(|error| Error::io("write an extent", &error))?;
-        shared.start_sync(reservation.segment).await?.get().await?;
+        self.syncs
+            .start_sync(reservation.segment)
+            .await?
+            .get()
+            .await?;
         let read = file
             .read_at(reservation.offset, ALIGNMENT)
             .await

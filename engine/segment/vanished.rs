@@ -10,6 +10,14 @@
 //! | a log that is closed or bad  | its publish records are written again from memory; an inventory reads its small shards |
 //!
 //! A tombstone that is lost brings a shard back at the next start, which deletes it as an orphan.
+//!
+//! [`FileWatch`] only finds and records vanished files. [`super::reclaim`] copies the records of a vanished log,
+//! which is called its *rescue*.
+//!
+//! Invariants:
+//! - A log counts as vanished until it has been retired.
+//! - The drive counts one rescue for each log whose records have not been copied yet.
+//! - A rescue ends only when the log is dead, or is damaged and its readable records have been copied.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,18 +25,13 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
 use super::names::{self, Role};
-use super::{Class, segment_path};
+use super::shared::SharedStore;
 use crate::error::{Error, Result};
-use crate::io::{self, File, Semaphore};
-
-/// How long a shutdown waits for the writer to leave a log that has vanished, and how often it looks.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
-const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+use crate::format::Class;
+use crate::io::{self, File};
 
 /// The inode numbers of the segment files in a directory.
 pub(super) type Listing = BTreeMap<(Class, u32), u64>;
@@ -44,6 +47,7 @@ struct SeenInode {
 
 /// What a store knows about the files behind its segments.
 pub(super) struct FileWatch {
+    shared: Rc<SharedStore>,
     sightings: RefCell<BTreeMap<(Class, u32), SeenInode>>,
     /// The writer's log and handle, which the table of open files may have evicted.
     active_log: RefCell<(u32, Weak<File>)>,
@@ -51,22 +55,23 @@ pub(super) struct FileWatch {
     vanished_logs: RefCell<BTreeSet<u32>>,
     /// Those of them whose records have yet to be copied, with their files if these were open.
     unsaved_logs: RefCell<BTreeMap<u32, Option<Arc<File>>>>,
-    checking: Semaphore,
 }
 
 impl FileWatch {
-    pub(super) fn new() -> FileWatch {
+    pub(super) fn new(shared: &Rc<SharedStore>) -> FileWatch {
         FileWatch {
+            shared: shared.clone(),
             sightings: RefCell::default(),
             active_log: RefCell::default(),
             vanished_logs: RefCell::default(),
             unsaved_logs: RefCell::default(),
-            checking: Semaphore::new(1),
         }
     }
 
-    pub(super) fn set_active(&self, log: &ActiveSegment) {
-        self.active_log.replace((log.id, Arc::downgrade(&log.file)));
+    /// Records the log to which the writer appends, and its file.
+    pub(super) fn set_active(&self, log: u32, file: &Arc<File>) {
+        debug_assert_eq!(self.shared.stage_of(log), Some(Stage::Active));
+        self.active_log.replace((log, Arc::downgrade(file)));
     }
 
     pub(super) fn has_vanished(&self, log: u32) -> bool {
@@ -89,45 +94,37 @@ impl FileWatch {
 
     /// Forgets a log that was retired.
     pub(super) fn forget(&self, log: u32) {
+        debug_assert_eq!(self.shared.stage_of(log), None);
         self.sightings.borrow_mut().remove(&(Class::Log, log));
         self.vanished_logs.borrow_mut().remove(&log);
+    }
+
+    /// Returns the logs that have vanished and whose records have not been copied yet.
+    pub(super) fn unsaved_logs(&self) -> Vec<u32> {
+        self.unsaved_logs.borrow().keys().copied().collect()
+    }
+
+    /// Records that the rescue of a vanished log is complete.
+    pub(super) fn end_rescue(&self, log: u32) {
+        debug_assert!(matches!(
+            self.shared.stage_of(log),
+            None | Some(Stage::Dead | Stage::Damaged)
+        ));
+        self.unsaved_logs.borrow_mut().remove(&log);
+        self.shared.config.disk.end_rescue();
     }
 
     /// Closes the files that could not be rescued.
     pub(super) fn close(&self) {
         self.unsaved_logs.take();
     }
-}
 
-fn check_error(error: &std::io::Error) -> Error {
-    Error::io("check that the segment files exist", error)
-}
-
-pub(super) async fn list_segments(dir: &Path) -> Result<Listing> {
-    let entries = match io::list_inodes(dir).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        listed => listed.map_err(|error| check_error(&error))?,
-    };
-    let mut listing = Listing::new();
-    for (name, inode) in entries {
-        let segment = match names::parse(&name) {
-            Some((Role::Log, id)) => (Class::Log, id),
-            Some((Role::Extent, id)) => (Class::Extent, id),
-            _ => continue,
-        };
-        listing.insert(segment, inode);
-        io::yield_if_needed().await;
-    }
-    Ok(listing)
-}
-
-impl SharedStore {
     /// Records the files that recovery has just read.
     pub(super) async fn begin_watching(&self) -> Result<()> {
-        let listing = list_segments(&self.dir).await?;
+        let listing = list_segments(&self.shared.dir).await?;
         for segment @ (class, id) in self.segments() {
             let inode = listing.get(&segment).copied();
-            let is_reported = class == Class::Extent && self.state.borrow().extents.is_missing(id);
+            let is_reported = class == Class::Extent && self.shared.state().extents.is_missing(id);
             if inode.is_some() || is_reported {
                 self.note_sighting(segment, inode, self.open_file(class, id));
             }
@@ -136,22 +133,14 @@ impl SharedStore {
         Ok(())
     }
 
-    /// Finds the files that were removed, replaced or put back since the last check.
-    pub(super) async fn check_files(&self) -> Result<()> {
-        let _checking = self.watch.checking.acquire(1).await;
-        let compared = self.compare_with_directory().await;
-        self.read_back_logs().await;
-        compared
-    }
-
-    async fn compare_with_directory(&self) -> Result<()> {
+    pub(super) async fn compare_with_directory(&self) -> Result<()> {
         // A segment that is created later may be missing from the listing.
         let segments = self.segments();
-        let listing = list_segments(&self.dir).await?;
+        let listing = list_segments(&self.shared.dir).await?;
         for segment @ (class, id) in segments {
             io::yield_if_needed().await;
             let inode = listing.get(&segment).copied();
-            let previous = self.watch.sightings.borrow().get(&segment).cloned();
+            let previous = self.sightings.borrow().get(&segment).cloned();
             let original = match &previous {
                 None => self.open_file(class, id),
                 Some(previous) if previous.inode != inode => previous.file.upgrade(),
@@ -175,134 +164,96 @@ impl SharedStore {
     }
 
     fn note_sighting(&self, segment: (Class, u32), inode: Option<u64>, file: Option<Arc<File>>) {
-        if !self.is_dead(segment) {
+        if !self.shared.is_dead(segment) {
             let file = file.as_ref().map(Arc::downgrade).unwrap_or_default();
-            self.watch
-                .sightings
+            self.sightings
                 .borrow_mut()
                 .insert(segment, SeenInode { inode, file });
         }
     }
 
-    /// Whether the store itself removes this segment's file, or has done so.
-    pub(super) fn is_dead(&self, (class, id): (Class, u32)) -> bool {
-        class == Class::Log && matches!(self.stage_of(id), None | Some(Stage::Dead))
-    }
-
     fn segments(&self) -> Vec<(Class, u32)> {
-        let state = self.state.borrow();
+        let state = self.shared.state();
         let logs = state.logs.iter().map(|(id, _)| (Class::Log, id));
         let extents = state.extents.ids().map(|id| (Class::Extent, id));
         logs.chain(extents).collect()
     }
 
     pub(super) fn open_file(&self, class: Class, id: u32) -> Option<Arc<File>> {
-        let (active_id, active_file) = &*self.watch.active_log.borrow();
+        let (active_id, active_file) = &*self.active_log.borrow();
         if (class, id) == (Class::Log, *active_id)
             && let Some(file) = active_file.upgrade()
         {
             return Some(file);
         }
-        self.config.open_files.get((self.config.core, class, id))
+        self.shared
+            .config
+            .open_files
+            .get((self.shared.config.core, class, id))
     }
 
     async fn is_in_place(&self, file: &File, class: Class, id: u32) -> Result<bool> {
-        let path = segment_path(&self.config.data_dir, self.config.core, class, id);
+        let path = self.shared.segment_path(class, id);
         file.is_at(&path).await.map_err(|error| check_error(&error))
-    }
-
-    fn stage_of(&self, log: u32) -> Option<Stage> {
-        self.state.borrow().logs.get(log).map(|log| log.stage)
     }
 
     pub(super) async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
         // Nothing may be written to a directory that has taken the place of an unmounted drive.
         let is_mounted = self
+            .shared
             .config
             .disk
             .is_mounted()
             .await
             .map_err(|error| check_error(&error))?;
-        if !is_mounted || self.is_dead((class, id)) {
+        if !is_mounted || self.shared.is_dead((class, id)) {
             return Ok(());
         }
-        let path = segment_path(&self.config.data_dir, self.config.core, class, id);
+        let path = self.shared.segment_path(class, id);
         let path = path.display();
         if class == Class::Extent {
-            self.state.borrow_mut().extents.set_missing(id);
+            self.shared.state_mut().extents.set_missing(id);
             self.give_up(class, id);
             tracing::error!(%path, "a segment file was removed or replaced; checking the drive for lost shards");
             return Ok(());
         }
-        self.watch.vanished_logs.borrow_mut().insert(id);
-        let mut unsaved = self.watch.unsaved_logs.borrow_mut();
+        self.vanished_logs.borrow_mut().insert(id);
+        let mut unsaved = self.unsaved_logs.borrow_mut();
         unsaved.entry(id).or_insert_with(|| {
-            self.config.disk.begin_rescue();
+            self.shared.config.disk.begin_rescue();
             self.open_file(class, id)
         });
         tracing::warn!(%path, "a log segment was removed, replaced or overwritten; copying its records");
-        self.work.notify();
-        self.reclaim.notify();
+        self.shared.queue.work.notify();
+        self.shared.reclaim.notify();
         Ok(())
     }
 
     /// Closes a file, so that reads see what is at its path, and asks for an inventory.
-    fn give_up(&self, class: Class, id: u32) {
-        self.files.forget(self.config.core, class, id);
-        self.config.disk.note_lost_file();
+    pub(super) fn give_up(&self, class: Class, id: u32) {
+        self.shared.files.forget(self.shared.config.core, class, id);
+        self.shared.config.disk.note_lost_file();
     }
+}
 
-    /// Copies the records of the logs that have vanished and that the writer has left. The caller holds `reclaiming`.
-    pub(super) async fn rescue_vanished_logs(self: &Rc<Self>) -> Result<()> {
-        let unsaved: Vec<u32> = self.watch.unsaved_logs.borrow().keys().copied().collect();
-        let mut result = Ok(());
-        for id in unsaved {
-            if let Err(error) = self.rescue(id).await {
-                tracing::error!(
-                    directory = %self.dir.display(),
-                    segment = id,
-                    %error,
-                    "cannot copy the records of a removed log segment yet; stopping the node loses them"
-                );
-                result = Err(error);
-            }
-        }
-        result
-    }
+fn check_error(error: &std::io::Error) -> Error {
+    Error::io("check that the segment files exist", error)
+}
 
-    async fn rescue(self: &Rc<Self>, id: u32) -> Result<()> {
-        if self.config.disk.missing_cause().is_some() {
-            return Ok(());
-        }
-        match self.stage_of(id) {
-            Some(Stage::Active | Stage::Sealing | Stage::Compacting) => return Ok(()),
-            Some(Stage::Sealed | Stage::Unsealed) => self.compact(id).await?,
-            // It is not retired while it is needed, because the file in its place may be an intact copy.
-            Some(Stage::Damaged) => self.copy_intact_records(id).await?,
-            Some(Stage::Dead) | None => {}
-        }
-        if self.stage_of(id) == Some(Stage::Damaged) {
-            self.republish_extents(id).await?;
-            self.give_up(Class::Log, id);
-        }
-        self.watch.unsaved_logs.borrow_mut().remove(&id);
-        self.config.disk.end_rescue();
-        Ok(())
+pub(super) async fn list_segments(dir: &Path) -> Result<Listing> {
+    let entries = match io::list_inodes(dir).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(|error| check_error(&error))?,
+    };
+    let mut listing = Listing::new();
+    for (name, inode) in entries {
+        let segment = match names::parse(&name) {
+            Some((Role::Log, id)) => (Class::Log, id),
+            Some((Role::Extent, id)) => (Class::Extent, id),
+            _ => continue,
+        };
+        listing.insert(segment, inode);
+        io::yield_if_needed().await;
     }
-
-    /// Rescues the logs whose records would be lost when the process closes them.
-    pub(super) async fn rescue_before_shutdown(self: &Rc<Self>) -> Result<()> {
-        let checked = self.check_files().await;
-        let began = io::now();
-        while self.watch.has_unsaved_logs() {
-            let is_last_attempt = began.elapsed() > LEAVE_TIMEOUT;
-            io::sleep(LEAVE_POLL_INTERVAL).await;
-            let _reclaiming = self.reclaiming.acquire(1).await;
-            self.rescue_vanished_logs().await?;
-            if is_last_attempt && self.watch.has_unsaved_logs() {
-                return Err(Error::DiskStalled);
-            }
-        }
-        checked
-    }
+    Ok(listing)
 }

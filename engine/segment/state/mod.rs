@@ -8,7 +8,6 @@ use super::damaged::DamagedLogs;
 use super::extent::Extents;
 use super::index::{Index, IndexSlot, Key};
 use super::log_usage::Logs;
-use super::summary::Summaries;
 use crate::format::{
     BlobHeader, EntryKind, HEADER_BYTES, Publish, SegmentEntry, UNIT_BYTES, record_bytes,
 };
@@ -28,7 +27,6 @@ pub(super) struct StoreState {
     pub(super) logs: Logs,
     pub(super) damaged: DamagedLogs,
     pub(super) extents: Extents,
-    pub(super) summaries: Summaries,
     /// Number of copies of each blob that compactions have queued and that are not durable yet.
     queued_copies: BTreeMap<DataId, usize>,
     /// Deletes whose tombstones could not be written. The blobs are no longer in the index, and their extents stay

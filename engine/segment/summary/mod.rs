@@ -8,28 +8,33 @@
 //! does not know that rule, so summaries are written only once it cannot run any more.
 //!
 //! A start does not notice that a summarised log was damaged in place. Reads, the scrub and [`super::read_back`] do.
+//!
+//! Invariants of [`Summariser`]:
+//! - Only the footers of sealed logs are copied.
+//! - The span of a summary covers only ids that have already been handed out, so no new log can fall into it.
+//! - A summary is removed only when none of its copies is in use.
 
 mod plan;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use plan::Piece;
 pub(super) use plan::Summaries;
 
+use super::config::Config;
 use super::load::load_sealed;
-use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
-use super::names::{Role, Span, file_name};
-use super::prepare::remove_unfinished;
-use super::store::is_open;
-use super::vanished::{Listing, list_segments};
-use super::{Class, Config, core_dir, segment_path};
+use super::names::{Role, Span, core_dir, file_name};
+use super::shared::{SharedStore, remove_unfinished};
+use super::vanished::{FileWatch, Listing, list_segments};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
-use crate::format::{LogSummary, Salt, decode_summary, encode_summary};
+use crate::format::{Class, LogSummary, Salt, decode_summary, encode_summary};
 use crate::io::{self, File, JoinHandle, timeout};
 use crate::limits::{DISK_TIMEOUT, FOOTER_PIECE_BYTES, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES};
 
@@ -99,15 +104,51 @@ impl<'a> SummaryReader<'a> {
     }
 }
 
-impl SharedStore {
+/// Writes, merges and removes the summaries of one store.
+pub(super) struct Summariser {
+    shared: Rc<SharedStore>,
+    watch: Rc<FileWatch>,
+    summaries: RefCell<Summaries>,
+}
+
+impl Summariser {
+    /// Continues with the `summaries` that startup has found.
+    pub(super) fn new(
+        shared: &Rc<SharedStore>,
+        watch: &Rc<FileWatch>,
+        summaries: Summaries,
+    ) -> Summariser {
+        Summariser {
+            shared: shared.clone(),
+            watch: watch.clone(),
+            summaries: RefCell::new(summaries),
+        }
+    }
+
+    /// Notes that a log has been sealed, so that its footer can be summarised.
+    pub(super) fn add_sealed(&self, log: u32) {
+        debug_assert_eq!(self.shared.stage_of(log), Some(Stage::Sealed));
+        self.summaries.borrow_mut().add_sealed(log);
+    }
+
+    /// Forgets a log that has been retired, has become active again, or cannot be summarised.
+    pub(super) fn forget(&self, log: u32) {
+        self.summaries.borrow_mut().forget(log);
+    }
+
+    /// Frees the memory of a store that has shut down.
+    pub(super) fn close(&self) {
+        self.summaries.take();
+    }
+
     /// Writes one summary if that is due, and removes those that are of no use. Returns whether one was due. The files must have
     /// been checked since the logs were sealed.
     pub(super) async fn summarise_once(&self) -> Result<bool> {
-        if !self.config.allows_summaries.load(Ordering::Relaxed) || !self.may_summarise() {
+        if !self.shared.config.allows_summaries.load(Ordering::Relaxed) || !self.may_summarise() {
             return Ok(false);
         }
-        let pieces = self.state.borrow().summaries.next_merge();
-        let is_due = !pieces.is_empty() && self.has_room(2 * FULL_SUMMARY_BYTES);
+        let pieces = self.summaries.borrow().next_merge();
+        let is_due = !pieces.is_empty() && self.shared.has_room(2 * FULL_SUMMARY_BYTES);
         let mut merged = Ok(());
         if is_due {
             merged = self.merge(pieces).await;
@@ -117,7 +158,7 @@ impl SharedStore {
     }
 
     fn may_summarise(&self) -> bool {
-        is_open(self) && self.config.disk.fault().is_none()
+        self.shared.is_open() && self.shared.config.disk.fault().is_none()
     }
 
     async fn merge(&self, pieces: Vec<Piece>) -> Result<()> {
@@ -144,14 +185,14 @@ impl SharedStore {
         }
         self.write_summary(span, &copies).await?;
         crate::reach!("summary-written");
-        let state = &mut *self.state.borrow_mut();
+        let mut summaries = self.summaries.borrow_mut();
         // The new file may have replaced one of the same name.
-        state.summaries.distrust(span);
-        state.summaries.add_file(span, total_bytes(&copies));
+        summaries.distrust(span);
+        summaries.add_file(span, total_bytes(&copies));
         for copy in &copies {
             let log = copy.salt.segment;
-            if state.logs.get(log).is_some() {
-                state.summaries.add_copy(log, span, copy.encoded_bytes());
+            if self.shared.stage_of(log).is_some() {
+                summaries.add_copy(log, span, copy.encoded_bytes());
             }
         }
         Ok(())
@@ -159,7 +200,7 @@ impl SharedStore {
 
     /// Reads the footer of a log. One that is being compacted, or has no intact footer, is left out until the next start.
     async fn copy_footer(&self, id: u32) -> Result<Option<LogSummary>> {
-        let sealed = match self.state.borrow().logs.get(id) {
+        let sealed = match self.shared.state().logs.get(id) {
             Some(&LogSegment {
                 stage: Stage::Sealed,
                 generation,
@@ -169,7 +210,7 @@ impl SharedStore {
             _ => None,
         };
         let Some((generation, length)) = sealed else {
-            self.state.borrow_mut().summaries.forget(id);
+            self.forget(id);
             return Ok(None);
         };
         // The log is newer than the last check of the files.
@@ -180,7 +221,7 @@ impl SharedStore {
             segment: id,
             generation,
         };
-        let path = segment_path(&self.config.data_dir, self.config.core, Class::Log, id);
+        let path = self.shared.segment_path(Class::Log, id);
         let loaded = match File::open(&path).await {
             Ok(file) => load_sealed(&file, salt, length).await,
             Err(error) => Err(Error::io("open a log segment", &error)),
@@ -195,10 +236,10 @@ impl SharedStore {
             })),
             Err(error @ Error::DiskStalled) => Err(error),
             Err(error) => {
-                if !self.is_dead((Class::Log, id)) {
+                if !self.shared.is_dead((Class::Log, id)) {
                     tracing::warn!(path = %path.display(), %error, "cannot summarise a log segment; the next start reads it");
                 }
-                self.state.borrow_mut().summaries.forget(id);
+                self.forget(id);
                 Ok(None)
             }
         }
@@ -206,8 +247,8 @@ impl SharedStore {
 
     /// Reads the copies in a summary that still count.
     async fn live_copies(&self, span: Span) -> Vec<LogSummary> {
-        let copies = read_or_warn(&self.config, span).await;
-        let summaries = &mut self.state.borrow_mut().summaries;
+        let copies = read_or_warn(&self.shared.config, span).await;
+        let mut summaries = self.summaries.borrow_mut();
         let Some(mut copies) = copies else {
             summaries.distrust(span);
             return Vec::new();
@@ -218,25 +259,31 @@ impl SharedStore {
 
     /// Writes a summary under a name that a start removes, and then renames it. Whether the rename is durable does not matter.
     async fn write_summary(&self, span: Span, copies: &[LogSummary]) -> Result<()> {
-        let encoded = encode_summary(self.config.core as u32, copies);
+        let encoded = encode_summary(self.shared.config.core as u32, copies);
         let length = io::align_up(encoded.len() as u64);
-        let claim = self.config.disk.claim(length, self.config.reserve()).await;
+        let claim = self
+            .shared
+            .config
+            .disk
+            .claim(length, self.shared.config.reserve())
+            .await;
         let claim = claim.ok_or(Error::Full)?;
-        let id = self.take_id();
-        let path = self.dir.join(file_name(Role::New, id));
+        let id = self.shared.take_id();
+        debug_assert!(span.last < id);
+        let path = self.shared.dir.join(file_name(Role::New, id));
         let write = async {
-            let file = self.create_empty_file(Role::New, id).await?;
+            let file = self.shared.create_empty_file(Role::New, id).await?;
             // One allocation keeps the file in one place, while the log grows beside it.
-            self.track(file.allocate(0, length)).await?;
+            self.shared.track(file.allocate(0, length)).await?;
             let offsets = (0..).step_by(FOOTER_PIECE_BYTES);
             for (offset, piece) in offsets.zip(encoded.chunks(FOOTER_PIECE_BYTES)) {
                 let mut buf = Buf::with_capacity(piece.len());
                 buf.extend_from_slice(piece);
                 buf.pad_to(io::ALIGNMENT);
-                self.track(file.write_at(buf, offset)).await?;
+                self.shared.track(file.write_at(buf, offset)).await?;
             }
-            self.track(file.sync_data()).await?;
-            io::rename(&path, &self.dir.join(span.file_name())).await
+            self.shared.track(file.sync_data()).await?;
+            io::rename(&path, &self.shared.dir.join(span.file_name())).await
         };
         let written = write.await;
         if written.is_err() {
@@ -247,14 +294,14 @@ impl SharedStore {
     }
 
     async fn remove_dead_summaries(&self) -> Result<()> {
-        let dead = self.state.borrow().summaries.dead_files();
+        let dead = self.summaries.borrow().dead_files();
         for span in dead.into_iter().take_while(|_| self.may_summarise()) {
-            if let Err(error) = io::remove_file(&self.dir.join(span.file_name())).await
+            if let Err(error) = io::remove_file(&self.shared.dir.join(span.file_name())).await
                 && error.kind() != ErrorKind::NotFound
             {
                 return Err(Error::io("remove a summary", &error));
             }
-            self.state.borrow_mut().summaries.remove_file(span);
+            self.summaries.borrow_mut().remove_file(span);
         }
         Ok(())
     }

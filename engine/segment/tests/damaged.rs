@@ -21,7 +21,7 @@ async fn fill_log(store: &Store, first: u64) -> std::ops::Range<u64> {
     while put(store, next, LENGTH).await.segment == log {
         next += 1;
     }
-    store.shared().quiesce().await;
+    store.parts().quiesce().await;
     first..next
 }
 
@@ -45,7 +45,7 @@ async fn corrupt(data: &Path, log: u32, offset: u64) {
 
 /// Lets the pause before the next compaction of each damaged log pass.
 async fn retry(store: &Store) {
-    store.shared().state.borrow_mut().damaged.end_pauses();
+    store.shared().state_mut().damaged.end_pauses();
     reclaim_all(store).await;
 }
 

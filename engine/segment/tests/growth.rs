@@ -14,7 +14,7 @@ async fn open_growing(data: &Path) -> Store {
 
 /// Returns the lengths of the files whose names begin with `prefix`, in the order of their ids, in MiB.
 async fn lengths(store: &Store, prefix: &str) -> Vec<u64> {
-    store.shared().quiesce().await;
+    store.parts().quiesce().await;
     let entries = std::fs::read_dir(store.directory()).expect("lists");
     let mut files: Vec<_> = entries.map(|entry| entry.expect("lists")).collect();
     files.retain(|file| file.file_name().to_string_lossy().starts_with(prefix));

@@ -148,8 +148,7 @@ async fn overwrite(data: &Path, class: Class, segment: u32, at: u64, bytes: &[u8
 fn stage(store: &Store, segment: u32) -> Option<Stage> {
     store
         .shared()
-        .state
-        .borrow()
+        .state()
         .logs
         .get(segment)
         .map(|segment| segment.stage)
@@ -165,8 +164,7 @@ async fn reclaim_all(store: &Store) {
     let sealing = |store: &Store| {
         store
             .shared()
-            .state
-            .borrow()
+            .state()
             .logs
             .iter()
             .any(|(_, segment)| segment.stage == Stage::Sealing)
@@ -450,10 +448,7 @@ fn free_extents_beyond_the_kept_limit_are_punched_out_and_reused() {
             .await
             .expect("delete");
         assert!(store.reclaim().await.expect("reclaim"));
-        assert_eq!(
-            store.shared().state.borrow().extents.backed_bytes(),
-            1 << 20
-        );
+        assert_eq!(store.shared().state().extents.backed_bytes(), 1 << 20);
         assert_eq!(store.stats().extent_free_bytes, 4 << 20);
         for n in 10..14 {
             put_large(&store, n, 1, 1 << 20).await;
@@ -473,7 +468,7 @@ fn a_failed_write_or_sync_fails_its_writers_and_the_next_batch_goes_to_a_new_seg
         for (round, fail) in [Fail::Sync, Fail::Write].into_iter().enumerate() {
             let round = 10 * round as u64;
             let before = put(&store, round, 1000).await.segment;
-            store.shared().fail.set(Some(fail));
+            store.parts().writer.fail.set(Some(fail));
             let bytes = body(round + 1, 1000);
             let failed = store.append_blob(blob(round + 1), &[&bytes]).await;
             assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
@@ -500,7 +495,7 @@ fn a_failed_batch_records_that_the_store_may_hold_orphans() {
         let store = open(data).await;
         put(&store, 1, 1000).await;
         assert_eq!(store.disk().orphan_events(), 0);
-        store.shared().fail.set(Some(Fail::Sync));
+        store.parts().writer.fail.set(Some(Fail::Sync));
         store
             .append_blob(blob(2), &[&body(2, 1000)])
             .await
@@ -518,7 +513,7 @@ fn a_failed_publish_keeps_its_reservation_taken_since_its_record_may_come_back()
     run(async |data| {
         let store = open(data).await;
         let at = store.reserve(8192).await.expect("reserve");
-        store.shared().fail.set(Some(Fail::Sync));
+        store.parts().writer.fail.set(Some(Fail::Sync));
         let failed = store
             .publish(&[PublishItem {
                 blob: blob(1),
@@ -545,7 +540,7 @@ fn a_failed_delete_is_completed_by_a_retry() {
         put_large(&store, 2, 1, 70_000).await;
         let place = store.locate(id(2), 0).expect("placed")[0];
         for _ in 0..2 {
-            store.shared().fail.set(Some(Fail::Write));
+            store.parts().writer.fail.set(Some(Fail::Write));
             let failed = store.delete(&[id(1), id(2)]).await;
             assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
             assert_eq!((get(&store, 1).await, get(&store, 2).await), (None, None));
@@ -583,9 +578,9 @@ fn a_segment_whose_retirement_failed_is_retired_later_and_holds_up_no_other() {
             .await
             .expect("delete");
         let before = store.stats().log_segments;
-        store.shared().fail_dir_sync.set(true);
+        store.parts().preallocator.fail_dir_sync.set(true);
         let sealing = || {
-            let state = store.shared().state.borrow();
+            let state = store.shared().state();
             state
                 .logs
                 .iter()
@@ -625,13 +620,19 @@ fn the_pool_is_not_starved_once_a_segment_was_available() {
             ..config(data)
         };
         let store = Store::open(full).await.expect("open");
-        let shared = store.shared();
-        let taken = shared.take_prepared(0).await.expect("one is prepared");
-        while shared.take_prepared(0).await.is_ok() {}
-        assert!(shared.pool.is_starved());
-        shared.retire(taken.id, taken.length).await.expect("retire");
-        shared.take_prepared(0).await.expect("the free one");
-        assert!(!shared.pool.is_starved());
+        let preallocator = &store.parts().preallocator;
+        let taken = preallocator
+            .take_prepared(0)
+            .await
+            .expect("one is prepared");
+        while preallocator.take_prepared(0).await.is_ok() {}
+        assert!(preallocator.is_starved());
+        preallocator
+            .retire(taken.id, taken.length)
+            .await
+            .expect("retire");
+        preallocator.take_prepared(0).await.expect("the free one");
+        assert!(!preallocator.is_starved());
         store.shutdown().await;
     });
 }

@@ -28,7 +28,7 @@ fn a_restarted_store_reads_1000_segments_without_opening_a_file() {
         store.release_files().await;
 
         let store = open_small().await;
-        store.shared().quiesce().await;
+        store.parts().quiesce().await;
         assert_eq!(store.shared().config.open_files.count(), SEGMENTS as usize);
         // From here on, every `open` would fail.
         io::rename(store.directory(), &data.join("moved"))
@@ -71,7 +71,7 @@ async fn seal_active_log(store: &Store) {
     for n in 100..110 {
         put(store, n, 30_000).await;
     }
-    store.shared().quiesce().await;
+    store.parts().quiesce().await;
 }
 
 fn replace_with_copy(path: &Path) {
@@ -121,7 +121,7 @@ fn a_rescue_that_fails_keeps_the_file_open_and_is_repeated() {
         seal_active_log(&store).await;
         io::remove_file(&path_of(&store, 1)).await.expect("removes");
         store.check_files().await.expect("checks");
-        store.shared().fail.set(Some(Fail::Write));
+        store.parts().writer.fail.set(Some(Fail::Write));
         assert!(store.reclaim().await.is_err());
         assert!(store.disk().is_rescuing());
         store.shared().config.open_files.clear();
@@ -154,15 +154,15 @@ fn a_file_that_has_replaced_a_log_is_not_reused() {
 fn a_free_file_that_was_truncated_is_not_reused() {
     run(async |data| {
         let store = open_with_blobs(data).await;
-        store.shared().quiesce().await;
+        store.parts().quiesce().await;
         let free = store.directory().join("free-00000100.seg");
         std::fs::write(&free, []).expect("writes");
-        store.shared().pool.take_ready();
+        store.parts().preallocator.take_ready();
         let length = store.shared().config.sizes.log_segment_bytes;
         store
-            .shared()
-            .pool
-            .add(prepare::FreeFile { length, id: 0x100 });
+            .parts()
+            .preallocator
+            .add_free_file(prepare::FreeFile { length, id: 0x100 });
         seal_active_log(&store).await;
         put(&store, 3, SMALL_BYTES).await;
         assert!(!io::file_exists(&free));
@@ -178,18 +178,18 @@ fn a_prepared_log_that_was_truncated_or_overwritten_loses_no_shard() {
     for is_truncated in [true, false] {
         run(async |data| {
             let store = open_with_blobs(data).await;
-            let shared = store.shared();
-            shared.prepare_ahead().await.expect("prepares");
-            let prepared = shared.take_prepared(0).await.expect("is ready");
+            let preallocator = &store.parts().preallocator;
+            preallocator.prepare_ahead().await.expect("prepares");
+            let prepared = preallocator.take_prepared(0).await.expect("is ready");
             let newest = prepared.id;
-            assert!(shared.pool.offer_ready(prepared));
-            let path = segment_path(data, shared.config.core, Class::Log, newest);
+            assert!(preallocator.offer_ready(prepared));
+            let path = segment_path(data, store.shared().config.core, Class::Log, newest);
             assert_ne!(path, path_of(&store, 1));
             if is_truncated {
                 let file = File::open(&path).await.expect("opens");
                 file.truncate(8192).await.expect("truncates");
             } else {
-                let noise = vec![7; shared.config.sizes.log_segment_bytes as usize];
+                let noise = vec![7; store.shared().config.sizes.log_segment_bytes as usize];
                 overwrite(data, Class::Log, newest, 0, &noise).await;
             }
             seal_active_log(&store).await;

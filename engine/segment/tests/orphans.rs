@@ -53,6 +53,7 @@ fn a_copied_tombstone_does_not_delete_a_blob_that_is_being_stored_again() {
             .expect("delete");
         let full_queue = store
             .shared()
+            .queue
             .room
             .acquire(crate::limits::MAX_QUEUED_BYTES)
             .await;

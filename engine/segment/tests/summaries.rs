@@ -21,7 +21,13 @@ async fn open_summarising(data: &Path) -> Store {
 async fn summarise(store: &Store) {
     reclaim_all(store).await;
     store.check_files().await.expect("checked");
-    while store.shared().summarise_once().await.expect("summarised") {}
+    while store
+        .parts()
+        .summariser
+        .summarise_once()
+        .await
+        .expect("summarised")
+    {}
 }
 
 fn summary_files(data: &Path) -> Vec<PathBuf> {

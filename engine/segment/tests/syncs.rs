@@ -47,8 +47,7 @@ fn a_file_whose_growth_could_not_be_synced_gives_its_space_back() {
         assert!(store.reserve(1 << 20).await.is_err());
         let given_back = store
             .shared()
-            .state
-            .borrow_mut()
+            .state_mut()
             .extents
             .take_for_punching(u64::MAX, false);
         assert!(given_back.iter().map(|at| at.length).sum::<u64>() >= 1 << 20);
@@ -64,9 +63,15 @@ fn a_failed_sync_also_fails_the_waiters_of_the_next_round() {
         let at = store.reserve(70_000).await.expect("reserve");
         write_extent(&store, at, &body(1, 70_000)).await;
         store.fail_next_extent_sync();
-        let first = store.shared().start_sync(at.segment).await.expect("starts");
+        let first = store
+            .parts()
+            .syncs
+            .start_sync(at.segment)
+            .await
+            .expect("starts");
         let next = store
-            .shared()
+            .parts()
+            .syncs
             .start_sync(at.segment)
             .await
             .expect("not sealed yet");

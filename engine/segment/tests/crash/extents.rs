@@ -151,7 +151,7 @@ fn a_publish_that_a_later_one_overlaps_is_dropped() {
         let store = open(data).await;
         let at = store.reserve(8192).await.expect("reserve");
         write_extent(&store, at, &body(1, 8000)).await;
-        store.shared().fail.set(Some(Fail::Sync));
+        store.parts().writer.fail.set(Some(Fail::Sync));
         assert!(
             store
                 .publish(&[PublishItem {
@@ -163,7 +163,7 @@ fn a_publish_that_a_later_one_overlaps_is_dropped() {
                 .is_err()
         );
         // Its record is on disk. Give its space to another blob, which never happens without a restart.
-        store.shared().state.borrow_mut().extents.forget(at);
+        store.shared().state_mut().extents.forget(at);
         let again = store.reserve(8192).await.expect("reserve");
         assert_eq!(again.offset, at.offset);
         write_extent(&store, again, &body(2, 8000)).await;

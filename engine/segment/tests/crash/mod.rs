@@ -141,8 +141,7 @@ fn a_record_of_a_later_version_refuses_the_start() {
         let (segment, at) = record(&store, 1);
         let generation = store
             .shared()
-            .state
-            .borrow()
+            .state()
             .logs
             .get(segment)
             .expect("known")
@@ -289,7 +288,7 @@ fn nothing_is_appended_to_a_segment_older_than_a_non_empty_segment() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..3).await;
-        store.shared().fail.set(Some(Fail::Sync));
+        store.parts().writer.fail.set(Some(Fail::Sync));
         let bytes = body(9, 100);
         assert!(store.append_blob(blob(9), &[&bytes]).await.is_err());
         fill(&store, 10..80).await;
@@ -345,7 +344,7 @@ fn a_prepared_segment_is_the_next_one_at_each_start() {
 fn a_segment_abandoned_before_its_first_batch_is_reused_under_a_new_id() {
     run(async |data| {
         let store = open(data).await;
-        store.shared().fail.set(Some(Fail::Write));
+        store.parts().writer.fail.set(Some(Fail::Write));
         let bytes = body(9, 100);
         assert!(store.append_blob(blob(9), &[&bytes]).await.is_err());
         fill(&store, 0..3).await;
@@ -393,8 +392,7 @@ fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_generatio
         fill(&store, 100..330).await;
         let generations: Vec<u32> = store
             .shared()
-            .state
-            .borrow()
+            .state()
             .logs
             .iter()
             .map(|(_, segment)| segment.generation)
@@ -458,7 +456,7 @@ fn an_earlier_segment_without_a_footer_gets_one() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..3).await;
-        store.shared().fail.set(Some(Fail::Sync));
+        store.parts().writer.fail.set(Some(Fail::Sync));
         let bytes = body(9, 100);
         assert!(store.append_blob(blob(9), &[&bytes]).await.is_err());
         fill(&store, 3..6).await;

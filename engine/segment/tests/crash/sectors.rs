@@ -148,7 +148,7 @@ async fn check_fault(data: &Path, fault: Fault, offset: u64, is_sealed: bool) {
     let untouched: Vec<u64> = (0..10).filter(is_untouched).collect();
     if is_sealed {
         // The next start seals a log that was abandoned.
-        store.shared().fail.set(Some(Fail::Write));
+        store.parts().writer.fail.set(Some(Fail::Write));
         assert!(store.append_blob(blob(20), &[b"fails"]).await.is_err());
         fill(&store, 21..22).await;
     }

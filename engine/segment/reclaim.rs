@@ -1,0 +1,275 @@
+//! [`Reclaimer`] decides when and where a store frees space.
+//!
+//! One *pass* rescues the logs whose files have vanished ([`super::vanished`]), compacts at most one log segment
+//! ([`super::compact`]), retires the dead log segments ([`super::prepare`]), and returns free extent space to the
+//! file system ([`super::extent_files`]).
+//!
+//! Invariants:
+//! - Only one pass or rescue runs at a time, so at most one log is being compacted.
+//! - A log is retired only when it is dead and has no readers. The store forgets the log only after its retirement
+//!   is durable.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::compact::Compactor;
+use super::extent_files::ExtentFiles;
+use super::log_usage::Stage;
+use super::prepare::Preallocator;
+use super::shared::SharedStore;
+use super::summary::Summariser;
+use super::vanished::FileWatch;
+use crate::backoff::Backoff;
+use crate::error::{Error, Result};
+use crate::format::Class;
+use crate::io::{self, Semaphore};
+
+/// A log segment is compacted when less than this share of it is live.
+const COMPACT_PERCENT: u64 = 50;
+/// Replaces [`COMPACT_PERCENT`] while disk space is low.
+const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
+/// Replaces it while moves read the drive from front to back. The rest of the segment that they have reached is about to leave.
+const MOVING_COMPACT_PERCENT: u64 = 1;
+/// Free log segments kept while disk space is low: deletes and compaction need them.
+const LOW_SPACE_FREE_SEGMENTS: usize = 2;
+/// How often reclaiming checks for work without being notified.
+const RECLAIM_EVERY: Duration = Duration::from_secs(1);
+/// The pause after a failed compaction.
+const RECLAIM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(64));
+/// How long a shutdown waits for the writer to leave a log that has vanished, and how often it looks.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Reclaims the space of one store.
+pub(super) struct Reclaimer {
+    shared: Rc<SharedStore>,
+    watch: Rc<FileWatch>,
+    preallocator: Rc<Preallocator>,
+    summariser: Rc<Summariser>,
+    extent_files: Rc<ExtentFiles>,
+    compactor: Compactor,
+    /// Held during a pass or a rescue.
+    reclaiming: Semaphore,
+}
+
+impl Reclaimer {
+    pub(super) fn new(
+        shared: &Rc<SharedStore>,
+        watch: &Rc<FileWatch>,
+        preallocator: &Rc<Preallocator>,
+        summariser: &Rc<Summariser>,
+        extent_files: &Rc<ExtentFiles>,
+    ) -> Reclaimer {
+        Reclaimer {
+            shared: shared.clone(),
+            watch: watch.clone(),
+            preallocator: preallocator.clone(),
+            summariser: summariser.clone(),
+            extent_files: extent_files.clone(),
+            compactor: Compactor::new(shared, watch),
+            reclaiming: Semaphore::new(1),
+        }
+    }
+
+    /// Reclaims space in the background, for as long as the store is open.
+    pub(super) async fn run(&self) {
+        let shared = &self.shared;
+        let mut failures = 0u32;
+        while shared.is_open() {
+            let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;
+            while shared.is_open() {
+                shared.publish_usage();
+                let reclaimed = self.reclaim_once().await;
+                if shared.is_open() {
+                    shared.publish_usage();
+                }
+                match reclaimed {
+                    Ok(true) => failures = 0,
+                    Ok(false) => break,
+                    // Closing the store interrupts a compaction, which the next startup takes up again.
+                    Err(_) if !shared.is_open() => break,
+                    Err(error) => {
+                        tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
+                        failures += 1;
+                        let retry_at = io::now() + RECLAIM_BACKOFF.pause(failures);
+                        // Sleep in steps, so that a closed drive can be unmounted sooner.
+                        while shared.is_open() && io::now() < retry_at {
+                            io::sleep(RECLAIM_EVERY).await;
+                        }
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until the current pass, if there is one, has ended.
+    pub(super) async fn wait_until_idle(&self) {
+        drop(self.reclaiming.acquire(1).await);
+    }
+
+    /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
+    pub(super) async fn reclaim_once(&self) -> Result<bool> {
+        let _reclaiming = self.reclaiming.acquire(1).await;
+        // A rescue may need the space that the rest of the pass frees.
+        let rescued = self.rescue_vanished_logs().await;
+        let low_space = self.shared.low_on_space();
+        let mut has_reclaimed = self.retire_dead_logs().await?;
+        let damaged = self.choose_damaged(low_space);
+        if let Some(victim) = damaged.or_else(|| self.choose_victim(low_space)) {
+            self.compactor.compact(victim).await?;
+            self.retire_dead_logs().await?;
+            has_reclaimed = true;
+        }
+        if low_space {
+            crate::reach!("space-reclaimed-while-short");
+            self.preallocator
+                .shrink_pool(LOW_SPACE_FREE_SEGMENTS)
+                .await?;
+        }
+        has_reclaimed |= self.extent_files.punch_free_extents(low_space).await?;
+        if has_reclaimed {
+            self.shared.config.disk.measure().await;
+        }
+        if self.preallocator.is_starved() {
+            match self.preallocator.prepare_ahead().await {
+                Ok(()) => has_reclaimed = true,
+                // Logged when preparing a segment first failed for lack of space.
+                Err(Error::Full) => {}
+                Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
+            }
+        }
+        rescued?;
+        Ok(has_reclaimed)
+    }
+
+    /// Returns the log segment to compact next, if any is worth it.
+    fn choose_victim(&self, low_space: bool) -> Option<u32> {
+        let logs = &self.shared.state().logs;
+        if !low_space && self.shared.config.disk.is_read_in_order() {
+            return logs.victim(MOVING_COMPACT_PERCENT);
+        }
+        if !low_space {
+            return logs.victim(COMPACT_PERCENT);
+        }
+        logs.victim(LOW_SPACE_COMPACT_PERCENT)
+            .filter(|victim| self.has_room_to_compact(*victim))
+    }
+
+    /// Returns a damaged log segment that is no longer needed, or whose next compaction is due.
+    fn choose_damaged(&self, low_space: bool) -> Option<u32> {
+        let state = self.shared.state();
+        // The read errors of a faulty disk say nothing about one segment, and must not use up its attempts.
+        let may_read = |id| {
+            self.shared.config.disk.fault().is_none()
+                && (!low_space || self.has_room_to_compact(id))
+        };
+
+        let mut candidates = state.damaged.candidates();
+        let chosen = candidates.find(|&(id, due_at)| {
+            let is_waiting = state
+                .logs
+                .get(id)
+                .is_some_and(|log| log.stage == Stage::Damaged);
+            is_waiting
+                && (state.logs.needed_bytes(id) == 0 || (due_at <= io::now() && may_read(id)))
+        });
+        chosen.map(|(id, _)| id)
+    }
+
+    /// Whether the copies of a segment's records fit. Otherwise they would use up the space that deletes need,
+    /// and free none.
+    fn has_room_to_compact(&self, id: u32) -> bool {
+        let logs = &self.shared.state().logs;
+        logs.needed_bytes(id)
+            <= self
+                .preallocator
+                .room_for_logs()
+                .max(logs.active_room() / 2)
+    }
+
+    /// Retires the dead log segments that have no readers. Returns whether there were any.
+    async fn retire_dead_logs(&self) -> Result<bool> {
+        debug_assert_eq!(self.reclaiming.available(), 0);
+
+        let reusable = self.shared.state().logs.reusable();
+        let mut result = Ok(!reusable.is_empty());
+        for id in reusable {
+            let length = self
+                .shared
+                .state()
+                .logs
+                .get(id)
+                .map(|segment| segment.length);
+            let Some(length) = length else { continue };
+            crate::reach!("dead-log-retired");
+            let retired = self.preallocator.retire(id, length).await;
+            self.shared
+                .files
+                .forget(self.shared.config.core, Class::Log, id);
+            match retired {
+                Ok(()) => {
+                    self.shared.state_mut().logs.remove(id);
+                    self.summariser.forget(id);
+                    self.shared.state_mut().damaged.forget(id);
+                    self.watch.forget(id);
+                }
+                Err(error) => result = result.and(Err(error)),
+            }
+        }
+        result
+    }
+
+    /// Copies the records of the logs that have vanished and that the writer has left. The caller holds `reclaiming`.
+    async fn rescue_vanished_logs(&self) -> Result<()> {
+        debug_assert_eq!(self.reclaiming.available(), 0);
+
+        let mut result = Ok(());
+        for id in self.watch.unsaved_logs() {
+            if let Err(error) = self.rescue(id).await {
+                tracing::error!(
+                    directory = %self.shared.dir.display(),
+                    segment = id,
+                    %error,
+                    "cannot copy the records of a removed log segment yet; stopping the node loses them"
+                );
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    async fn rescue(&self, id: u32) -> Result<()> {
+        if self.shared.config.disk.missing_cause().is_some() {
+            return Ok(());
+        }
+        match self.shared.stage_of(id) {
+            Some(Stage::Active | Stage::Sealing | Stage::Compacting) => return Ok(()),
+            Some(Stage::Sealed | Stage::Unsealed) => self.compactor.compact(id).await?,
+            // It is not retired while it is needed, because the file in its place may be an intact copy.
+            Some(Stage::Damaged) => self.compactor.copy_intact_records(id).await?,
+            Some(Stage::Dead) | None => {}
+        }
+        if self.shared.stage_of(id) == Some(Stage::Damaged) {
+            self.compactor.republish_extents(id).await?;
+            self.watch.give_up(Class::Log, id);
+        }
+        self.watch.end_rescue(id);
+        Ok(())
+    }
+
+    /// Rescues the logs whose records would be lost when the process closes them.
+    pub(super) async fn rescue_before_shutdown(&self) -> Result<()> {
+        let began = io::now();
+        while self.watch.has_unsaved_logs() {
+            let is_last_attempt = began.elapsed() > LEAVE_TIMEOUT;
+            io::sleep(LEAVE_POLL_INTERVAL).await;
+            let _reclaiming = self.reclaiming.acquire(1).await;
+            self.rescue_vanished_logs().await?;
+            if is_last_attempt && self.watch.has_unsaved_logs() {
+                return Err(Error::DiskStalled);
+            }
+        }
+        Ok(())
+    }
+}
