@@ -27,6 +27,60 @@ fn modules_in_cycles(sources: &[Source], directory: &str) -> Vec<String> {
                 .filter(|name| name != module),
         );
     }
+
+    report_cycles(&imports, directory)
+}
+
+/// Returns the files below `directory` that import themselves through other files. `module` is the Rust path of the
+/// directory. A `mod.rs` counts as importing everything in its directory, so a file must import a name from the file
+/// that defines it, and not through a re-export. Test code does not count.
+fn files_in_cycles(sources: &[Source], directory: &str, module: &str) -> Vec<String> {
+    let files: BTreeMap<&str, &str> = sources
+        .iter()
+        .filter(|source| !source.path.contains("test"))
+        .filter_map(|source| {
+            let code = source.code.split("\nmod tests {").next()?;
+            Some((source.path.strip_prefix(directory)?, code))
+        })
+        .collect();
+
+    // A name in a module is either a submodule, or an item of the module's own file.
+    let resolve = |folder: &str, name: &str| {
+        [
+            format!("{folder}{name}.rs"),
+            format!("{folder}{name}/mod.rs"),
+        ]
+        .into_iter()
+        .find(|path| files.contains_key(path.as_str()))
+        .unwrap_or_else(|| format!("{folder}mod.rs"))
+    };
+
+    let mut imports: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    for (&path, &code) in &files {
+        let own_module = path.strip_suffix("/mod.rs").unwrap_or(path);
+        let parent = &own_module[..own_module.rfind('/').map_or(0, |slash| slash + 1)];
+
+        let mut used = BTreeSet::new();
+        for (prefix, folder) in [("super", parent), (module, "")] {
+            let names = segments_used(code, prefix);
+            used.extend(names.iter().map(|(_, name)| resolve(folder, name)));
+            if code.contains(&format!("{prefix}::*")) {
+                used.insert(format!("{folder}mod.rs"));
+            }
+        }
+        if let Some(folder) = path.strip_suffix("mod.rs") {
+            let children = files.keys().filter(|child| child.starts_with(folder));
+            used.extend(children.map(|child| child.to_string()));
+        }
+        used.remove(path);
+        imports.insert(path, used);
+    }
+
+    report_cycles(&imports, directory)
+}
+
+/// Reports each key of `imports` that can be reached from its own imports.
+fn report_cycles(imports: &BTreeMap<&str, BTreeSet<String>>, directory: &str) -> Vec<String> {
     let reaches_itself = |start: &&&str| {
         let mut seen = BTreeSet::new();
         let mut next = vec![**start];
@@ -98,6 +152,32 @@ fn modules_have_no_import_cycles() {
     ] {
         assert_none(modules_in_cycles(&sources, directory));
     }
+}
+
+#[test]
+fn the_files_of_the_segment_store_have_no_import_cycles() {
+    let cycles = files_in_cycles(&rust_sources(), "engine/segment/", "crate::segment");
+    assert_none(cycles);
+}
+
+#[test]
+fn the_detector_sees_cycles_of_files() {
+    let count = |leaf: &str| {
+        let files = [
+            ("src/m/mod.rs", "pub use a::A;"),
+            ("src/m/a.rs", "use super::{b::B, c::C};"),
+            ("src/m/b.rs", "use crate::m::c::C;"),
+            ("src/m/c/mod.rs", "use leaf::L;"),
+            ("src/m/c/leaf.rs", leaf),
+        ];
+        let sources = files.map(|(path, text)| Source::new(path, text));
+        files_in_cycles(&sources, "src/m/", "crate::m").len()
+    };
+
+    assert_eq!(count("\nmod tests { use super::*; }"), 0);
+    assert_eq!(count("use super::*;"), 2);
+    assert_eq!(count("use crate::m::b::B;"), 3);
+    assert_eq!(count("use crate::m::A;"), 5);
 }
 
 #[test]
