@@ -55,7 +55,7 @@ impl Compactor {
     pub(super) async fn compact(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             stage,
-            generation,
+            reuse_count,
             length,
             ..
         }) = self.shared.state().logs.get(id)
@@ -70,7 +70,7 @@ impl Compactor {
         crate::reach!("compaction-begun");
         let salt = Salt {
             segment: id,
-            generation,
+            reuse_count,
         };
         let result = self.rewrite(id, salt, length).await;
         let mut state = self.shared.state_mut();
@@ -126,7 +126,9 @@ impl Compactor {
     /// Copies the live records that a damaged log segment still yields. The segment stays.
     pub(super) async fn copy_intact_records(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
-            generation, length, ..
+            reuse_count,
+            length,
+            ..
         }) = self.shared.state().logs.get(id)
         else {
             return Ok(());
@@ -134,7 +136,7 @@ impl Compactor {
         self.shared.state_mut().logs.shadow(id);
         let salt = Salt {
             segment: id,
-            generation,
+            reuse_count,
         };
         match self.rewrite(id, salt, length).await {
             // The damage is already reported.

@@ -49,7 +49,7 @@ pub(super) enum Fail {
 /// The segment that batches are appended to.
 pub(super) struct ActiveSegment {
     pub(super) id: u32,
-    pub(super) generation: u32,
+    pub(super) reuse_count: u32,
     pub(super) length: u64,
     pub(super) file: Arc<File>,
     /// Offset of the next batch.
@@ -64,13 +64,13 @@ impl ActiveSegment {
     pub(super) fn new(prepared: PreparedSegment) -> ActiveSegment {
         let PreparedSegment {
             id,
-            generation,
+            reuse_count,
             length,
             file,
         } = prepared;
         ActiveSegment {
             id,
-            generation,
+            reuse_count,
             length,
             file,
             tail: PAGE_BYTES as u64,
@@ -82,7 +82,7 @@ impl ActiveSegment {
     pub(super) fn salt(&self) -> Salt {
         Salt {
             segment: self.id,
-            generation: self.generation,
+            reuse_count: self.reuse_count,
         }
     }
 
@@ -321,7 +321,7 @@ impl LogWriter {
         );
         shared.state_mut().logs.add(
             prepared.id,
-            prepared.generation,
+            prepared.reuse_count,
             prepared.length,
             Stage::Active,
         );

@@ -5,7 +5,7 @@
 //! |-----|------------------------------------------------------|-------------------------------------------------------|-------------------------------------------------|
 //! | S1  | `new-`                                               | zero-filling was interrupted                          | removed                                         |
 //! | S2  | `free-` of a possible length                         | awaiting reuse; its contents are irrelevant           | kept                                            |
-//! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another generation       |
+//! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another reuse count      |
 //! | S4  | `free-` of another length, or with copy-on-write     | damage, or created with different limits or by 0.3    | removed                                         |
 //! | S5  | `log-` whose first page does not verify              | damage                                                | reported, replayed, its header written again    |
 //! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | reported, left alone, never reused              |
@@ -312,7 +312,7 @@ impl Replay<'_> {
         let id = log.salt.segment;
         // Until it is sealed, its entries do not each change its rank for compaction.
         let logs = &mut self.state.logs;
-        logs.add(id, log.salt.generation, log.length, Stage::Sealing);
+        logs.add(id, log.salt.reuse_count, log.length, Stage::Sealing);
         logs.add_used(id, log.tail - PAGE_BYTES as u64);
         self.replay_entries(id, &log.entries).await;
         self.state.logs.set_stage(id, Stage::Sealed);
@@ -337,7 +337,7 @@ impl Replay<'_> {
         } else {
             Stage::Damaged
         };
-        self.state.logs.add(id, salt.generation, length, stage);
+        self.state.logs.add(id, salt.reuse_count, length, stage);
         if stage == Stage::Sealed {
             self.summaries.add_sealed(id);
         } else if stage == Stage::Damaged {
@@ -363,7 +363,7 @@ impl Replay<'_> {
         }
         let segment = ActiveSegment {
             id,
-            generation: salt.generation,
+            reuse_count: salt.reuse_count,
             length,
             file,
             tail: loaded.tail,
@@ -489,14 +489,14 @@ async fn resume(
         } else {
             parts.shared.state_mut().logs.remove(id);
             let ActiveSegment {
-                generation,
+                reuse_count,
                 length,
                 file,
                 ..
             } = segment;
             let prepared = PreparedSegment {
                 id,
-                generation,
+                reuse_count,
                 length,
                 file,
             };

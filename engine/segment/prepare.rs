@@ -37,7 +37,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// An empty log segment with its header.
 pub(super) struct PreparedSegment {
     pub(super) id: u32,
-    pub(super) generation: u32,
+    pub(super) reuse_count: u32,
     pub(super) length: u64,
     pub(super) file: Arc<File>,
 }
@@ -349,9 +349,9 @@ impl Preallocator {
     ) -> std::io::Result<PreparedSegment> {
         let prepared = PreparedSegment {
             id: self.shared.take_id(),
-            // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
+            // The reuse count is random, not counted: a client that could guess it could send a body that recovery takes for
             // records.
-            generation: io::random_u64() as u32,
+            reuse_count: io::random_u64() as u32,
             length,
             file: Arc::new(file),
         };
@@ -376,7 +376,7 @@ impl Preallocator {
     async fn write_headers(&self, segment: &PreparedSegment) -> std::io::Result<()> {
         let salt = Salt {
             segment: segment.id,
-            generation: segment.generation,
+            reuse_count: segment.reuse_count,
         };
         for offset in [0, segment.length - PAGE_BYTES as u64] {
             let page = self.header_page(salt, segment.length);
@@ -391,7 +391,7 @@ impl Preallocator {
     pub(super) fn header_page(&self, salt: Salt, length: u64) -> Buf {
         let header = SegmentHeader {
             segment: salt.segment,
-            generation: salt.generation,
+            reuse_count: salt.reuse_count,
             core: self.shared.config.core as u32,
             length,
             created_ms: io::unix_ms(),

@@ -138,7 +138,9 @@ impl ReadBack {
 
     async fn read_place(&self, id: u32, place: Place<'_>) -> Result<()> {
         let Some(&LogSegment {
-            generation, length, ..
+            reuse_count,
+            length,
+            ..
         }) = self.shared.state().logs.get(id)
         else {
             return Ok(());
@@ -157,7 +159,7 @@ impl ReadBack {
         };
         let salt = Salt {
             segment: id,
-            generation,
+            reuse_count,
         };
         match place {
             Place::Records(records) => {

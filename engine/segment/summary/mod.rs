@@ -203,13 +203,13 @@ impl Summariser {
         let sealed = match self.shared.state().logs.get(id) {
             Some(&LogSegment {
                 stage: Stage::Sealed,
-                generation,
+                reuse_count,
                 length,
                 ..
-            }) if !self.watch.has_vanished(id) => Some((generation, length)),
+            }) if !self.watch.has_vanished(id) => Some((reuse_count, length)),
             _ => None,
         };
-        let Some((generation, length)) = sealed else {
+        let Some((reuse_count, length)) = sealed else {
             self.forget(id);
             return Ok(None);
         };
@@ -219,7 +219,7 @@ impl Summariser {
         };
         let salt = Salt {
             segment: id,
-            generation,
+            reuse_count,
         };
         let path = self.shared.segment_path(Class::Log, id);
         let loaded = match File::open(&path).await {
