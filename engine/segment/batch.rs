@@ -1,5 +1,6 @@
-//! The group commit queue: collects records into batches, and lets writers wait for their batch's outcome. A record is
-//! copied only once, into the batch's buffer.
+//! Collects records into *batches* for group commit, and lets callers wait for the outcome of their batch.
+//!
+//! A batch is written and synced as a whole. A record is copied only once, into the buffer of its batch.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -50,10 +51,11 @@ impl<T: Clone> Outcome<T> {
     }
 }
 
-/// The effect of a record in a batch once it is durable. `entry.record` counts from the batch's start.
+/// The effect that a record has once its batch is durable. `entry.record` is an offset from the start of the batch.
 pub(super) struct PendingEntry {
     pub(super) entry: SegmentEntry,
-    /// Set on a copy made by compaction: the original, which the copy replaces if it is still live.
+    /// The original record, if this record is a copy made by compaction. The copy replaces the original only if the
+    /// original is still live.
     pub(super) moved: Option<Moved>,
     /// Extents (segment, offset) whose space a tombstone frees.
     pub(super) frees: Vec<(u32, u64)>,
@@ -107,7 +109,8 @@ pub(super) struct Batch {
     queue_permits: Vec<io::Permit>,
 }
 
-/// Holds thirty small records, because growing means copying. The buffers are pooled, so a larger one costs no more.
+/// The initial size of a batch's buffer. It holds thirty small records, because growing the buffer means copying it.
+/// The buffers are pooled, so a larger buffer costs no more.
 const SMALLEST_BUFFER: usize = 128 << 10;
 
 impl Batch {
@@ -142,6 +145,7 @@ impl Batch {
         for part in record.body {
             self.buf.extend_from_slice(part);
         }
+
         let body_crc = crc32c(&self.buf[start + HEADER_BYTES..]);
         let header = RecordHeader {
             kind: record.kind,
@@ -153,12 +157,13 @@ impl Batch {
         };
         // The checksum needs the salt, so `finish` adds it once the segment is known.
         header.encode_without_batch(&mut self.buf[start..]);
+
         self.buf.pad_to(crate::format::UNIT_BYTES as usize);
         self.records.push(start as u32);
         start as u64
     }
 
-    /// Length on disk.
+    /// Returns the length of the batch on disk, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         io::align_up(self.buf.len() as u64)
     }
@@ -172,17 +177,20 @@ impl Batch {
         self.records.len()
     }
 
-    /// Puts the batch number and checksum on each record and returns the bytes to write, leaving an empty buffer.
+    /// Writes the batch number and the checksum into each record. Returns the bytes to write, and leaves the batch with
+    /// an empty buffer.
     pub(super) fn finish(&mut self, salt: Salt, number: u32) -> Buf {
         let bytes = self.bytes() as u32;
         debug_assert!(
             bytes as usize <= MAX_BATCH_BYTES,
             "recovery would refuse the batch"
         );
+
         for (index, &start) in self.records.iter().enumerate() {
             let length = if index == 0 { bytes } else { 0 };
             RecordHeader::put_in_batch(&mut self.buf[start as usize..], salt, number, length);
         }
+
         self.buf.pad_to(io::ALIGNMENT);
         std::mem::take(&mut self.buf)
     }
@@ -217,7 +225,8 @@ impl Queue {
         self.batches.borrow().iter().map(Batch::records).sum()
     }
 
-    /// Copies a record into the batch being formed. `pending` receives the record's offset in the batch.
+    /// Copies a record into the batch that is being formed. Calls `pending` with the record's offset in the batch, so
+    /// that the caller can add the record's entries.
     pub(super) fn push(
         &self,
         record: &NewRecord<'_>,
@@ -227,6 +236,7 @@ impl Queue {
         if self.closed.get() {
             return Err(Error::Closed);
         }
+
         let mut batches = self.batches.borrow_mut();
         let fits = batches
             .back()
@@ -237,6 +247,7 @@ impl Queue {
         let Some(batch) = batches.back_mut() else {
             return Err(Error::Closed);
         };
+
         let offset = batch.push(record);
         pending(offset, &mut batch.pending);
         debug_assert_eq!(
@@ -244,6 +255,7 @@ impl Queue {
             Some(offset),
             "each record needs an entry in the footer"
         );
+
         if let Some(room) = room {
             batch.queue_permits.push(room);
         }
@@ -257,7 +269,7 @@ impl Queue {
         self.batches.borrow_mut().pop_front()
     }
 
-    /// Refuses further records.
+    /// Rejects further records.
     pub(super) fn close(&self) {
         self.closed.set(true);
     }

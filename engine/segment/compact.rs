@@ -1,15 +1,15 @@
 //! Compacts one log segment. [`super::reclaim`] chooses the segment, and retires it afterwards.
 //!
 //! Compaction appends a segment's live records to the log through ordinary group commits. The segment is reused only
-//! when all copies are durable and its last reader has finished. In the meantime it is shadowed, and extends the range
-//! of new tombstones ([`super::log_usage`]). A segment from which a needed record cannot be read stays, and is
-//! compacted again later ([`super::damaged`]).
+//! when all copies are durable and its last reader has finished. Until then the segment is *shadowed*: it holds older
+//! copies of records, so new tombstones must cover it ([`super::log_usage`]). If a needed record cannot be read, the
+//! segment is kept and compacted again later ([`super::damaged`]).
 //!
 //! Invariants of [`Compactor`]:
-//! - Records are copied only from a log that is being compacted or is damaged, never from one that is still being
+//! - Records are copied only from a log that is being compacted or is damaged, never from a log that is still being
 //!   written.
-//! - A record is checked to be live with no `await` before its copy is queued, so a copy never follows its blob's
-//!   tombstone.
+//! - There is no `await` between checking that a record is live and queueing its copy. A copy therefore never follows
+//!   its blob's tombstone.
 //! - A log becomes dead only when none of its bytes is needed.
 
 use std::rc::Rc;
@@ -34,7 +34,8 @@ use crate::frame::{BlockId, verify_block};
 use crate::io::{self, File};
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
 
-/// Records of tombstones that compaction queues in one step. Other writers wait for the step, and it fits the queue.
+/// The number of tombstone records that compaction queues in one step. Other writers wait during a step, and a step
+/// must fit into the queue.
 const TOMBSTONE_RECORDS_PER_STEP: usize = 32;
 
 /// Copies the needed records of one store's log segments to the end of its log.
@@ -51,7 +52,7 @@ impl Compactor {
         }
     }
 
-    /// Compacts a log segment. On failure it stays as it was.
+    /// Compacts a log segment. After an error, the segment returns to its previous stage.
     pub(super) async fn compact(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             stage,
@@ -62,17 +63,21 @@ impl Compactor {
         else {
             return Ok(());
         };
+
+        // Shadow the segment before the first copy, so that a delete during the compaction covers the originals too.
         self.shared
             .state_mut()
             .logs
             .set_stage(id, Stage::Compacting);
         self.shared.state_mut().logs.shadow(id);
         crate::reach!("compaction-begun");
+
         let salt = Salt {
             segment: id,
             reuse_count,
         };
         let result = self.rewrite(id, salt, length).await;
+
         let mut state = self.shared.state_mut();
         match result {
             Ok(()) => {
@@ -102,7 +107,7 @@ impl Compactor {
         }
     }
 
-    /// Keeps a segment in which a compaction has found damage, and has its remaining shards verified.
+    /// Keeps a segment in which compaction has found damage, and requests that its remaining shards be verified.
     fn keep_damaged(&self, id: u32, error: &Error) {
         let directory = self.shared.dir.display();
         tracing::error!(%directory, segment = id, %error, "cannot compact a log segment yet; check the drive");
@@ -112,7 +117,7 @@ impl Compactor {
         state.logs.set_stage(id, Stage::Damaged);
         let attempts = state.damaged.note_damage(id, io::now());
 
-        // This asks for an inventory, which verifies the shards that `Store::mark` does not vouch for.
+        // Request an inventory. It verifies the shards for which `Store::mark` returns false.
         if attempts == 1 {
             self.shared.config.disk.note_orphans();
         }
@@ -123,7 +128,7 @@ impl Compactor {
         }
     }
 
-    /// Copies the live records that a damaged log segment still yields. The segment stays.
+    /// Copies the live records that can still be read from a damaged log segment. The segment is kept.
     pub(super) async fn copy_intact_records(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             reuse_count,
@@ -133,6 +138,7 @@ impl Compactor {
         else {
             return Ok(());
         };
+
         self.shared.state_mut().logs.shadow(id);
         let salt = Salt {
             segment: id,
@@ -145,8 +151,8 @@ impl Compactor {
         }
     }
 
-    /// Writes the live publish records of a shadowed log segment again, without reading it. Their headers have only the fields that
-    /// recovery uses.
+    /// Writes the live publish records of a shadowed log segment again from memory, without reading the segment. The
+    /// new headers have only the fields that recovery uses.
     pub(super) async fn republish_extents(&self, id: u32) -> Result<()> {
         let segments: Vec<u32> = self.shared.state().extents.ids().collect();
         let mut outcomes = Vec::new();
@@ -156,6 +162,7 @@ impl Compactor {
                 let Some(slot) = self.shared.state().index.get(&key) else {
                     continue;
                 };
+
                 let extent = Publish {
                     segment,
                     offset: slot_offset(slot),
@@ -172,6 +179,7 @@ impl Compactor {
             }
             io::yield_if_needed().await;
         }
+
         for outcome in outcomes {
             outcome.get().await?;
         }
@@ -183,7 +191,7 @@ impl Compactor {
             return Ok(file);
         }
         match self.shared.segment_file(Class::Log, id).await {
-            // Treated as damage, or this segment would be chosen again and again.
+            // Treat a missing file as damage. Otherwise this segment would be chosen for compaction again and again.
             Err(Error::Io {
                 kind: std::io::ErrorKind::NotFound,
                 ..
@@ -195,15 +203,17 @@ impl Compactor {
     /// Copies the needed records of a log segment to the log, and waits until the copies are durable.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if a needed record cannot be read. All others are copied.
+    /// Returns [`Error::Corrupt`] if a needed record cannot be read. All other records are still copied.
     async fn rewrite(&self, id: u32, salt: Salt, length: u64) -> Result<()> {
         debug_assert!(matches!(
             self.shared.stage_of(id),
             Some(Stage::Compacting | Stage::Damaged)
         ));
+
         if self.shared.state().logs.needed_bytes(id) == 0 {
             return Ok(());
         }
+
         let file = self.file_to_rewrite(id).await?;
         let loaded = load_batches(&file, salt, length).await?;
         let mut window = ReadWindow {
@@ -220,7 +230,8 @@ impl Compactor {
             return Ok(());
         }
 
-        // Without a damaged record to blame, a needed record is missing from the entries.
+        // If none of the copied records was damaged, a needed record is missing from the entries. Report the damage
+        // that was found while loading them.
         if found.is_empty() {
             found = loaded.bad;
         }
@@ -231,6 +242,7 @@ impl Compactor {
                 .for_each(|damage| self.shared.report_damage(damage));
         }
 
+        // Rebuild from the index the records that could not be copied as they were.
         self.republish_extents(id).await?;
         self.copy_without_headers(&file, &mut window, id).await?;
 
@@ -240,6 +252,7 @@ impl Compactor {
             tracing::warn!(%directory, segment = id, %cause, "rewrote damaged records of a log; check the drive");
             return Ok(());
         }
+
         if loaded.from_footer {
             logs.limit_shadow(
                 id,
@@ -249,7 +262,8 @@ impl Compactor {
         Err(cause.into())
     }
 
-    /// Copies the live blobs and publish records among a segment's entries, durably. Returns the damaged ones.
+    /// Copies the live blobs and publish records among a segment's entries, and waits until the copies are durable.
+    /// Returns the damaged records.
     async fn copy_records(
         &self,
         file: &File,
@@ -263,6 +277,7 @@ impl Compactor {
             if self.live_original(entry, salt.segment).is_none() {
                 continue;
             }
+
             match self.copy(file, window, entry, salt).await {
                 Ok(Some(outcome)) => {
                     let is_same_batch = outcomes
@@ -290,8 +305,8 @@ impl Compactor {
         Ok(damaged)
     }
 
-    /// Copies the needed tombstones among a segment's entries, durably. The segment is still needed afterwards
-    /// if some are missing from the entries.
+    /// Copies the needed tombstones among a segment's entries, and waits until the copies are durable. If some needed
+    /// tombstones are missing from the entries, the segment is still needed afterwards.
     async fn move_tombstones(&self, id: u32, entries: &[SegmentEntry]) -> Result<()> {
         let mut tombstones = Vec::new();
         let needed_count = {
@@ -309,7 +324,8 @@ impl Compactor {
             }
             logs.needed_tombstones(id)
         };
-        // An earlier compaction may have copied them.
+
+        // An earlier compaction may already have copied the tombstones.
         if needed_count == 0 {
             return Ok(());
         }
@@ -328,9 +344,11 @@ impl Compactor {
         Ok(())
     }
 
-    /// Copies the small shards that are left in a segment although their blocks verify, durably. No read looks
-    /// at the header of a record, so repair would never replace them. The new headers have only the fields that
-    /// recovery uses.
+    /// Copies the small shards that remain in a segment although their blocks verify, and waits until the copies are
+    /// durable.
+    ///
+    /// Only the record header of such a shard is damaged. Reads never look at that header, so repair would never
+    /// replace the shard. The new headers have only the fields that recovery uses.
     async fn copy_without_headers(
         &self,
         file: &File,
@@ -359,10 +377,11 @@ impl Compactor {
                 .await
             {
                 Ok(body) if has_intact_blocks(body, key) => body,
-                // The shard stays, and the caller reports that.
+                // The shard stays in the segment, and the caller reports the damage.
                 Ok(_) | Err(Error::Corrupt(_)) => continue,
                 Err(error) => return Err(error),
             };
+
             let blob = header_from_index(key, slot);
             let record = NewRecord {
                 kind: RecordKind::Blob,
@@ -404,8 +423,8 @@ impl Compactor {
         }
     }
 
-    /// Queues a copy of a record. Returns the outcome of its batch; `None` if the record has died
-    /// meanwhile.
+    /// Queues a copy of a record, and returns the outcome of its batch. Returns `None` if the record has died in the
+    /// meantime.
     async fn copy(
         &self,
         file: &File,
@@ -420,11 +439,13 @@ impl Compactor {
         let bytes = window
             .read(file, entry.record, record_bytes(body_bytes))
             .await?;
+
         let header = RecordHeader::decode(bytes, salt)?;
         let body = header.check_body(&bytes[HEADER_BYTES..])?;
         if header.blob.data_id != entry.data_id || body.len() != body_bytes {
             return Err(Corrupt::Field("record").into());
         }
+
         let record = NewRecord {
             kind: header.kind,
             blob: header.blob,
@@ -433,7 +454,7 @@ impl Compactor {
         self.queue_copy(&record, entry, salt.segment).await
     }
 
-    /// Queues `record` in place of `entry` in log segment `id`, unless that has died.
+    /// Queues `record` as the replacement for `entry` of log segment `id`. Returns `None` if `entry` is dead.
     async fn queue_copy(
         &self,
         record: &NewRecord<'_>,
@@ -446,6 +467,7 @@ impl Compactor {
             crate::reach!("record-died-before-its-copy");
             return Ok(None);
         };
+
         let ticket = self.shared.queue.push(record, room, |offset, pending| {
             pending.push(PendingEntry {
                 entry: SegmentEntry {
@@ -464,7 +486,7 @@ impl Compactor {
     fn must_copy(&self, id: u32, tombstone: &Tombstone) -> bool {
         let state = self.shared.state();
         let range = (tombstone.oldest, tombstone.newest);
-        // A blob that was stored again under its id must not be deleted by a copy written after it.
+        // If the blob has been stored again under the same id, a copy of the tombstone would follow it and delete it.
         state.logs.tombstone_needed(id, range) && !state.index.contains(tombstone.data_id)
     }
 
@@ -475,14 +497,16 @@ impl Compactor {
         {
             return Ok(Vec::new());
         }
-        // Taking all room in the queue waits until every earlier record is durable, and so is in the index.
+
+        // Acquire all room in the queue. This waits until every earlier record is durable, and therefore in the index.
         let mut room = Some(self.shared.queue.room.acquire(MAX_QUEUED_BYTES).await);
         let tombstones: Vec<Tombstone> = tombstones
             .iter()
             .filter(|tombstone| self.must_copy(id, tombstone))
             .copied()
             .collect();
-        // The records are queued together, so that they share batches. The last one keeps the room until it is durable.
+
+        // Queue the records together, so that they share batches. The last record holds the room until it is durable.
         let mut chunks = tombstones.chunks(MAX_DELETES_PER_RECORD);
         let mut outcomes = Vec::new();
         while let Some(chunk) = chunks.next() {
@@ -492,6 +516,7 @@ impl Compactor {
                 blob: Default::default(),
                 body: &[&body],
             };
+
             let is_last = chunks.len() == 0;
             let permit = if is_last { room.take() } else { None };
             let ticket = self.shared.queue.push(&record, permit, |offset, pending| {
@@ -517,8 +542,10 @@ fn header_from_index(key: Key, slot: IndexSlot) -> BlobHeader {
     }
 }
 
-/// Whether all blocks of a small shard verify. Those of a shard that was moved or rebuilt never do: their
-/// checksums cover the id of the blob, and the store knows only the id under which the shard is stored.
+/// Whether all blocks of a small shard verify.
+///
+/// The blocks of a shard that was moved or rebuilt never verify here. Their checksums cover the id of the blob, but the
+/// store knows only the id under which the shard is stored.
 fn has_intact_blocks(body: &[u8], key: Key) -> bool {
     (0..).zip(body.chunks(BLOCK_BYTES)).all(|(block, bytes)| {
         let id = BlockId {
@@ -548,11 +575,13 @@ impl ReadWindow {
             let read_bytes = read_bytes.min(self.end.saturating_sub(self.start)) as usize;
             self.range = read_range::read(file, self.start, read_bytes).await?;
         }
+
         let mut unreadable = self.range.unreadable.iter();
         if unreadable.any(|page| *page < end && offset < page + PAGE_BYTES as u64) {
             crate::reach!("unreadable-record-left-behind");
             return Err(Corrupt::Unreadable.into());
         }
+
         let from = (offset - self.start) as usize;
         self.range
             .bytes

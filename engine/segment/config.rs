@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use crate::drives::{Disk, OpenFiles};
 use crate::limits;
 
-/// The sizes of a store's files: from [`crate::limits`], unless a test overrides them.
+/// The sizes of a store's files. They come from [`crate::limits`], unless a test overrides them.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     /// Largest length of a log segment, bytes.
@@ -43,10 +43,10 @@ pub struct Config {
     pub sizes: Sizes,
     /// Largest step in which an extent segment grows, bytes.
     pub extent_growth_bytes: u64,
-    /// Freed log segments to keep.
+    /// The number of free log segments to keep for reuse.
     pub free_log_segments: usize,
-    /// File system space that new data must leave free, bytes; `None` for the disk's own reserve. New log segments must leave half
-    /// of it.
+    /// The *reserve*: the file system space that new data must leave free, in bytes. `None` selects the disk's own
+    /// reserve. New log segments must leave only half of the reserve free.
     pub reserve_bytes: Option<u64>,
     /// Whether freed space is reclaimed in the background (tests reclaim explicitly).
     pub background: bool,

@@ -1,18 +1,18 @@
 //! Decides when a damaged log segment is compacted again. No I/O.
 //!
-//! A damaged segment is freed by an ordinary compaction, once nothing that could still be read from it is
-//! needed. Until then the file stays as it is, so an error that passes costs nothing.
+//! An ordinary compaction frees a damaged segment once no record that might still be read from it is needed. Until then
+//! the file is left unchanged, so a transient read error loses no data.
 //!
-//! | what is damaged             | what happens                            | the segment stays until        |
-//! |-----------------------------|-----------------------------------------|--------------------------------|
-//! | a dead record               | nothing                                 | –                              |
-//! | a publish record            | it is written again from memory         | –                              |
-//! | the header of a small shard | the same, if the shard's blocks verify  | otherwise as below             |
-//! | a small shard               | an inventory verifies it, for repair    | it is deleted, or can be read  |
-//! | a tombstone, and the footer | it is read up to [`MAX_ATTEMPTS`] times | it can be read, or is given up |
-//! | what startup could not load | an inventory looks for missing shards   | the drive is missing no shard  |
+//! | what is damaged              | what happens                                    | the segment is kept until           |
+//! |------------------------------|-------------------------------------------------|-------------------------------------|
+//! | a dead record                | nothing                                         | –                                   |
+//! | a publish record             | it is written again from memory                 | –                                   |
+//! | the header of a small shard  | it is rebuilt if the shard's blocks verify      | otherwise as in the next row        |
+//! | a small shard                | an inventory verifies it, for repair            | the shard is deleted or can be read |
+//! | a tombstone, and the footer  | it is read up to [`MAX_ATTEMPTS`] times         | it can be read, or is abandoned     |
+//! | a part that startup skipped  | an inventory looks for missing shards           | no shard of the drive is missing    |
 //!
-//! The next startup would not load a tombstone that was given up either. It then finds the shard again, and
+//! The next startup could not load an abandoned tombstone either. It therefore finds the deleted shard again, and
 //! deletes it as an orphan.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::io::Instant;
 
 /// The pause after a compaction of a damaged segment has failed. A disk may take minutes over each bad sector.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(4 * 3600));
-/// Tombstones are given up after this many compactions could not read them, which takes eight hours.
+/// Unreadable tombstones are abandoned after this many compactions, which take eight hours.
 pub(super) const MAX_ATTEMPTS: u32 = 10;
 
 /// The damaged log segments of a store, except those that belong to another store.
@@ -45,7 +45,8 @@ struct Retry {
 }
 
 impl DamagedLogs {
-    /// Keeps a segment that startup could not load completely, until [`DamagedLogs::end_withholding`].
+    /// Keeps a segment that startup could not load completely. The segment is not compacted before
+    /// [`DamagedLogs::end_withholding`].
     pub(super) fn withhold(&mut self, id: u32) {
         self.withheld.insert(id);
     }
@@ -54,14 +55,14 @@ impl DamagedLogs {
         !self.withheld.is_empty()
     }
 
-    /// Lets the withheld segments be compacted, because no record that they may hide is needed.
+    /// Allows the withheld segments to be compacted. The caller has established that they hide no needed record.
     pub(super) fn end_withholding(&mut self) {
         for id in std::mem::take(&mut self.withheld) {
             self.retries.entry(id).or_default();
         }
     }
 
-    /// Records that a compaction has found damage. Returns how many have.
+    /// Records that a compaction has found damage in a segment. Returns the number of such compactions.
     pub(super) fn note_damage(&mut self, id: u32, now: Instant) -> u32 {
         self.retries.entry(id).or_default().attempts += 1;
         self.postpone(id, now);
@@ -76,8 +77,8 @@ impl DamagedLogs {
         }
     }
 
-    /// Returns how many compactions of a segment have found damage. After the first, only damaged shards are
-    /// left in it.
+    /// Returns how many compactions of a segment have found damage. After the first such compaction, only damaged
+    /// shards are left in the segment.
     pub(super) fn attempts(&self, id: u32) -> u32 {
         self.retries.get(&id).map_or(0, |retry| retry.attempts)
     }
@@ -86,7 +87,7 @@ impl DamagedLogs {
         self.withheld.contains(&id) || self.retries.contains_key(&id)
     }
 
-    /// Returns the segments that may be compacted, each with the end of its pause.
+    /// Returns the segments that may be compacted, each with the time at which its next compaction is due.
     pub(super) fn candidates(&self) -> impl Iterator<Item = (u32, Instant)> {
         self.retries.iter().map(|(id, retry)| (*id, retry.due_at))
     }

@@ -1,11 +1,11 @@
-//! [`ExtentFiles`] gives disk space to the extent segments, and returns their free space to the file system.
-//! [`super::extent`] decides which ranges are concerned, and this module does the I/O.
+//! [`ExtentFiles`] allocates disk space for the extent segments, and returns their free space to the file system.
+//! [`super::extent`] chooses the ranges, and this module does the I/O.
 //!
 //! Invariants:
 //! - Only one task at a time changes the length of an extent segment. That task holds
 //!   [`ExtentFiles::lock_lengths`].
 //! - New space at the end of a file is reserved only after the file's new length is durable.
-//! - A file is truncated only by a free range at its end.
+//! - Truncation removes only a free range at the end of a file.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ impl ExtentFiles {
         self.resizing.acquire(1)
     }
 
-    /// Allocates disk space for an extent of `length` bytes: a whole growth step, if the disk has room for it.
+    /// Allocates disk space for an extent of `length` bytes. Allocates a whole growth step if the disk has room for it,
+    /// and otherwise only the extent.
     pub(super) async fn grow(&self, length: u64) -> Result<()> {
         debug_assert_eq!(self.resizing.available(), 0);
 
@@ -51,6 +52,7 @@ impl ExtentFiles {
         let max_bytes = shared
             .growth_bytes(taken_bytes, config.extent_growth_bytes)
             .clamp(min_bytes, config.sizes.extent_segment_bytes.max(min_bytes));
+
         for step in [max_bytes, min_bytes] {
             if let Some(claim) = config.disk.claim(step, config.reserve()).await {
                 crate::reach!("extents-grow-by-less-than-a-step", step < max_bytes);
@@ -60,6 +62,7 @@ impl ExtentFiles {
                 return allocated;
             }
         }
+
         crate::reach!("no-space-for-an-extent");
         shared.reclaim.notify();
         Err(Error::Full)
@@ -83,6 +86,7 @@ impl ExtentFiles {
             }
             return backed;
         }
+
         let limit = shared.config.sizes.extent_segment_bytes;
         let growable = shared.state().extents.growable(step, limit);
         let (id, file_bytes, file) = match growable {
@@ -100,13 +104,16 @@ impl ExtentFiles {
                 (id, 0, self.create_extent_segment(id).await?)
             }
         };
+
         self.allocate_range(&file, file_bytes, step).await?;
-        // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
-        // sync goes through the shared rounds, because a failure may also lose other writers' bytes in this file.
+        // Sync the new length before any of the space is reserved. A publish record may become durable before the bytes
+        // of its extent, but must never point beyond its file. The sync goes through the shared rounds, because a
+        // failure may also lose other writers' bytes in this file.
         let synced = match self.syncs.start_sync(id).await {
             Ok(round) => round.get().await,
             Err(error) => Err(error),
         };
+
         let extents = &mut shared.state_mut().extents;
         // Record the growth of a sealed segment too, so that its free space is punched out.
         if synced.is_ok() || extents.is_sealed(id) {
@@ -120,7 +127,7 @@ impl ExtentFiles {
         let end = offset + length;
         let mut start = offset;
         while start < end {
-            // No allocation may cross a place at which the file can be cut.
+            // Where holes are avoided, no allocation may cross an offset at which the file can be truncated.
             let stop = if shared.state().extents.avoids_holes() {
                 end.min((start + 1).next_multiple_of(shared.config.extent_growth_bytes))
             } else {
@@ -144,9 +151,12 @@ impl ExtentFiles {
         if file.space_reuse().await.map_err(failed)? == SpaceReuse::OverwriteOnly {
             shared.state_mut().extents.avoid_holes();
         }
+
+        // The file's name must be durable before any publish record refers to the segment.
         io::sync_dir(&shared.dir)
             .await
             .map_err(|error| Error::io("sync a data directory", &error))?;
+
         shared.state_mut().extents.add_segment(id, 0);
         let file = Arc::new(file);
         shared
@@ -155,7 +165,7 @@ impl ExtentFiles {
         Ok(file)
     }
 
-    /// Returns free extent space to the file system. Returns whether there was any.
+    /// Returns free extent space to the file system. The result is whether there was any such space.
     pub(super) async fn punch_free_extents(&self, low_space: bool) -> Result<bool> {
         let keep_bytes = if low_space {
             0
@@ -167,6 +177,7 @@ impl ExtentFiles {
             .state_mut()
             .extents
             .take_for_punching(keep_bytes, low_space);
+
         let mut has_freed = false;
         let mut tails = Vec::new();
         for range in ranges {
@@ -175,9 +186,11 @@ impl ExtentFiles {
             } else {
                 self.punch_hole(range).await
             };
+
             // Check again: the attempt enables the fallback if the file system cannot punch holes.
             if Fallback::NoHolePunching.is_enabled() {
-                // The range keeps its disk space. As a sparse range, it could not be reused on a full disk.
+                // The range keeps its disk space, so it stays backed. As a sparse range, it could not be reused on a
+                // full disk.
                 let extents = &mut self.shared.state_mut().extents;
                 if extents.is_tail(range) {
                     tails.push(range);
@@ -186,6 +199,7 @@ impl ExtentFiles {
                 }
                 continue;
             }
+
             match result {
                 Ok(()) => crate::reach!("hole-punched"),
                 Err(error) => {
@@ -197,6 +211,7 @@ impl ExtentFiles {
             self.shared.state_mut().extents.add_sparse(range);
             has_freed = true;
         }
+
         let step = self.shared.config.extent_growth_bytes;
         tails.extend(self.shared.state_mut().extents.take_tails(keep_bytes, step));
         for range in tails {
@@ -228,9 +243,11 @@ impl ExtentFiles {
             .map_err(|error| Error::io("truncate an extent segment", &error))
     }
 
-    /// Cuts a free range off the end of an extent segment. Returns false, and keeps the range for reuse, if that is not possible.
+    /// Cuts a free range off the end of an extent segment. If that is not possible, keeps the range for reuse and
+    /// returns false.
     async fn truncate_tail(&self, range: Reservation) -> bool {
         let _resizing = self.lock_lengths().await;
+
         // The file may have grown during the wait.
         let is_tail = self.shared.state().extents.is_tail(range);
         let mut is_truncated = false;
@@ -242,6 +259,7 @@ impl ExtentFiles {
                 }
             }
         }
+
         let extents = &mut self.shared.state_mut().extents;
         if is_truncated {
             extents.shrink(range)

@@ -1,8 +1,8 @@
 //! One core's access to the segment files of a drive, including those of other cores.
 //!
-//! Files stay open in the drive's [`OpenFiles`]. An open file would outlive its name, which keeps its space allocated and
-//! hides its loss from the scrub. So the owner of a segment forgets its file when it retires the segment, and finds the files
-//! that disappeared in any other way ([`super::vanished`]).
+//! Files stay open in the drive's [`OpenFiles`]. An open file outlives its name, which keeps its space allocated and
+//! hides its loss from the scrub. The owner of a segment therefore drops the handle when it retires the segment. The
+//! owner also looks for files that have disappeared in any other way ([`super::vanished`]).
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -42,15 +42,17 @@ impl Files {
     /// Returns the handle of a segment of `core`, opening it if necessary.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Busy`] after [`Files::close`].
+    /// Returns [`Error::Io`] if the file cannot be opened, and [`Error::Busy`] after [`Files::close`].
     pub async fn get(&self, core: usize, class: Class, segment: u32) -> Result<Arc<File>> {
         if self.is_closed.get() {
             return Err(Error::Busy("a drive is closed"));
         }
+
         let key = (core, class, segment);
         if let Some(file) = self.open.get(key) {
             return Ok(file);
         }
+
         let path = segment_path(&self.data_dir, core, class, segment);
         let file = File::open(&path)
             .await
@@ -66,7 +68,8 @@ impl Files {
         }
     }
 
-    /// Opens no more files, and drops all handles of the drive. None is left once all users of the drive have called this.
+    /// Stops opening files, and drops all handles of the drive. No handle is left once all users of the drive have
+    /// called this method.
     pub fn close(&self) {
         self.is_closed.set(true);
         self.open.clear();
@@ -80,7 +83,7 @@ impl Files {
     /// Reads the framed bytes of a whole location. To read part of one, use [`Files::get`].
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] if the file ends too early.
+    /// Returns [`Error::Io`] if the read fails, and [`Error::Corrupt`] if the file ends too early.
     pub async fn read(&self, core: usize, location: &Location) -> Result<Framed> {
         let file = self.get(core, location.class, location.segment).await?;
         read_range(&file, location.offset, location.length as usize).await
@@ -106,6 +109,7 @@ pub(super) async fn read_range(file: &File, offset: u64, length: usize) -> Resul
     let from = io::align_down(offset);
     let start = (offset - from) as usize;
     let aligned = io::align_up((start + length) as u64) as usize;
+
     let buf = file
         .read_at(from, aligned)
         .await

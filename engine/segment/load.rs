@@ -19,10 +19,11 @@ pub(super) struct LoadedSegment {
     pub(super) entries: Vec<SegmentEntry>,
     /// Offset of the end of the last batch.
     pub(super) tail: u64,
-    /// Number of the last batch; 0, for unknown, if loaded from a footer that no clean shutdown has written.
+    /// The number of the last batch. It is 0, for unknown, if the segment was loaded from a footer, unless a clean
+    /// shutdown wrote that footer.
     pub(super) batch: u32,
     pub(super) from_footer: bool,
-    /// Sealing was interrupted: the batches are intact, the footer is not.
+    /// Whether sealing was interrupted, so that the batches are intact but the footer is not.
     pub(super) footer_torn: bool,
     pub(super) torn: bool,
     /// Only some records of the last batch are valid.
@@ -49,9 +50,12 @@ impl LoadedSegment {
 /// Loads a segment's entries from its footer or, failing that, by scanning its batches.
 pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     let trailer = load_trailer(file, salt, length).await;
-    // A start continues such a log over its footer, and the drive may have lost the write that removed the trailer.
+    // Startup continues a log that a clean shutdown has sealed, and writes new batches over its footer. The drive may
+    // have lost the write that removed the trailer.
     let may_be_continued = trailer.as_ref().is_ok_and(|trailer| trailer.last_batch > 0);
-    // If the footer is corrupt: the cause, and the end of the batches according to its trailer.
+
+    // Return the entries of an intact footer. For a corrupt footer, keep the cause, and the end of the batches if the
+    // trailer gives it.
     let footer = match trailer {
         Ok(trailer) => match load_footer(file, &trailer).await {
             Ok(entries) => {
@@ -71,14 +75,17 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
         Err(Error::Corrupt(cause)) => Some((cause, None)),
         Err(error) => return Err(error),
     };
-    // Records beyond the start of the footer are the rest of a batch that was discarded.
+
+    // Scan only up to the footer. Any records beyond its start are the rest of a batch that was discarded.
     let end = match footer {
         Some((_, Some(tail))) if !may_be_continued => tail,
         _ => length,
     };
     let mut loaded = scan(file, salt, end).await?;
+
     if let Some((cause, tail)) = footer {
-        // Batches are durable before their footer is started. The footer is synced only once, after its last write.
+        // The batches are durable before their footer is started, and the footer is synced only once, after its last
+        // write. So a bad footer after complete batches is torn, which is not damage.
         let complete = loaded.bad.is_empty() && tail.is_none_or(|tail| tail <= loaded.tail);
         loaded.footer_torn = complete && matches!(cause, Corrupt::Header | Corrupt::Body);
         crate::reach!("footer-torn", loaded.footer_torn);
@@ -96,7 +103,7 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
     Ok(loaded)
 }
 
-/// Loads the footer of a segment, and fails if it has no intact one.
+/// Loads the footer of a segment. Fails if the footer is missing or corrupt.
 pub(super) async fn load_sealed(
     file: &File,
     salt: Salt,
@@ -121,6 +128,7 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
         let piece = (footer_bytes - bytes.len()).min(FOOTER_PIECE_BYTES);
         let offset = trailer.offset + bytes.len() as u64;
         let range = read(file, offset, piece.next_multiple_of(PAGE_BYTES)).await?;
+
         if !range.unreadable.is_empty() {
             return Err(Corrupt::Unreadable.into());
         }
@@ -129,6 +137,7 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
         };
         bytes.extend_from_slice(piece_bytes);
     }
+
     if crc32c(&bytes) != trailer.entries_crc {
         return Err(Corrupt::Body.into());
     }
@@ -141,7 +150,9 @@ pub(super) async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedS
     let mut loaded = LoadedSegment::empty(batch_offset);
     let mut window = ReadRange::default();
     let mut window_start = 0;
+
     while batch_offset < length {
+        // Read a new window if the current one might end in the middle of this batch.
         let window_end = window_start + window.bytes.len() as u64;
         let may_cut_batch =
             batch_offset + MAX_BATCH_BYTES as u64 > window_end && window_end < length;
@@ -162,11 +173,15 @@ pub(super) async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedS
                 });
             }
         }
+
         let Some(bytes) = window.bytes.get((batch_offset - window_start) as usize..) else {
             break;
         };
         let bytes = &bytes[..bytes.len().min((length - batch_offset) as usize)];
         let parsed = read_batch(bytes, batch_offset, salt)?;
+
+        // If this is not the expected batch, only a later valid batch can show that it is damage and not the end of the
+        // log.
         let is_next_batch =
             matches!(&parsed, ParsedBatch::Whole { number, .. } if *number > loaded.batch);
         let later_offset = if is_next_batch {
@@ -175,6 +190,7 @@ pub(super) async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedS
             let next_page = batch_offset + PAGE_BYTES as u64;
             find_later_batch(file, salt, next_page, length, &parsed, loaded.batch).await?
         };
+
         match decide(
             parsed,
             batch_offset,
@@ -212,6 +228,7 @@ pub(super) async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedS
         }
         io::yield_if_needed().await;
     }
+
     Ok(loaded)
 }
 
@@ -229,6 +246,7 @@ async fn find_later_batch(
         ParsedBatch::Partial { number, .. } => last_number.max(*number),
         _ => last_number,
     };
+
     while offset < length {
         let bytes = read(file, offset, SCAN_BYTES.min((length - offset) as usize))
             .await?
@@ -236,6 +254,7 @@ async fn find_later_batch(
         if bytes.is_empty() {
             break;
         }
+
         if let Some(later_offset) = later_batch(&bytes, offset, salt, highest_number) {
             return Ok(Some(later_offset));
         }

@@ -1,4 +1,4 @@
-//! Where a stored extent or small shard is.
+//! The location of a stored extent or small shard.
 
 use crate::format::Class;
 
@@ -7,9 +7,9 @@ use crate::format::Class;
 pub struct Location {
     /// Class of the segment.
     pub class: Class,
-    /// Id of the segment. Ids are never reused, so a file handle cached under one stays valid.
+    /// Id of the segment. Ids are never reused, so a file handle that is cached under an id stays valid.
     pub segment: u32,
-    /// Offset of the first block, bytes: a multiple of 4096 in an extent, of 8 in a log.
+    /// Offset of the first block, in bytes. It is a multiple of 4096 in an extent segment, and of 8 in a log segment.
     pub offset: u64,
     /// Framed length, bytes.
     pub length: u32,

@@ -5,11 +5,11 @@
 //! fails and its segment is abandoned. The next batch goes to a new segment, and startup scans the abandoned one.
 //!
 //! Invariants:
-//! - A record enters the index, and its caller is answered, only after its batch is durable.
+//! - A record enters the index, and its caller learns of success, only after its batch is durable.
 //! - A batch that has been synced is never written again, and nothing is appended to an abandoned segment.
 //! - Each new active segment has a higher id than the previous one, because startup replays logs in the order of
 //!   their ids.
-//! - The store's accounts agree with the writer about which segment is active and where its batches end.
+//! - The in-memory state agrees with the writer about which segment is active and where its batches end.
 //!
 //! # Clean shutdown
 //!
@@ -86,7 +86,7 @@ impl ActiveSegment {
         }
     }
 
-    /// Whether the batch and the footer that it entails fit.
+    /// Whether the segment has room for the batch, and for the footer with the batch's entries.
     fn fits(&self, batch: &Batch) -> bool {
         let footer = encoded_bytes(self.entries.len()) + batch.footer_bytes();
         self.tail + batch.bytes() + io::align_up(footer) + PAGE_BYTES as u64 <= self.length
@@ -111,9 +111,9 @@ pub(super) struct LogWriter {
     read_back: Rc<ReadBack>,
     preallocator: Rc<Preallocator>,
     summariser: Rc<Summariser>,
-    /// Whether the writer seals the active segment when it ends.
+    /// Whether the writer seals the active segment before it exits.
     is_closing: Cell<bool>,
-    /// Set when the writer has ended.
+    /// Set when the writer has exited.
     ended: Outcome<()>,
     #[cfg(test)]
     pub(super) fail: Cell<Option<Fail>>,
@@ -154,10 +154,12 @@ impl LogWriter {
     pub(super) async fn run(self: Rc<Self>, mut active: Option<ActiveSegment>) {
         let shared = &self.shared;
         loop {
+            // Stop appending to a log whose file has vanished, so that the reclaimer can rescue its records.
             if let Some(left) = active.take_if(|active| self.watch.has_vanished(active.id)) {
                 shared.state_mut().logs.set_stage(left.id, Stage::Unsealed);
                 shared.reclaim.notify();
             }
+
             let queued = shared.queue.records();
             if queued > 0 {
                 shared.queue.pacer.wait(queued).await;
@@ -170,6 +172,7 @@ impl LogWriter {
                 None => shared.queue.work.wait().await,
             }
         }
+
         if let Some(active) = active
             && self.is_closing.get()
         {
@@ -185,6 +188,7 @@ impl LogWriter {
             Ok(location) => {
                 let took = started.elapsed();
                 shared.queue.pacer.committed(took);
+
                 let records = batch.records();
                 let mut state = shared.state_mut();
                 let mut frees_space = false;
@@ -193,6 +197,7 @@ impl LogWriter {
                     frees_space |= pending.moved.is_some() || !pending.frees.is_empty();
                 }
                 drop(state);
+
                 shared.counters.borrow_mut().record_batch(
                     records,
                     written_bytes(active, location),
@@ -206,20 +211,24 @@ impl LogWriter {
             Err(error) => {
                 crate::reach!("batch-failed");
                 tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
+
                 let mut state = shared.state_mut();
                 for pending in &batch.pending {
                     state.apply_failed(pending);
                 }
                 drop(state);
+
                 shared.counters.borrow_mut().failed_batches += 1;
-                // The next start may still find the batch's blobs, or the blobs that it should have deleted.
+                // The failed batch may be on disk, wholly or in part. The next startup may therefore find its blobs, or
+                // the blobs that it should have deleted.
                 shared.config.disk.note_orphans();
                 batch.outcome.set(Err(error));
             }
         }
     }
 
-    /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
+    /// Writes and syncs a batch. On success, changes the offsets in the batch's entries to count from the start of the
+    /// segment.
     async fn write(
         self: &Rc<Self>,
         active: &mut Option<ActiveSegment>,
@@ -233,10 +242,12 @@ impl LogWriter {
             return Err(Error::Invalid("the batch is larger than a log segment"));
         };
         debug_assert!(self.is_in_step_with(segment));
+
         let offset = segment.tail;
         let bytes = batch.bytes();
         let buf = batch.finish(segment.salt(), segment.batch + 1);
         debug_assert_eq!(buf.len() as u64, bytes);
+
         match self.write_synced(&segment.file, buf, offset).await {
             Ok(()) => {
                 segment.tail += bytes;
@@ -276,10 +287,12 @@ impl LogWriter {
                 &std::io::Error::other("injected"),
             ));
         }
+
         shared
             .track(file.write_synced(buf, offset))
             .await
             .map_err(|error| Error::io("write a log segment", &error))?;
+
         #[cfg(test)]
         if fail == Some(Fail::Sync) {
             return Err(Error::io(
@@ -290,7 +303,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Whether the accounts of the logs agree with the writer about the active segment.
+    /// Whether the in-memory state agrees with the writer about the active segment.
     fn is_in_step_with(&self, active: &ActiveSegment) -> bool {
         let state = self.shared.state();
         state.logs.get(active.id).is_some_and(|log| {
@@ -298,7 +311,7 @@ impl LogWriter {
         })
     }
 
-    /// Seals the active segment, and opens another that has room for `batch`.
+    /// Seals the active segment, and activates a new segment that has room for `batch`.
     async fn rotate(
         self: &Rc<Self>,
         active: &mut Option<ActiveSegment>,
@@ -310,6 +323,7 @@ impl LogWriter {
             self.preallocator.note_batches(full.batch, full.tail);
             self.seal_in_background(full).await;
         }
+
         let needed_bytes =
             batch.bytes() + io::align_up(batch.footer_bytes()) + 2 * PAGE_BYTES as u64;
         let min_bytes = needed_bytes.min(shared.config.sizes.log_segment_bytes);
@@ -319,6 +333,7 @@ impl LogWriter {
             previous_id < Some(prepared.id),
             "logs are replayed in the order of their ids"
         );
+
         shared.state_mut().logs.add(
             prepared.id,
             prepared.reuse_count,
@@ -331,6 +346,7 @@ impl LogWriter {
         );
         let next = active.insert(ActiveSegment::new(prepared));
         self.watch.set_active(next.id, &next.file);
+
         self.preallocator.prepare_in_background().await;
         Ok(())
     }
@@ -342,7 +358,7 @@ impl LogWriter {
         shared.spawn_task(self.clone().seal(full)).await;
     }
 
-    /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
+    /// Writes a footer after the batches. If that fails, the segment is still valid, but slower to load.
     async fn seal(self: Rc<Self>, full: ActiveSegment) {
         let shared = &self.shared;
         let stage = match write_footer(&full, 0).await {
@@ -352,12 +368,14 @@ impl LogWriter {
                 Stage::Unsealed
             }
         };
+
         crate::reach!("log-sealed", stage == Stage::Sealed);
         crate::reach!(
             "log-sealed-to-the-brim",
             full.room() <= 2 * PAGE_BYTES as u64
         );
         crate::reach!("footer-failed", stage == Stage::Unsealed);
+
         shared.state_mut().logs.set_stage(full.id, stage);
         if stage == Stage::Sealed {
             self.summariser.add_sealed(full.id);
@@ -365,15 +383,17 @@ impl LogWriter {
         shared.reclaim.notify();
     }
 
-    /// Seals the active log so that the next start may continue it.
+    /// Seals the active log at shutdown, in such a way that the next startup may continue it.
     async fn close_log(&self, active: &ActiveSegment) {
         if let Err(error) = write_footer(active, active.batch).await {
             tracing::warn!(directory = %self.shared.dir.display(), segment = active.id, %error, "cannot seal a log segment; the next start scans it");
         }
     }
 
-    /// Continues the log that a clean shutdown has sealed, if its trailer can be replaced. That must be durable before the next batch
-    /// is, or a later start would load the old footer and miss the batch.
+    /// Continues the log that a clean shutdown has sealed. Returns `None` if its trailer cannot be replaced.
+    ///
+    /// The trailer must be durably gone before the next batch is written. Otherwise a later startup would load the old
+    /// footer and miss that batch.
     pub(super) async fn reopen_log(&self, log: ActiveSegment) -> Option<ActiveSegment> {
         let page = self.preallocator.header_page(log.salt(), log.length);
         let trailer_offset = log.length - PAGE_BYTES as u64;
@@ -385,11 +405,12 @@ impl LogWriter {
                 .set_stage(log.id, Stage::Unsealed);
             return None;
         }
+
         self.continue_log(&log);
         Some(log)
     }
 
-    /// Makes a log that recovery has loaded the active one.
+    /// Makes a log that recovery has loaded the active log.
     pub(super) fn continue_log(&self, log: &ActiveSegment) {
         crate::reach!("log-continued-at-open");
         self.shared
@@ -397,6 +418,7 @@ impl LogWriter {
             .logs
             .set_stage(log.id, Stage::Active);
         self.summariser.forget(log.id);
+
         self.shared.files.insert(
             (self.shared.config.core, Class::Log, log.id),
             log.file.clone(),
@@ -414,7 +436,7 @@ fn written_bytes(active: &Option<ActiveSegment>, location: BatchLocation) -> u64
         .map_or(0, |active| active.tail - location.offset)
 }
 
-/// Writes and syncs a footer, with this [`FooterTrailer::last_batch`].
+/// Writes and syncs the footer of a segment. For `last_batch`, see [`FooterTrailer::last_batch`].
 async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<()> {
     let encoded = encode_entries(&full.entries);
     let mut offset = full.tail;
@@ -427,6 +449,7 @@ async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<
         offset += length;
         io::yield_if_needed().await;
     }
+
     let trailer = FooterTrailer {
         salt: full.salt(),
         entries: full.entries.len() as u32,
@@ -437,6 +460,7 @@ async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<
     let mut page = Buf::with_capacity(PAGE_BYTES);
     page.extend_from_slice(&trailer.encode());
     page.pad_to(PAGE_BYTES);
+
     full.file
         .write_at(page, full.length - PAGE_BYTES as u64)
         .await?;

@@ -1,15 +1,18 @@
 //! Tracks the stage and the live bytes of each log segment, and selects segments for compaction. No I/O.
 //!
-//! A segment is compacted when less than half of it is live. Live records are blobs and publish records that the index
-//! points to, and tombstones that are still needed. *A tombstone is needed while any other log segment that may hold a
-//! record of the deleted blob is in use.* The range of such segments is stored in the tombstone. Usually it is only the
-//! segment of the deleted record. Segments that hold *older copies* (a segment that is being compacted, or was when the
-//! process ended) are called *shadowed*, and extend the range. A damaged segment may stay for long, so it extends only
-//! the ranges of the blobs that its footer lists.
+//! A segment is compacted when less than half of it is live. Live records are the blobs and publish records that the
+//! index points to, and the tombstones that are still needed.
 //!
-//! Totals and the order of compaction are updated with each change, so that no operation visits all
-//! segments. To make this possible, a needed tombstone is filed under one segment of its range, its
-//! *witness*, and is examined again only when the witness is removed.
+//! **A tombstone is needed while any other log segment that may hold a record of the deleted blob is in use.** The
+//! tombstone stores the range of such segments. Usually the range is only the segment of the deleted record.
+//!
+//! A segment is *shadowed* if it holds older copies of records, because it is being compacted or was being compacted
+//! when the process exited. Shadowed segments extend the range of every new tombstone. A damaged segment may remain for
+//! a long time, so it extends only the ranges of the blobs that its footer lists.
+//!
+//! The totals and the order of compaction are updated with each change, so that no operation visits all segments. To
+//! make this possible, a needed tombstone is filed under one segment of its range, which is called its *witness*. The
+//! tombstone is examined again only when its witness is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +43,7 @@ impl Stage {
         match self {
             Active => matches!(next, Sealing | Unsealed),
             Sealing => matches!(next, Sealed | Unsealed),
-            // Only recovery makes a choice other than compaction.
+            // At run time, the next stage is always `Compacting`. Only recovery chooses one of the other stages.
             Sealed | Unsealed => matches!(next, Compacting | Active | Sealing | Unsealed),
             Compacting => matches!(next, Dead | Damaged | Sealed | Unsealed),
             Damaged => next == Compacting,
@@ -58,7 +61,7 @@ pub(super) struct LogSegment {
     pub(super) used: u64,
     /// Bytes of records that the index points to.
     pub(super) live: u64,
-    /// Bytes of tombstones that are needed, and their witnesses.
+    /// Bytes of the tombstones that are needed. `witnesses` has the segments under which they are filed.
     tombstones: u64,
     witnesses: BTreeSet<u32>,
     pub(super) pins: u32,
@@ -69,7 +72,8 @@ impl LogSegment {
         self.live + self.tombstones
     }
 
-    /// The needed share in thousandths, if the segment may be compacted.
+    /// Returns the share of the segment that is needed, in thousandths. Returns `None` if the segment may not be
+    /// compacted.
     fn rank(&self) -> Option<u64> {
         matches!(self.stage, Stage::Sealed | Stage::Unsealed)
             .then(|| self.needed() * 1000 / self.used.max(1))
@@ -85,7 +89,8 @@ pub(super) struct Logs {
     shadowed: BTreeSet<u32>,
     /// The segments that are shadowed only for some blobs, with the sorted ids of those blobs.
     shadowed_blobs: BTreeMap<u32, Vec<DataId>>,
-    /// Bytes of needed tombstones, by witness, then by the segment that holds them and their range.
+    /// Bytes of needed tombstones. The outer key is the witness. The inner key is the segment that holds the
+    /// tombstones, with their range.
     tombstones: BTreeMap<u32, BTreeMap<(u32, TombstoneRange), u64>>,
     /// The segments that may be compacted, emptiest first.
     ranked: BTreeSet<(u64, u32)>,
@@ -122,6 +127,7 @@ impl Logs {
             witnesses: BTreeSet::new(),
             pins: 0,
         };
+
         let old = self.segments.insert(id, segment);
         assert!(old.is_none(), "log segment {id} was added twice");
         self.length += length;
@@ -148,20 +154,24 @@ impl Logs {
         }
     }
 
-    /// Changes a segment, and the totals and the order with it.
+    /// Changes a segment, and updates the totals and the order of compaction accordingly.
     fn change(&mut self, id: u32, change: impl FnOnce(&mut LogSegment)) {
         let Some(segment) = self.segments.get_mut(&id) else {
             return;
         };
+
         let old_used = segment.used;
         let old_needed = segment.needed();
         let rank = segment.rank();
         self.damaged -= usize::from(segment.stage == Stage::Damaged);
+
         change(segment);
         debug_assert!(segment.stage != Stage::Dead || segment.live == 0);
+
         self.damaged += usize::from(segment.stage == Stage::Damaged);
         self.used = self.used - old_used + segment.used;
         self.needed = self.needed - old_needed + segment.needed();
+
         let new_rank = segment.rank();
         if new_rank != rank {
             if let Some(rank) = rank {
@@ -198,6 +208,8 @@ impl Logs {
         debug_assert_eq!(removed.pins, 0, "segment {id} is still being read");
         self.length -= removed.length;
 
+        // File the tombstones that this segment witnessed under another witness. Those without one are no longer
+        // needed.
         for ((holder, range), bytes) in self.tombstones.remove(&id).unwrap_or_default() {
             self.change(holder, |segment| {
                 segment.tombstones -= bytes;
@@ -256,7 +268,8 @@ impl Logs {
         }
     }
 
-    /// Limits the shadow of a sealed segment to `blobs`, which must be all blobs that have a record in it.
+    /// Makes a shadowed, sealed segment extend only the tombstones of `blobs`. The list must have every blob with a
+    /// record in the segment.
     pub(super) fn limit_shadow(&mut self, id: u32, mut blobs: Vec<DataId>) {
         if self.shadowed.remove(&id) {
             blobs.sort_unstable();
@@ -296,6 +309,7 @@ impl Logs {
         let Some(witness) = self.witness(id, range) else {
             return;
         };
+
         let filed = self.tombstones.entry(witness).or_default();
         *filed.entry((id, range)).or_default() += bytes;
         self.change(id, |segment| {
@@ -304,7 +318,7 @@ impl Logs {
         });
     }
 
-    /// Returns a segment of the range other than `id`.
+    /// Returns a segment other than `id` that lies in the range.
     fn witness(&self, id: u32, (oldest, newest): TombstoneRange) -> Option<u32> {
         if oldest > newest {
             return None;

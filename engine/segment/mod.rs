@@ -4,17 +4,42 @@
 //! segments* by group commit. Large shards are written to *extents*, contiguous ranges of *extent segments*; a
 //! *publish record* in the log then assigns each extent to its blob.
 //!
-//! Guarantees: once [`Store::append_blob`], [`Store::publish`] or [`Store::delete`] has succeeded, its effect is
-//! durable. After a crash the index holds every acknowledged record, and each other record wholly or not at all. Damage
-//! is reported and left for repair, never silently dropped, and a bad page costs only the records that lie in it.
-//! A full disk refuses new data but still accepts deletes.
+//! # Guarantees
 //!
-//! A core's directory holds these files, each named by a segment id that this core never reuses: `log-ID.seg` (a log
-//! segment; ids give their order), `extent-ID.seg`, `free-ID.seg` (an emptied log segment, kept for reuse) and
-//! `new-ID.seg` (being filled; removed at start). `summary-FIRST-LAST.sum` has copies of the footers of those logs.
+//! - Once [`Store::append_blob`], [`Store::publish`] or [`Store::delete`] has succeeded, its effect is durable.
+//! - After a crash, the index holds every acknowledged record. It holds each other record wholly or not at all.
+//! - Damage is reported and left for repair, never silently dropped. A bad page loses only the records that lie in it.
+//! - A full disk rejects new data, but still accepts deletes.
 //!
-//! Files grow with use: each new log segment, and each step of an extent segment, is about as large as all earlier ones together,
-//! up to a limit.
+//! # Files
+//!
+//! The files in a core's directory are named by segment ids, which this core never reuses.
+//!
+//! | file                     | contents                                                              |
+//! |--------------------------|-----------------------------------------------------------------------|
+//! | `log-ID.seg`             | a log segment; the ids give the order of the log                      |
+//! | `extent-ID.seg`          | an extent segment                                                     |
+//! | `free-ID.seg`            | an emptied log segment, kept for reuse                                |
+//! | `new-ID.seg`             | a file that is being filled; startup removes it                       |
+//! | `summary-FIRST-LAST.sum` | copies of the footers of the log segments from `FIRST` to `LAST`      |
+//!
+//! Files grow with use. Each new log segment, and each step by which an extent segment grows, is about as large as all
+//! earlier ones together, up to a limit.
+//!
+//! # Terms
+//!
+//! - A *tombstone* is the entry in a delete record that deletes one blob.
+//! - A *footer* lists the entries of a full log segment, so that startup need not scan its batches. The footer ends
+//!   with a *trailer* in the last page. A log segment with a footer is *sealed*. An extent segment is called sealed if
+//!   it accepts no more extents.
+//! - A log segment is *retired* when its file is removed or becomes a free file.
+//! - An *orphan* is a stored blob that no metadata references. An *inventory* compares a drive with the metadata, to
+//!   find orphans and missing shards.
+//!
+//! # Structure
+//!
+//! [`Store`] is the interface. `parts.rs` lists the parts behind it, and `open.rs` has the table of all recovery cases.
+//! The files of this module must not import each other in a cycle.
 //!
 //! Out of scope: the block format ([`crate::frame`]), which core owns a key ([`crate::placement`]), and which blobs are
 //! still referenced (the metadata decides, through [`Store::delete`] and orphan garbage collection).

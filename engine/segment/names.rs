@@ -56,7 +56,7 @@ fn parse_id(digits: &str) -> Option<u32> {
     u32::from_str_radix(digits, 16).ok()
 }
 
-/// Names a summary by the ids of its first and last log.
+/// The ids of the first and last log in a summary. They form the summary's file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Span {
     pub(super) first: u32,

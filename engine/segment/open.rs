@@ -1,4 +1,4 @@
-//! Start-up recovery of a core's directory: lists the segment files, replays the log and picks the segment to append
+//! Recovers a core's directory at startup: lists the segment files, replays the log, and picks the segment to append
 //! to.
 //!
 //! |     | found                                                | cause                                                 | action                                          |
@@ -31,14 +31,15 @@
 //! | S26 | `log-` whose first and last pages do not verify      | damage in two places                                  | reported, withheld                              |
 //! | S27 | `log-` with batches, and no salt in its last page    | written by version 0.3, or damage                     | a copy of its header is written there           |
 //! | S28 | `log-` with the footer of a clean shutdown, the last | the active segment                                    | as S8; appended to if its batches verify        |
-//! | S29 | ... not the last                                     | a start has not continued it, as version 0.3 does not | as S8                                           |
+//! | S29 | ... not the last                                     | not continued at startup, as by version 0.3           | as S8                                           |
 //! | S30 | `log-` whose footer is in a summary                  | sealed some time ago                                  | replayed from the summary, and not opened       |
 //! | S31 | ... that is damaged, or was made from another inode  | damage, or the file was replaced                      | as without a summary, but never appended to     |
 //!
-//! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
-//! may be able to read it. So after any damage the space of S19 is withheld from reuse until all referenced blobs have
-//! been found ([`Store::end_withholding`](super::Store::end_withholding)). For batches see [`super::recovery`],
-//! and for the logs that are withheld [`super::damaged`].
+//! An unreadable page is reported as damage and treated as zeros. The page may have held publish records, and a later
+//! startup may be able to read it. After any damage, the free space of S19 is therefore *withheld* from reuse until all
+//! referenced blobs have been found ([`Store::end_withholding`](super::Store::end_withholding)).
+//!
+//! [`super::recovery`] has the cases for single batches, and [`super::damaged`] describes the logs that are withheld.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -71,8 +72,8 @@ fn open_error(error: &std::io::Error) -> Error {
     Error::io("open a data directory", error)
 }
 
-/// Ignores the failure of a change because the file system is read-only, so that its shards can still be read. Such a file
-/// system has written all that it had accepted, or never will.
+/// Ignores an error that is due to a read-only file system, so that the store still opens and its shards can be read.
+/// Skipping a sync is safe there: such a file system has either written all data that it had accepted, or never will.
 fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
     match result {
         Err(error) if error.kind() != ErrorKind::ReadOnlyFilesystem => Err(open_error(&error)),
@@ -94,15 +95,19 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
             files.entry(role).or_default().push(id);
         }
     }
-    // A summary would hide the batches that are appended to one of its logs, or to a new log of the same id.
+
+    // Never write to an id that a summary covers. The summary would hide batches that are appended to one of its logs,
+    // or to a new log of the same id.
     let first_writable = spans.iter().map(|span| span.last.saturating_add(1)).max();
     let next_id = files.values().flatten().max().map_or(1, |id| id + 1);
     let next_id = next_id.max(first_writable.unwrap_or(0));
+
     let mut take_ids = |role: Role| files.remove(&role).unwrap_or_default();
     for id in take_ids(Role::New) {
         crate::reach!("unfilled-segment-removed");
         ignore_read_only_error(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
     }
+
     let mut state = StoreState::default();
     load_extents(&config, &dir, &take_ids(Role::Extent), &mut state.extents).await?;
     let report = Report::default();
@@ -118,6 +123,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
         newest: 0,
     };
     replay.replay_logs(take_ids(Role::Log), spans).await?;
+
     let Replay {
         mut state,
         mut report,
@@ -129,6 +135,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
         ..
     } = replay;
     let newest = newest.max(first_writable.unwrap_or(0));
+
     // The id of a lost extent segment is still referenced by its blobs, and must not be reused.
     let next_id = next_id.max(state.extents.newest_id() + 1);
     for id in Vec::from_iter(state.extents.ids()) {
@@ -137,27 +144,34 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Parts>, Option<ActiveSegm
     }
     state.index.end_recovery();
     report.entries = state.index.len();
+
     let shared = SharedStore::new(config.clone(), dir.clone(), next_id, state, report);
     let parts = Rc::new(Parts::new(shared, summaries));
     for id in take_ids(Role::Free) {
         adopt_free(&parts, id).await?;
     }
+
+    // Make the recovered state durable before anything new is built on it.
     sync_recovered(&parts.shared, &unsealed).await?;
     for header in missing_headers {
         header.restore(&parts).await;
     }
+
+    // Choose the active segment. The log that a clean shutdown has sealed qualifies only if it is the newest.
     let mut active = resume(&parts, unsealed, newest).await?;
     if let Some(log) = closed.filter(|log| log.id == newest)
         && has_intact_batches(&parts.shared, &log).await?
     {
         active = parts.writer.reopen_log(log).await;
     }
+
     parts.watch.begin_watching().await?;
     config.disk.measure().await;
     Ok((parts, active))
 }
 
-/// Whether a sealed log could be replayed without its footer. No read and no scrub would notice a damaged publish record.
+/// Whether a sealed log could be replayed without its footer. This needs a scan, because neither reads nor the scrub
+/// would notice a damaged publish record.
 async fn has_intact_batches(shared: &SharedStore, log: &ActiveSegment) -> Result<bool> {
     let scanned = scan(&log.file, log.salt(), log.tail).await?;
     let is_intact = scanned.bad.is_empty()
@@ -184,6 +198,7 @@ async fn load_extents(
         let length = file.len().await.map_err(|error| open_error(&error))?;
         crate::reach!("extent-file-not-grown-yet", length == 0);
         extents.add_segment(id, io::align_down(length));
+
         match file
             .space_reuse()
             .await
@@ -193,6 +208,7 @@ async fn load_extents(
             SpaceReuse::OverwriteOnly => extents.avoid_holes(),
             SpaceReuse::PunchOnly => extents.seal(id),
         }
+
         let key = (config.core, Class::Extent, id);
         config.open_files.insert(key, Arc::new(file));
         config.disk.note_opening_step();
@@ -236,7 +252,8 @@ impl MissingHeader {
     }
 }
 
-/// Counts the index of a store that is not open yet in its disk's usage, until it is dropped.
+/// Adds the memory of the index to its disk's usage while the store is still being opened. Dropping this value removes
+/// it again.
 struct ReplayMemory<'a> {
     disk: &'a Disk,
     published: StoreUsage,
@@ -270,7 +287,7 @@ struct Replay<'a> {
     state: StoreState,
     report: Report,
     summaries: Summaries,
-    /// In the order of their ids.
+    /// The undamaged segments without a footer, in the order of their ids.
     unsealed: Vec<UnsealedSegment>,
     /// The last segment that a clean shutdown has sealed.
     closed: Option<ActiveSegment>,
@@ -280,18 +297,20 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Replays the logs with these ids, in order, and checks the result. `spans` names the summaries.
+    /// Replays the logs with these ids, in order, and then checks the extents. `spans` lists the summaries.
     async fn replay_logs(&mut self, ids: Vec<u32>, spans: Vec<Span>) -> Result<()> {
         let disk = &self.config.disk;
         disk.note_logs_found(ids.len());
         let mut memory = ReplayMemory::new(disk);
         let summaries = &mut self.summaries;
         let mut reader = SummaryReader::new(self.config, spans, summaries).await?;
+
         for id in ids {
             // The path of a missing drive may lead to another drive's files by now.
             if disk.missing_cause().is_some() {
                 return Err(Error::Busy(busy::DRIVE_MISSING));
             }
+
             match reader.take(id, &mut self.summaries).await {
                 Some(summary) => self.replay_summary(summary).await,
                 None => self.replay_log(id).await?,
@@ -299,6 +318,7 @@ impl Replay<'_> {
             disk.note_log_replayed();
             memory.publish(self.state.memory_bytes());
         }
+
         for table in 0..self.state.index.tables() {
             self.check_extents(table);
             disk.note_opening_step();
@@ -310,7 +330,9 @@ impl Replay<'_> {
     async fn replay_summary(&mut self, log: LogSummary) {
         crate::reach!("log-loaded-from-a-summary");
         let id = log.salt.segment;
-        // Until it is sealed, its entries do not each change its rank for compaction.
+
+        // Replay in the stage `Sealing`, in which the log has no rank for compaction. Otherwise each entry would change
+        // the rank.
         let logs = &mut self.state.logs;
         logs.add(id, log.salt.reuse_count, log.length, Stage::Sealing);
         logs.add_used(id, log.tail - PAGE_BYTES as u64);
@@ -329,6 +351,7 @@ impl Replay<'_> {
         let Some(Identity { salt, length, .. }) = self.identify_log(id, &file).await? else {
             return Ok(());
         };
+
         let loaded = load_batches(&file, salt, length).await?;
         let stage = if loaded.from_footer {
             Stage::Sealed
@@ -337,6 +360,7 @@ impl Replay<'_> {
         } else {
             Stage::Damaged
         };
+
         self.state.logs.add(id, salt.reuse_count, length, stage);
         if stage == Stage::Sealed {
             self.summaries.add_sealed(id);
@@ -349,6 +373,7 @@ impl Replay<'_> {
         self.state
             .logs
             .add_used(id, loaded.tail - PAGE_BYTES as u64);
+
         self.report.from_footer += usize::from(loaded.from_footer);
         self.report.scanned += usize::from(!loaded.from_footer);
         self.report.torn_tails += usize::from(loaded.torn || loaded.salvaged);
@@ -356,11 +381,14 @@ impl Replay<'_> {
         for damage in &loaded.bad {
             self.report.add(damage.clone());
         }
+
         self.replay_entries(id, &loaded.entries).await;
         if !loaded.entries.is_empty() {
             let key = (self.config.core, Class::Log, id);
             self.config.open_files.insert(key, file.clone());
         }
+
+        // Remember the segments that may still be appended to or need a footer. Nothing is written during the replay.
         let segment = ActiveSegment {
             id,
             reuse_count: salt.reuse_count,
@@ -408,11 +436,13 @@ impl Replay<'_> {
             data_id: None,
             cause,
         };
+
         let identity = match identify(file, self.config.core, id, file_bytes).await {
             Err(Error::Corrupt(cause)) => {
                 self.report.add(damage(cause));
                 self.state.logs.add(id, 0, file_bytes, Stage::Damaged);
-                // A misplaced file may hold the shards of another drive, which no inventory of this drive would miss.
+                // Withheld logs are released after an inventory, so a misplaced file is not one of them. It may hold
+                // the shards of another drive, whose loss no inventory of this drive would notice.
                 if cause != MISPLACED {
                     self.state.damaged.withhold(id);
                 }
@@ -421,6 +451,7 @@ impl Replay<'_> {
             }
             identified => identified?,
         };
+
         if let Some(cause) = identity.header_damage {
             self.report.add(damage(cause));
             self.missing_headers.push(MissingHeader {
@@ -433,8 +464,10 @@ impl Replay<'_> {
         Ok(Some(identity))
     }
 
-    /// Reports extents that lie outside their files. They stay in the index, so that a read fails with an error instead
-    /// of "not found". Their segments are sealed, because a file that grew again would give their ranges to a second owner.
+    /// Reports the extents that lie outside their files.
+    ///
+    /// They stay in the index, so that a read fails with an error instead of "not found". Their segments are sealed,
+    /// because a file that grew again would give their ranges to a second owner.
     fn check_extents(&mut self, table: usize) {
         let entries = self.state.index.entries_in(table);
         for (key, slot) in entries.filter(|(_, slot)| slot.in_extent) {
@@ -455,8 +488,8 @@ impl Replay<'_> {
     }
 }
 
-/// Syncs the directory and the batches, which a killed process may have written without syncing. Otherwise a later power failure
-/// could lose data on which acknowledged writes depend.
+/// Syncs the directory and the batches, which a killed process may have written without syncing them. Otherwise a later
+/// power failure could lose data on which acknowledged writes depend.
 async fn sync_recovered(shared: &SharedStore, unsealed: &[UnsealedSegment]) -> Result<()> {
     ignore_read_only_error(io::sync_dir(&shared.dir).await)?;
     for UnsealedSegment { segment, .. } in unsealed {
@@ -467,8 +500,10 @@ async fn sync_recovered(shared: &SharedStore, unsealed: &[UnsealedSegment]) -> R
     Ok(())
 }
 
-/// Picks the segment to append to, keeps an empty segment as the next, and seals or frees the others. Segments are
-/// replayed in id order, so nothing may be appended to a segment older than `newest`, the last non-empty segment.
+/// Picks the segment to append to, keeps one empty segment to follow it, and seals or retires the other segments.
+///
+/// Segments are replayed in the order of their ids, so nothing may be appended to a segment older than `newest`, the
+/// last segment that is not empty.
 async fn resume(
     parts: &Parts,
     unsealed: Vec<UnsealedSegment>,
@@ -479,6 +514,7 @@ async fn resume(
         let id = segment.id;
         let is_next =
             segment.batch == 0 && id > newest && parts.preallocator.is_log_length(segment.length);
+
         if segment.batch > 0 && id == newest && !must_seal {
             parts.writer.continue_log(&segment);
             active = Some(segment);
@@ -504,9 +540,10 @@ async fn resume(
                 crate::reach!("prepared-log-kept-at-open");
                 continue;
             }
+
             crate::reach!("unused-log-retired-at-open");
             match parts.preallocator.retire(id, length).await {
-                // The next start finds the empty segment again.
+                // On a read-only file system, leave the empty segment for the next startup.
                 Err(Error::Io {
                     kind: ErrorKind::ReadOnlyFilesystem,
                     ..

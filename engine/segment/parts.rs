@@ -87,8 +87,8 @@ impl Parts {
         self.preallocator.prepare_in_background().await;
 
         if self.shared.config.background {
-            // The first task keeps the parts alive while the store is open. The second sleeps for long, and must
-            // not keep the files of a closed store open meanwhile.
+            // The first task keeps the parts alive while the store is open. The second task sleeps for long periods, so
+            // it holds only a weak reference, which does not keep the files of a closed store open.
             let parts = self.clone();
             io::spawn(async move { parts.reclaimer.run().await });
             io::spawn(check_files_loop(Rc::downgrade(self)));
@@ -123,12 +123,15 @@ async fn check_files_loop(parts: Weak<Parts>) {
         let Some(parts) = parts.upgrade().filter(|parts| parts.shared.is_open()) else {
             return;
         };
+
         let shared = &parts.shared;
         if let Err(error) = parts.check_files().await {
             tracing::warn!(directory = %shared.dir.display(), %error, "cannot look for removed segment files");
             continue;
         }
-        // One at a time, so that a drive without any summaries keeps most of its seeks for clients while it catches up.
+
+        // Write at most one summary after each check. A drive that has no summaries yet then keeps most of its seeks
+        // for clients while it catches up.
         let _task = shared.task_permit().await;
         if let Err(error) = parts.summariser.summarise_once().await {
             tracing::warn!(directory = %shared.dir.display(), %error, "cannot summarise log segments; the next start takes longer");

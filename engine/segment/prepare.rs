@@ -1,8 +1,10 @@
-//! Preallocates and recycles log segment files. A data sync of never-written blocks costs fifty times as much as one of
-//! overwritten blocks, so a segment for small batches is either zero-filled in advance or a reused file.
+//! Preallocates and recycles log segment files.
 //!
-//! The order of the steps makes a crash harmless: a file is named `new-` until it is filled and synced, and `free-`
-//! while it awaits reuse. Its header is written and synced before the rename that makes it a `log-`.
+//! Syncing blocks that were never written before takes fifty times as long as syncing overwritten blocks. A segment for
+//! small batches is therefore either filled with zeros in advance, or made from a reused file.
+//!
+//! The order of the steps makes a crash harmless. A file is named `new-` until it is filled and synced, and `free-`
+//! while it awaits reuse. Its header is written and synced before it is renamed to `log-`.
 //!
 //! Invariants of [`Preallocator`]:
 //! - Only one segment is prepared at a time, and at most one is ready. The writer therefore receives segments in
@@ -27,9 +29,9 @@ use crate::format::{Class, PAGE_BYTES, Salt, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
 use crate::limits::{FIRST_GROWTH_BYTES, LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
-/// Deletes need log segments, so these leave only half of the reserve free.
+/// A new log segment must leave only half of the reserve free, because deletes need log segments even on a full disk.
 const RESERVE_DIVISOR: u64 = 2;
-/// A segment for the records of a removed log leaves an eighth.
+/// A segment that receives the records of a vanished log must leave only an eighth of the reserve free.
 const RESCUE_RESERVE_DIVISOR: u64 = 8;
 /// How long the writer waits for the check of a prepared segment.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +45,7 @@ pub(super) struct PreparedSegment {
 }
 
 impl PreparedSegment {
-    /// Whether the next start would find this file at `path`, with its full length.
+    /// Whether the next startup would find this file at `path`, with its full length.
     async fn is_intact_at(&self, path: &Path) -> std::io::Result<bool> {
         Ok(self.file.is_at(path).await? && self.file.len().await? >= self.length)
     }
@@ -53,7 +55,7 @@ impl PreparedSegment {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FreeFile {
     pub(super) length: u64,
-    /// The id in its name.
+    /// The id in the file's name.
     pub(super) id: u32,
 }
 
@@ -64,8 +66,9 @@ pub(super) struct Preallocator {
     /// The next segment, if it is ready.
     ready: RefCell<Option<PreparedSegment>>,
     free: RefCell<BTreeSet<FreeFile>>,
+    /// Held while a segment is prepared or handed to the writer.
     busy: Semaphore,
-    /// There was no space for the next segment.
+    /// Whether the last attempt to prepare a segment failed for lack of space.
     starved: Cell<bool>,
     /// Whether the last full segment was written in large batches.
     has_large_batches: Cell<bool>,
@@ -89,7 +92,8 @@ impl Preallocator {
         }
     }
 
-    /// Notes how many batches have filled a segment with `bytes`, which decides whether new files are zero-filled.
+    /// Notes that a full segment had `batches` batches with `bytes` in total. Their average size decides whether new
+    /// files are filled with zeros.
     pub(super) fn note_batches(&self, batches: u32, bytes: u64) {
         self.has_large_batches
             .set(bytes >= u64::from(batches) * LARGE_BATCH_BYTES);
@@ -115,12 +119,12 @@ impl Preallocator {
         ready_bytes + free_bytes
     }
 
-    /// Whether the next segment can't be prepared. Then deletes have only the rest of the active segment.
+    /// Whether there is no space for the next segment. Deletes then have only the rest of the active segment.
     pub(super) fn is_starved(&self) -> bool {
         self.starved.get() && !self.has_spare()
     }
 
-    /// Takes the segment that is ready. If it is dropped, the next start finds it again.
+    /// Takes the segment that is ready. If the caller drops the segment, the next startup finds it again.
     pub(super) fn take_ready(&self) -> Option<PreparedSegment> {
         self.ready.take()
     }
@@ -138,7 +142,8 @@ impl Preallocator {
         self.free.borrow_mut().pop_first()
     }
 
-    /// Makes an empty segment the next one, unless one is ready already. Returns whether it did.
+    /// Makes an empty segment the next segment, unless another is ready already. Returns whether the segment was
+    /// accepted.
     pub(super) fn offer_ready(&self, prepared: PreparedSegment) -> bool {
         debug_assert_eq!(self.shared.stage_of(prepared.id), None);
         let mut ready = self.ready.borrow_mut();
@@ -149,7 +154,8 @@ impl Preallocator {
         is_accepted
     }
 
-    /// Returns the bytes of log segments that can follow the active one without taking the space of the metadata.
+    /// Returns how many bytes of log segments can follow the active segment without using the space that is kept for
+    /// the metadata.
     pub(super) fn room_for_logs(&self) -> u64 {
         let reserve = self.shared.config.reserve() / RESERVE_DIVISOR;
         let new_bytes = self
@@ -168,18 +174,22 @@ impl Preallocator {
         lengths.contains(&length) && length.is_multiple_of(PAGE_BYTES as u64)
     }
 
-    /// Takes the next segment, preparing it now if none of at least `min_bytes` is ready.
+    /// Takes the next segment. If no segment of at least `min_bytes` is ready, prepares one now.
     pub(super) async fn take_prepared(&self, min_bytes: u64) -> Result<PreparedSegment> {
         let _busy = self.busy.acquire(1).await;
-        // The space of a removed log comes back once its records are copied.
+
+        // A rescue may use more of the reserve, because the space of a vanished log is freed once its records are
+        // copied.
         let share = if self.watch.has_unsaved_logs() {
             RESCUE_RESERVE_DIVISOR
         } else {
             RESERVE_DIVISOR
         };
         let mut reserve = self.shared.config.reserve() / share;
+
         if let Some(prepared) = self.take_ready() {
-            // It may have waited for days, and the periodic check does not cover it.
+            // Check the segment before using it. It may have waited for days, and the periodic check of the files does
+            // not cover it.
             let path = self.shared.dir.join(file_name(Role::Log, prepared.id));
             if prepared.length >= min_bytes {
                 if self.refresh(&prepared, &path).await {
@@ -188,21 +198,23 @@ impl Preallocator {
                 tracing::warn!(path = %path.display(), "an empty log segment was removed, changed or damaged; preparing another");
             }
             self.remove_prepared(&prepared, &path).await;
-            // The replacement takes the same space, and a full drive needs it for deletes.
+            // The replacement may use the space of the removed segment, because a full drive needs it for deletes.
             reserve = reserve.saturating_sub(prepared.length);
         }
+
         crate::reach!("log-segment-not-ready");
         self.prepare(min_bytes, reserve)
             .await
             .inspect_err(|_| self.shared.reclaim.notify())
     }
 
-    /// Writes the headers of a prepared segment again, and returns whether the next start would accept it.
+    /// Writes the headers of a prepared segment again, and returns whether the next startup would accept the segment.
     async fn refresh(&self, prepared: &PreparedSegment, path: &Path) -> bool {
         let refreshed = match io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(path)).await {
             Ok(Ok(false)) => return false,
             Ok(Err(error)) => Err(error),
-            // Slow reads must not hold up writes. The periodic check covers the active log.
+            // Continue after a timeout too, because slow reads must not delay writes. The periodic check covers the
+            // active log.
             Ok(Ok(true)) | Err(_) => self.write_headers(prepared).await,
         };
         if let Err(error) = &refreshed {
@@ -211,7 +223,7 @@ impl Preallocator {
         refreshed.is_ok()
     }
 
-    /// Removes the file of an unusable prepared segment, unless its path leads to another file by now.
+    /// Removes the file of an unusable prepared segment, unless its path leads to a different file by now.
     async fn remove_prepared(&self, prepared: &PreparedSegment, path: &Path) {
         if matches!(prepared.file.is_at(path).await, Ok(true))
             && let Err(error) = io::remove_file(path).await
@@ -220,7 +232,7 @@ impl Preallocator {
         }
     }
 
-    /// Prepares the segment after the active one.
+    /// Starts a task that prepares the segment after the active one.
     pub(super) async fn prepare_in_background(self: &Rc<Self>) {
         let preallocator = self.clone();
         let task = async move {
@@ -245,8 +257,8 @@ impl Preallocator {
         Ok(())
     }
 
-    /// Prepares one segment of at least `min_bytes`, and leaves `reserve` bytes free. The caller holds `busy`, so that ids come into
-    /// use in order.
+    /// Prepares one segment of at least `min_bytes`, and leaves `reserve` bytes of the disk free. The caller must hold
+    /// `busy`, so that ids come into use in order.
     async fn prepare(&self, min_bytes: u64, reserve: u64) -> Result<PreparedSegment> {
         debug_assert_eq!(self.busy.available(), 0);
 
@@ -254,6 +266,7 @@ impl Preallocator {
         if self.shared.config.disk.missing_cause().is_some() {
             return Err(Error::Busy(busy::DRIVE_MISSING));
         }
+
         let present_bytes = self.shared.state().logs.totals().file_bytes;
         let max_bytes = self.shared.config.sizes.log_segment_bytes;
         let length = self
@@ -263,6 +276,8 @@ impl Preallocator {
         if let Some(prepared) = self.reuse_free_file(length).await? {
             return Ok(prepared);
         }
+
+        // Without space for a new file, settle for a free file that is shorter than desired.
         let Some(growth) = self.shared.config.disk.claim(length, reserve).await else {
             if let Some(shorter) = self.reuse_free_file(min_bytes).await? {
                 return Ok(shorter);
@@ -272,7 +287,8 @@ impl Preallocator {
             return Err(Error::Full);
         };
         self.starved.set(false);
-        // The log has outgrown these files.
+
+        // All remaining free files are too short for the log at its present size, so remove them.
         self.shrink_pool(0).await?;
         let file_id = self.shared.take_id();
         let filled = self.create_file(file_id, length).await;
@@ -291,12 +307,13 @@ impl Preallocator {
         }
     }
 
-    /// Makes a segment of a free file, if there is one of at least `min_bytes`.
+    /// Turns a free file into a segment, if there is a free file of at least `min_bytes`.
     async fn reuse_free_file(&self, min_bytes: u64) -> Result<Option<PreparedSegment>> {
         while let Some(free) = self.take_longest(min_bytes) {
             let path = self.shared.dir.join(file_name(Role::Free, free.id));
             self.starved.set(false);
             crate::reach!("free-segment-reused");
+
             let file = match open_free_file(&path, |length| length == free.length).await {
                 Ok(Some((file, _))) => file,
                 Ok(None) => {
@@ -308,6 +325,7 @@ impl Preallocator {
                     return Err(prepare_error(&error));
                 }
             };
+
             let prepared = self
                 .init_segment(file, Role::Free, free.id, free.length)
                 .await;
@@ -316,8 +334,10 @@ impl Preallocator {
         Ok(None)
     }
 
-    /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file
-    /// system's journal, but writes every byte twice. That pays only if batches are small.
+    /// Creates a file of full length that reads as zeros.
+    ///
+    /// Writing the zeros saves an update of the file system's journal in each later sync, but means that every byte is
+    /// written twice. That pays off only if batches are small, so for large batches the file is only allocated.
     async fn create_file(&self, file_id: u32, length: u64) -> std::io::Result<File> {
         let file = self.shared.create_empty_file(Role::New, file_id).await?;
         if self.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
@@ -326,6 +346,7 @@ impl Preallocator {
             file.sync_data().await?;
             return Ok(file);
         }
+
         let mut offset = 0;
         while offset < length {
             let piece = (length - offset).min(ZERO_FILL_BYTES as u64);
@@ -349,12 +370,14 @@ impl Preallocator {
     ) -> std::io::Result<PreparedSegment> {
         let prepared = PreparedSegment {
             id: self.shared.take_id(),
-            // The reuse count is random, not counted: a client that could guess it could send a body that recovery takes for
-            // records.
+            // Despite its name, the reuse count is random. A client that could guess it could send a body that recovery
+            // mistakes for records.
             reuse_count: io::random_u64() as u32,
             length,
             file: Arc::new(file),
         };
+
+        // The headers must be durable before the rename, so that a crash cannot leave a `log-` file without them.
         let old_path = self.shared.dir.join(file_name(role, file_id));
         let path = self.shared.dir.join(file_name(Role::Log, prepared.id));
         let named = async {
@@ -364,7 +387,8 @@ impl Preallocator {
             Ok(())
         };
         if let Err(error) = named.await {
-            // Each retry would otherwise leave another file behind until the next start.
+            // Remove the file under both names. Otherwise each retry would leave another file behind until the next
+            // startup.
             remove_unfinished(&old_path).await;
             remove_unfinished(&path).await;
             return Err(error);
@@ -396,37 +420,42 @@ impl Preallocator {
             length,
             created_ms: io::unix_ms(),
         };
+
         let mut page = Buf::with_capacity(PAGE_BYTES);
         page.extend_from_slice(&header.encode());
         page.pad_to(PAGE_BYTES);
         page
     }
 
-    /// Turns a dead log segment into a free file, or removes it if enough are kept. It may be called again
-    /// after an error.
+    /// Turns a dead log segment into a free file, or removes it if there are enough free files. After an error, this
+    /// method may be called again.
     pub(super) async fn retire(&self, id: u32, length: u64) -> Result<()> {
         debug_assert!(self.shared.is_dead((Class::Log, id)));
 
         let path = self.shared.dir.join(file_name(Role::Log, id));
         let free = self.shared.dir.join(file_name(Role::Free, id));
-        // A file that has replaced the log may have any length, or be a hard link to an operator's copy.
+
+        // Never keep the file of a vanished log. A file that has replaced the log may have any length, or be a hard
+        // link to an operator's copy.
         let mut keep = self.is_log_length(length)
             && !self.watch.has_vanished(id)
             && !self.shared.state().damaged.contains(id)
             && self.free_files() < self.shared.config.free_log_segments;
+
         let result = if keep {
             io::rename(&path, &free).await
         } else {
             io::remove_file(&path).await
         };
         match result {
-            // An earlier attempt got this far, and then failed to sync the directory.
+            // An earlier attempt renamed or removed the file, and then failed to sync the directory.
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 crate::reach!("log-retired-again");
                 keep = File::open(&free).await.is_ok();
             }
             result => result.map_err(|error| Error::io("retire a log segment", &error))?,
         }
+
         #[cfg(test)]
         if self.fail_dir_sync.take() {
             return Err(Error::io(
@@ -437,13 +466,14 @@ impl Preallocator {
         io::sync_dir(&self.shared.dir)
             .await
             .map_err(|error| Error::io("sync a data directory", &error))?;
+
         if keep {
             self.add_free_file(FreeFile { length, id });
         }
         Ok(())
     }
 
-    /// Removes free files beyond `keep`, to free their space.
+    /// Removes the shortest free files until at most `keep` are left.
     pub(super) async fn shrink_pool(&self, keep: usize) -> Result<()> {
         while self.free_files() > keep
             && let Some(FreeFile { id, .. }) = self.take_shortest()
@@ -464,9 +494,10 @@ fn prepare_error(error: &std::io::Error) -> Error {
     Error::io("prepare a log segment", error)
 }
 
-/// Opens a free file for reuse, and returns it with its length, unless it is gone. One of the wrong length is removed:
-/// it may have holes, or be shorter than its header would say. So is one with copy-on-write, which could not be
-/// written on a full disk.
+/// Opens a free file for reuse, and returns it with its length. Returns `None` if the file is gone or unusable.
+///
+/// A file of the wrong length is removed, because it may have holes or be shorter than its header would say. A file
+/// with copy-on-write is removed too, because it could not be written on a full disk.
 pub(super) async fn open_free_file(
     path: &Path,
     is_right_length: impl Fn(u64) -> bool,
@@ -475,6 +506,7 @@ pub(super) async fn open_free_file(
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
+
     let length = file.len().await?;
     if !is_right_length(length) || file.space_reuse().await? == io::SpaceReuse::PunchOnly {
         io::remove_file(path).await?;

@@ -45,7 +45,7 @@ impl CommitQueue {
         self.room.acquire(record.bytes()).await
     }
 
-    /// Puts a record into the batch being formed and wakes the writer.
+    /// Puts a record into the batch that is being formed, and wakes the log writer. For `pending`, see [`Queue::push`].
     pub(super) fn push(
         &self,
         record: &NewRecord<'_>,

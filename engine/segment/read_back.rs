@@ -1,8 +1,10 @@
 //! Finds the logs that were truncated or overwritten in place, for example with an older copy.
 //!
-//! The scrub reads shards, but not the publish records of large ones, whose loss would show only at the next start. So each check
-//! reads back the publish records that were written since the last one, the end of the active log,
-//! and the trailers of a few sealed logs in turn.
+//! The scrub reads shards, but not the publish records of large shards. The loss of such a record would therefore show
+//! only at the next startup. To notice it earlier, each check reads back:
+//! - the publish records that were written since the previous check,
+//! - the end of the active log,
+//! - the trailers of a few sealed logs, in rotation.
 //!
 //! Invariants of [`ReadBack`]:
 //! - Records are noted in the order of the log, and only once they are durable.
@@ -22,11 +24,11 @@ use crate::format::{
 };
 use crate::io::{File, random_u64};
 
-/// A store with 4,000 logs is covered in an hour and a half.
+/// The number of sealed logs that one check reads. At this rate, 4,000 logs are covered in an hour and a half.
 const TRAILERS_PER_CHECK: usize = 8;
 /// The records that begin in one aligned range of this many bytes share a read.
 const READ_BYTES: u64 = 64 << 10;
-/// How many checks try to read a record. A bad sector must not be read for ever.
+/// The number of checks that try to read a record. Without a limit, a bad sector would be read forever.
 const READ_ATTEMPTS: u32 = 6;
 
 /// A record that is to be read back.
@@ -43,7 +45,7 @@ impl Record {
     }
 }
 
-/// What one read of a log verifies.
+/// The part of a log that one read verifies.
 #[derive(Clone, Copy)]
 enum Place<'a> {
     /// The headers of these records. The list is in order, and not empty.
@@ -56,8 +58,8 @@ pub(super) struct ReadBack {
     shared: Rc<SharedStore>,
     watch: Rc<FileWatch>,
     newest: Cell<Option<Record>>,
-    /// The newest record at the last check, and the later publish records. An intact record says nothing about earlier ones,
-    /// because it may have been appended to an overwritten file.
+    /// The record that was newest at the previous check, and the publish records written since. Reading only the newest
+    /// record is not enough, because it may have been appended to a file that was overwritten.
     unchecked: RefCell<Vec<Record>>,
     /// The sealed log that was read last; `None` before the first check.
     cursor: Cell<Option<u32>>,
@@ -83,6 +85,7 @@ impl ReadBack {
         };
         debug_assert!(self.newest.get() <= Some(record));
         self.newest.set(Some(record));
+
         let mut unchecked = self.unchecked.borrow_mut();
         if matches!(entry.kind, EntryKind::Publish(_)) || unchecked.is_empty() {
             unchecked.push(record);
@@ -96,6 +99,7 @@ impl ReadBack {
             self.check_place(neighbours[0].log, Place::Records(neighbours))
                 .await;
         }
+
         for id in self.next_sealed_logs() {
             self.check_place(id, Place::Trailer).await;
         }
@@ -106,6 +110,7 @@ impl ReadBack {
             Err(Error::Corrupt(_)) => self.watch.note_vanished(Class::Log, id).await,
             read => read,
         };
+
         if let Err(error) = &checked
             && !self.shared.is_dead((Class::Log, id))
         {
@@ -124,11 +129,14 @@ impl ReadBack {
                 .filter(|(_, log)| log.stage == Stage::Sealed)
                 .map(|(id, _)| id)
         };
-        // A node that restarts more often than a round takes must not always check the same logs.
+
+        // Begin at a random log. Otherwise a node that restarts before it has checked all logs would always check the
+        // same ones.
         let random_log = || sealed().nth(random_u64() as usize % sealed().count().max(1));
         let Some(last_read) = cursor.get().or_else(random_log) else {
             return Vec::new();
         };
+
         let later = sealed().filter(|id| *id > last_read);
         let earlier = sealed().filter(|id| *id <= last_read);
         let ids: Vec<u32> = later.chain(earlier).take(TRAILERS_PER_CHECK).collect();
@@ -148,15 +156,17 @@ impl ReadBack {
         if self.watch.has_vanished(id) {
             return Ok(());
         }
+
         let file = match self.watch.open_file(Class::Log, id) {
             Some(file) => file,
-            // The table must not get the handle, because the log may be retired meanwhile.
+            // Do not add the handle to the table of open files, because the log may be retired in the meantime.
             None => {
                 let path = self.shared.segment_path(Class::Log, id);
                 let opened = File::open(&path).await;
                 Arc::new(opened.map_err(|error| Error::io("open a log segment", &error))?)
             }
         };
+
         let salt = Salt {
             segment: id,
             reuse_count,

@@ -1,4 +1,4 @@
-//! Reads a range of a log segment, so that a page that the disk cannot read costs only that page.
+//! Reads a range of a log segment in such a way that an unreadable page does not affect the other pages.
 
 use crate::buf::Buf;
 use crate::error::{Error, Result};
@@ -6,7 +6,7 @@ use crate::format::PAGE_BYTES;
 use crate::io::{File, timeout};
 use crate::limits::DISK_TIMEOUT;
 
-/// Attempts to read a page before it counts as unreadable.
+/// The number of attempts to read a page before it counts as unreadable.
 const PAGE_READS: usize = 3;
 
 /// The result of reading a range of a file.
@@ -25,7 +25,7 @@ thread_local! {
     pub(super) static IS_STALLED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// The outer error is a timeout, which says nothing about the data. The inner one is the disk's.
+/// Reads once. The outer error is a timeout, which says nothing about the data. The inner error comes from the disk.
 async fn try_read(file: &File, start: u64, length: usize) -> Result<std::io::Result<Buf>> {
     #[cfg(test)]
     if IS_STALLED.get() {
@@ -38,24 +38,27 @@ async fn try_read(file: &File, start: u64, length: usize) -> Result<std::io::Res
     {
         return Ok(Err(std::io::ErrorKind::Other.into()));
     }
+
     let read = timeout(DISK_TIMEOUT, file.read_at(start, length)).await;
     read.map_err(|_| Error::DiskStalled)
 }
 
-/// Reads a range; page by page if it can't be read as a whole.
+/// Reads a range. If the range cannot be read as a whole, reads it page by page.
 ///
 /// # Errors
-/// [`Error::DiskStalled`] if a read hangs.
+/// Returns [`Error::DiskStalled`] if a read hangs.
 pub(super) async fn read(file: &File, start: u64, length: usize) -> Result<ReadRange> {
     if length == 0 {
         return Ok(ReadRange::default());
     }
+
     if let Ok(bytes) = try_read(file, start, length).await? {
         return Ok(ReadRange {
             bytes,
             unreadable: Vec::new(),
         });
     }
+
     let mut range = ReadRange {
         bytes: Buf::with_capacity(length),
         unreadable: Vec::new(),
@@ -67,6 +70,7 @@ pub(super) async fn read(file: &File, start: u64, length: usize) -> Result<ReadR
                 page = try_read(file, offset, PAGE_BYTES).await?;
             }
         }
+
         match page {
             Ok(page) => range.bytes.extend_from_slice(&page),
             Err(error) => {

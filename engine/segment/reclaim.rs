@@ -28,15 +28,16 @@ use crate::io::{self, Semaphore};
 const COMPACT_PERCENT: u64 = 50;
 /// Replaces [`COMPACT_PERCENT`] while disk space is low.
 const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
-/// Replaces it while moves read the drive from front to back. The rest of the segment that they have reached is about to leave.
+/// Replaces [`COMPACT_PERCENT`] while shards are moved off the drive from front to back. The remaining shards in the
+/// segment that the moves have reached are about to leave anyway.
 const MOVING_COMPACT_PERCENT: u64 = 1;
-/// Free log segments kept while disk space is low: deletes and compaction need them.
+/// The number of free log segments that are kept while disk space is low. Deletes and compaction need them.
 const LOW_SPACE_FREE_SEGMENTS: usize = 2;
-/// How often reclaiming checks for work without being notified.
+/// How often the reclaimer checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
 /// The pause after a failed compaction.
 const RECLAIM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(64));
-/// How long a shutdown waits for the writer to leave a log that has vanished, and how often it looks.
+/// How long a shutdown waits for the writer to stop appending to a vanished log, and how often it checks.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -77,16 +78,18 @@ impl Reclaimer {
         let mut failures = 0u32;
         while shared.is_open() {
             let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;
+
             while shared.is_open() {
                 shared.publish_usage();
                 let reclaimed = self.reclaim_once().await;
                 if shared.is_open() {
                     shared.publish_usage();
                 }
+
                 match reclaimed {
                     Ok(true) => failures = 0,
                     Ok(false) => break,
-                    // Closing the store interrupts a compaction, which the next startup takes up again.
+                    // Closing the store interrupts a compaction. The segment is compacted again after the next startup.
                     Err(_) if !shared.is_open() => break,
                     Err(error) => {
                         tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
@@ -111,8 +114,11 @@ impl Reclaimer {
     /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
     pub(super) async fn reclaim_once(&self) -> Result<bool> {
         let _reclaiming = self.reclaiming.acquire(1).await;
-        // A rescue may need the space that the rest of the pass frees.
+
+        // Report an error of the rescue only at the end, because the rescue may need the space that the rest of the
+        // pass frees.
         let rescued = self.rescue_vanished_logs().await;
+
         let low_space = self.shared.low_on_space();
         let mut has_reclaimed = self.retire_dead_logs().await?;
         let damaged = self.choose_damaged(low_space);
@@ -121,6 +127,7 @@ impl Reclaimer {
             self.retire_dead_logs().await?;
             has_reclaimed = true;
         }
+
         if low_space {
             crate::reach!("space-reclaimed-while-short");
             self.preallocator
@@ -131,19 +138,21 @@ impl Reclaimer {
         if has_reclaimed {
             self.shared.config.disk.measure().await;
         }
+
         if self.preallocator.is_starved() {
             match self.preallocator.prepare_ahead().await {
                 Ok(()) => has_reclaimed = true,
-                // Logged when preparing a segment first failed for lack of space.
+                // This was already logged when preparing a segment first failed for lack of space.
                 Err(Error::Full) => {}
                 Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
             }
         }
+
         rescued?;
         Ok(has_reclaimed)
     }
 
-    /// Returns the log segment to compact next, if any is worth it.
+    /// Returns the log segment to compact next, if any segment is worth compacting.
     fn choose_victim(&self, low_space: bool) -> Option<u32> {
         let logs = &self.shared.state().logs;
         if !low_space && self.shared.config.disk.is_read_in_order() {
@@ -177,8 +186,8 @@ impl Reclaimer {
         chosen.map(|(id, _)| id)
     }
 
-    /// Whether the copies of a segment's records fit. Otherwise they would use up the space that deletes need,
-    /// and free none.
+    /// Whether there is room for the copies of a segment's records. Without it, compaction would use up the space that
+    /// deletes need, and free no space.
     fn has_room_to_compact(&self, id: u32) -> bool {
         let logs = &self.shared.state().logs;
         logs.needed_bytes(id)
@@ -202,6 +211,7 @@ impl Reclaimer {
                 .get(id)
                 .map(|segment| segment.length);
             let Some(length) = length else { continue };
+
             crate::reach!("dead-log-retired");
             let retired = self.preallocator.retire(id, length).await;
             self.shared
@@ -220,7 +230,8 @@ impl Reclaimer {
         result
     }
 
-    /// Copies the records of the logs that have vanished and that the writer has left. The caller holds `reclaiming`.
+    /// Copies the records of the vanished logs to which the writer no longer appends. The caller must hold
+    /// `reclaiming`.
     async fn rescue_vanished_logs(&self) -> Result<()> {
         debug_assert_eq!(self.reclaiming.available(), 0);
 
@@ -243,13 +254,16 @@ impl Reclaimer {
         if self.shared.config.disk.missing_cause().is_some() {
             return Ok(());
         }
+
         match self.shared.stage_of(id) {
             Some(Stage::Active | Stage::Sealing | Stage::Compacting) => return Ok(()),
             Some(Stage::Sealed | Stage::Unsealed) => self.compactor.compact(id).await?,
-            // It is not retired while it is needed, because the file in its place may be an intact copy.
+            // A damaged log is not retired while it is needed, because the file that has replaced it may be an intact
+            // copy.
             Some(Stage::Damaged) => self.compactor.copy_intact_records(id).await?,
             Some(Stage::Dead) | None => {}
         }
+
         if self.shared.stage_of(id) == Some(Stage::Damaged) {
             self.compactor.republish_extents(id).await?;
             self.watch.give_up(Class::Log, id);

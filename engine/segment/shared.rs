@@ -4,7 +4,8 @@
 //! Invariants:
 //! - Segment ids only increase, and every log segment in the state has an id that was already handed out.
 //! - No borrow of the state is held across an `await`. Clippy checks this.
-//! - Every background task that touches files holds a task permit, so that shutdown can wait for it.
+//! - Every task that seals, prepares, syncs or summarises holds a task permit, so that shutdown can wait for it.
+//!   Shutdown waits for the log writer and the reclaimer separately.
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::io::ErrorKind;
@@ -25,7 +26,8 @@ use crate::format::Class;
 use crate::io::{self, Event, File, Semaphore};
 use crate::limits::FIRST_GROWTH_BYTES;
 
-/// Maximum number of background tasks that touch files: more than there are segments to sync, seal or prepare at once.
+/// The maximum number of background tasks that touch files. It is higher than the number of segments that can be
+/// synced, sealed or prepared concurrently.
 const MAX_TASKS: usize = 1024;
 
 /// The state that the parts of one core's store share.
@@ -36,9 +38,9 @@ pub(super) struct SharedStore {
     pub(super) next_id: Cell<u32>,
     state: RefCell<StoreState>,
     pub(super) queue: CommitQueue,
-    /// There may be space to reclaim, or the queue was closed.
+    /// Wakes the reclaimer: there may be space to reclaim, or the queue was closed.
     pub(super) reclaim: Event,
-    /// Each background task that touches files holds a permit; shutdown waits for all of them.
+    /// The task permits. Shutdown waits until all of them have been returned.
     tasks: Semaphore,
     pub(super) counters: RefCell<Counters>,
     pub(super) report: RefCell<Report>,
@@ -89,13 +91,13 @@ impl SharedStore {
         self.state().logs.get(log).map(|log| log.stage)
     }
 
-    /// Whether the store itself removes this segment's file, or has done so.
+    /// Whether the store itself is about to remove this segment's file, or has already removed it.
     pub(super) fn is_dead(&self, (class, id): (Class, u32)) -> bool {
         class == Class::Log && matches!(self.stage_of(id), None | Some(Stage::Dead))
     }
 
-    /// Whether the store may still change its files. The path of a missing drive may lead to another
-    /// drive's files by now.
+    /// Whether the store may still change its files. It may not if its drive is missing, because the path may lead to
+    /// another drive's files by now.
     pub(super) fn is_open(&self) -> bool {
         !self.queue.is_closed() && self.config.disk.missing_cause().is_none()
     }
@@ -110,8 +112,8 @@ impl SharedStore {
         id
     }
 
-    /// Spawns a background task. Shutdown waits for it; the caller does not, because a sync task runs for as long as
-    /// other writers request more syncs.
+    /// Spawns a background task, for which shutdown waits. The caller does not wait for the task, because a sync task
+    /// runs for as long as other writers request more syncs.
     pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
         let permit = self.task_permit().await;
         io::spawn(async move {
@@ -120,7 +122,7 @@ impl SharedStore {
         });
     }
 
-    /// Makes a shutdown wait until the permit is dropped.
+    /// Returns a task permit. Shutdown waits until the permit is dropped.
     pub(super) async fn task_permit(&self) -> io::Permit {
         self.tasks.acquire(1).await
     }
@@ -173,6 +175,7 @@ impl SharedStore {
             reusable_bytes: state.extents.backed_bytes(),
             index_bytes: state.memory_bytes() as u64,
         };
+
         self.config
             .disk
             .replace_usage(self.published.replace(usage), usage);
@@ -190,7 +193,8 @@ impl SharedStore {
         self.config.disk.unclaimed_bytes() >= self.config.reserve().saturating_add(bytes)
     }
 
-    /// Returns the step by which files of `present_bytes` grow, at most `max_bytes`.
+    /// Returns the size of the next growth step for files that have `present_bytes` in total. The step is at most
+    /// `max_bytes`.
     pub(super) fn growth_bytes(&self, present_bytes: u64, max_bytes: u64) -> u64 {
         present_bytes
             .next_power_of_two()

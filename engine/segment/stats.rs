@@ -5,7 +5,7 @@ use hdrhistogram::Histogram;
 /// Number of buckets of the batch size histogram: 1, 2, 3–4, 5–8, ... records; the last is unbounded.
 pub const BATCH_BUCKETS: usize = 12;
 
-/// A snapshot of the statistics of one core's store.
+/// The statistics of one core's store at one moment.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Stats {
@@ -39,13 +39,13 @@ pub struct Stats {
     /// Bytes free inside extent segments.
     pub extent_free_bytes: u64,
     pub index_entries: usize,
-    /// Memory of the index, with the accounts of segments and extents, bytes.
+    /// Memory of the index and of the tables of segments and extents, bytes.
     pub index_bytes: usize,
-    /// Log segments compacted since the start.
+    /// Log segments compacted since startup.
     pub compactions: u64,
     /// Blobs deleted by orphan garbage collection.
     pub orphans_deleted: u64,
-    /// Damaged locations found at start and since.
+    /// Damaged locations found during and since startup.
     pub damaged: u64,
     /// Free bytes of the file system at the last reading.
     pub free_bytes: u64,
@@ -119,6 +119,7 @@ impl Counters {
         self.batches += 1;
         self.records += records as u64;
         self.bytes += bytes;
+
         let bucket = records.max(1).next_power_of_two().ilog2() as usize;
         self.batch_sizes[bucket.min(BATCH_BUCKETS - 1)] += 1;
         if let Some(histogram) = &mut self.sync_us {

@@ -37,7 +37,7 @@ pub struct Store {
 /// An extent to publish.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishItem {
-    /// The header that names the blob and the extent.
+    /// The header that identifies the blob and the extent.
     pub blob: BlobHeader,
     /// The reservation that the extent was written to.
     pub at: Reservation,
@@ -49,8 +49,8 @@ impl Store {
     /// Opens a core's directory, creating it if necessary, and recovers its contents.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Unsupported`] if a newer version wrote to the directory. Damage is not an error:
-    /// [`Store::report`] lists it.
+    /// Returns [`Error::Io`] if the directory cannot be used, and [`Error::Unsupported`] if a newer version wrote to
+    /// it. Damage is not an error, but is listed by [`Store::report`].
     pub async fn open(config: Config) -> Result<Store> {
         let (parts, active) = open::open(config).await?;
         parts.start(active).await;
@@ -62,16 +62,18 @@ impl Store {
         self.shared().report.borrow().clone()
     }
 
-    /// Registers a writer whose blob or extents are certain to reach the log. Group commits wait for it.
+    /// Registers a writer whose blob or extents are certain to reach the log. Group commits wait for registered
+    /// writers.
     pub fn writer(&self) -> io::Writer {
         self.shared().queue.writers.enter()
     }
 
-    /// Stores a small shard. `parts`, concatenated, are its framed blocks. Returns when it is durable and
-    /// indexed. Once it is in a batch, it is written even if the caller is cancelled.
+    /// Stores a small shard, and returns when it is durable and indexed. The concatenation of `parts` is the shard's
+    /// framed blocks. Once the shard is in a batch, it is written even if the caller is cancelled.
     ///
     /// # Errors
-    /// [`Error::Full`], [`Error::Invalid`] for more than [`MAX_RECORD_BODY_BYTES`], [`Error::Io`], [`Error::Closed`].
+    /// Returns [`Error::Invalid`] for more than [`MAX_RECORD_BODY_BYTES`], and [`Error::Full`] if the disk has no room.
+    /// May also return [`Error::Io`] or [`Error::Closed`].
     pub async fn append_blob(&self, blob: BlobHeader, parts: &[&[u8]]) -> Result<Location> {
         let shared = self.shared();
         let record = NewRecord {
@@ -83,6 +85,7 @@ impl Store {
         if bytes > MAX_RECORD_BODY_BYTES {
             return Err(Error::Invalid("the blob is too large for a log record"));
         }
+
         if !self.has_room_in_log(bytes as u64) {
             // Space may have been freed since the last measurement.
             Box::pin(shared.config.disk.measure()).await;
@@ -91,12 +94,14 @@ impl Store {
             crate::reach!("log-full");
             return Err(Error::Full);
         }
+
         let room = shared.queue.permit(&record).await;
         let length = bytes as u32;
         let mut entry = entry_of(&blob, EntryKind::Blob { length });
         let ticket = shared.queue.push(&record, room, |record, pending| {
             pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
         })?;
+
         let batch = ticket.outcome.get().await?;
         entry.record = batch.offset + ticket.offset;
         let slot = blob_slot(&entry, batch.segment, length);
@@ -107,12 +112,14 @@ impl Store {
     /// released.
     ///
     /// # Errors
-    /// [`Error::Full`], [`Error::Invalid`] for 0 or more than [`EXTENT_BYTES`], [`Error::Io`], [`Error::Closed`].
+    /// Returns [`Error::Invalid`] if `length` is 0 or more than [`EXTENT_BYTES`], and [`Error::Full`] if the disk has
+    /// no room. May also return [`Error::Io`] or [`Error::Closed`].
     pub async fn reserve(&self, length: u64) -> Result<Reservation> {
         let shared = self.shared();
         if length == 0 || length > EXTENT_BYTES.min(shared.config.sizes.extent_segment_bytes) {
             return Err(Error::Invalid("the extent length is zero or too large"));
         }
+
         let mut growing = None;
         loop {
             if shared.queue.is_closed() {
@@ -122,30 +129,35 @@ impl Store {
             if let Some(reservation) = reserved {
                 return Ok(reservation);
             }
+
             match growing {
-                // Another task may free space in the meantime: retry, but keep the permit. If each task released it and
-                // queued again, it would circulate among the waiters forever.
+                // Another task may free space during the wait for the lock, so retry before growing a file. Keep the
+                // lock for the retry: if each task released it and queued again, the lock would circulate among the
+                // waiters forever.
                 None => growing = Some(self.parts.extent_files.lock_lengths().await),
                 Some(_) => self.parts.extent_files.grow(length).await?,
             }
         }
     }
 
-    /// Releases a reservation whose writer has no write in flight any more. Returns false if it is not a reservation.
+    /// Releases a reservation. Its writer must have no write in flight. Returns false if the reservation is no longer
+    /// held.
     pub fn release(&self, reservation: Reservation) -> bool {
         self.shared().state_mut().extents.release(reservation)
     }
 
-    /// Assigns all written extents of a shard to their blob. Returns when they are durable: their bytes and their
-    /// publish records are synced concurrently. Until then the blob must not be referenced. After a crash in between,
-    /// recovery may find the blob with unsynced bytes; it is then deleted as an orphan.
+    /// Assigns all written extents of a shard to their blob, and returns when they are durable. The metadata must not
+    /// reference the blob before then.
     ///
-    /// Reservations whose records may have reached the disk in spite of an error can't be released: they stay taken
-    /// until the next start.
+    /// The bytes of the extents and their publish records are synced concurrently. After a crash, recovery may
+    /// therefore find the blob with unsynced bytes. It is then deleted as an orphan.
+    ///
+    /// After an error, a publish record may still have reached the disk. Its reservation cannot be released, and stays
+    /// taken until the next startup.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for extents that are not reserved or exceed their reservation, [`Error::Io`],
-    /// [`Error::Closed`]; [`Error::Busy`] if an earlier sync of their segment failed.
+    /// Returns [`Error::Invalid`] if an extent is not reserved or exceeds its reservation, and [`Error::Busy`] if an
+    /// earlier sync of its segment has failed. May also return [`Error::Io`] or [`Error::Closed`].
     pub async fn publish(&self, items: &[PublishItem]) -> Result<()> {
         let shared = self.shared();
         if items.is_empty() || items.len() > MAX_PUBLISH {
@@ -158,6 +170,8 @@ impl Store {
                 "an extent is empty, unreserved or larger than its reservation",
             ));
         }
+
+        // Start the syncs first, so that they run while the publish records are committed.
         let segments: BTreeSet<u32> = items.iter().map(|item| item.at.segment).collect();
         let mut syncs = Vec::with_capacity(segments.len());
         for segment in segments {
@@ -168,14 +182,18 @@ impl Store {
         for sync in syncs {
             synced = synced.and(sync.get().await);
         }
-        // The inventory that follows the loss of a file may have begun before these extents were indexed.
+
+        // Fail if a segment's file has vanished. The inventory that follows such a loss may have begun before these
+        // extents were indexed, and would then miss them.
         let is_lost = |item: &PublishItem| shared.state().extents.is_missing(item.at.segment);
         if items.iter().any(is_lost) {
             synced = Err(Error::Busy(crate::error::busy::SYNC_FAILED));
         }
+
         if synced.is_err() && published.is_ok() {
             crate::reach!("published-but-not-synced");
-            // Nothing references the blob yet. If this delete fails, the next start collects it as an orphan.
+            // Nothing references the blob yet, so delete it. If this delete fails, the next startup collects the blob
+            // as an orphan.
             let data_ids: BTreeSet<DataId> = items.iter().map(|item| item.blob.data_id).collect();
             if let Err(error) = self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await {
                 tracing::warn!(%error, "cannot delete a shard whose sync failed; it will be collected as an orphan");
@@ -192,7 +210,7 @@ impl Store {
             && self.shared().state().extents.is_reserved(item.at)
     }
 
-    /// Writes publish records to the log. On an error, some of them may be durable.
+    /// Writes publish records to the log. After an error, some of the records may be durable.
     async fn write_publish_records(&self, items: &[PublishItem]) -> Result<()> {
         let shared = self.shared();
         let mut outcomes = Vec::new();
@@ -210,6 +228,7 @@ impl Store {
                 blob: item.blob,
                 body: &[&body],
             };
+
             let room = shared.queue.permit(&record).await;
             let entry = entry_of(&item.blob, EntryKind::Publish(extent));
             let ticket = shared
@@ -217,8 +236,9 @@ impl Store {
                 .push(&record, room, |record, pending| {
                     pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
                 })
-                // Earlier extents of the blob are already queued.
+                // Earlier extents of the blob may already be queued, and would become orphans.
                 .inspect_err(|_| self.note_orphans())?;
+
             if !outcomes
                 .last()
                 .is_some_and(|last| Rc::ptr_eq(last, &ticket.outcome))
@@ -226,6 +246,7 @@ impl Store {
                 outcomes.push(ticket.outcome);
             }
         }
+
         for outcome in outcomes {
             result = result.and(outcome.get().await.map(drop));
         }
@@ -235,12 +256,14 @@ impl Store {
     /// Returns the locations of a shard's extents, in order.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if none of the shard is here, [`Error::Corrupt`] if some of it is missing.
+    /// Returns [`Error::NotFound`] if no extent of the shard is here, and [`Error::Corrupt`] if some extents are
+    /// missing.
     pub fn locate(&self, data_id: DataId, shard: u8) -> Result<SmallVec<Location, 1>> {
         let extents = self.shared().state().index.shard(data_id, shard);
         let Some((_, last_slot)) = extents.last() else {
             return Err(Error::NotFound);
         };
+
         let in_order = extents
             .iter()
             .enumerate()
@@ -248,6 +271,7 @@ impl Store {
         if !in_order || !last_slot.last {
             return Err(Corrupt::Field("extents").into());
         }
+
         Ok(extents
             .into_iter()
             .map(|(extent, slot)| location(extent, slot))
@@ -255,7 +279,7 @@ impl Store {
     }
 
     /// Prevents the reuse of locations while they are read. Call it after [`Store::locate`], with no `await` in
-    /// between. If any location no longer exists, it returns false and pins none.
+    /// between. If any location no longer exists, pins nothing and returns false.
     pub fn pin(&self, locations: &[Location]) -> bool {
         let mut state = self.shared().state_mut();
         for (index, location) in locations.iter().enumerate() {
@@ -295,22 +319,25 @@ impl Store {
         }
     }
 
-    /// Deletes the given blobs, if stored here. Returns when that is durable. New readers stop finding them immediately;
-    /// their bytes stay until the last reader has finished. A blob whose append has not returned yet is not deleted.
+    /// Deletes those of the given blobs that are stored here, and returns when the deletes are durable.
+    ///
+    /// New readers stop finding the blobs immediately, but the bytes remain until the last reader has finished. A blob
+    /// whose append has not returned yet is not deleted.
     ///
     /// # Errors
-    /// [`Error::Full`], [`Error::Io`], [`Error::Closed`]. The blobs may then be back after a restart, unless the delete
-    /// is retried and succeeds.
+    /// May return [`Error::Full`], [`Error::Io`] or [`Error::Closed`]. The blobs may then reappear after a restart,
+    /// unless the delete is retried and succeeds.
     pub async fn delete(&self, ids: &[DataId]) -> Result<()> {
         let shared = self.shared();
         let mut outcomes = Vec::new();
         for chunk in ids.chunks(MAX_DELETES_PER_RECORD) {
-            // Acquire queue space for the largest possible record first: once blobs are removed from the index, the
+            // First acquire queue space for the largest possible record. Once blobs are removed from the index, the
             // record must be queued without an `await` in between.
             let room = shared.queue.room.acquire(chunk.len() * 24 + 128).await;
             if shared.queue.is_closed() {
                 return Err(Error::Closed);
             }
+
             let mut tombstones = Vec::with_capacity(chunk.len());
             let mut frees = Vec::with_capacity(chunk.len());
             for &data_id in chunk {
@@ -327,6 +354,7 @@ impl Store {
             if tombstones.is_empty() {
                 continue;
             }
+
             #[cfg(sim)]
             io::sim::durable::announce_tombstones(
                 &shared.dir,
@@ -352,11 +380,13 @@ impl Store {
             })?;
             outcomes.push(ticket.outcome);
         }
-        // Wait for all batches, even after a failure: a retry must find every delete that failed.
+
+        // Wait for all batches, even after a failure, so that a retry finds every delete that has failed.
         let mut result = Ok(());
         for outcome in outcomes {
             result = result.and(outcome.get().await.map(drop));
         }
+
         // The dead bytes of log segments were counted when the blobs left the index.
         shared.reclaim.notify();
         result
@@ -385,13 +415,15 @@ impl Store {
         self.shared().state_mut().damaged.end_withholding();
     }
 
-    /// Releases the extent space that was withheld at start. Call it once every referenced extent has been found.
+    /// Releases the extent space that was withheld at startup. Call it once every referenced extent has been found.
     pub fn end_withholding(&self) {
         self.shared().state_mut().extents.end_withholding();
     }
 
-    /// Marks a blob as referenced, for orphan garbage collection. Returns whether all of its extents are here, within
-    /// their files, and compaction has not found it damaged.
+    /// Marks a blob as referenced, so that orphan garbage collection keeps it.
+    ///
+    /// Returns whether the blob appears intact: all of its extents are here and lie within their files, its log has not
+    /// vanished, and compaction has not found it damaged.
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared().state_mut();
         let is_complete = state.index.mark(data_id);
@@ -407,23 +439,21 @@ impl Store {
             })
     }
 
-    /// Whether the store holds any part of a blob, and that is marked.
+    /// Whether the store holds a marked entry of the blob.
     pub fn is_marked(&self, data_id: DataId) -> bool {
         self.shared().state().index.is_marked(data_id)
     }
 
     /// Looks for segment files that were removed or replaced, which reads would not notice. This also runs in the background.
-    ///
-    /// # Errors
-    /// [`Error::Io`].
     pub async fn check_files(&self) -> Result<()> {
         self.parts.check_files().await
     }
 
-    /// Writes a page of free extent space, syncs it, and reads it back.
+    /// Tests whether the drive can be written: writes a page of free extent space, syncs it, and reads it back.
     ///
     /// # Errors
-    /// The errors of [`Store::reserve`]; [`Error::Io`]; [`Error::Corrupt`] if other bytes come back.
+    /// Returns [`Error::Corrupt`] if different bytes are read back. May also return [`Error::Io`] or any error of
+    /// [`Store::reserve`].
     pub async fn try_write(&self) -> Result<()> {
         let reservation = self.reserve(io::ALIGNMENT as u64).await?;
         self.parts.trials.run(reservation).await
@@ -464,7 +494,7 @@ impl Store {
     /// Deletes orphans (blobs that no metadata references) in batches, and counts them.
     ///
     /// # Errors
-    /// As [`Store::delete`].
+    /// Returns the errors of [`Store::delete`].
     pub async fn delete_orphans(&self, ids: &[DataId]) -> Result<()> {
         for chunk in ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
             crate::reach!("orphans-swept");
@@ -475,8 +505,8 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the log accepts new data: either the reserve is untouched and deletes have a segment to go to, or there
-    /// are prepared segments beyond the one kept for deletes.
+    /// Whether the log accepts `bytes` of new data. It does if they leave the reserve untouched and a next segment is
+    /// available for deletes. It also does if there is a free segment beyond the one that is kept for deletes.
     fn has_room_in_log(&self, bytes: u64) -> bool {
         let preallocator = &self.parts.preallocator;
         (self.shared().has_room(bytes) && !preallocator.is_starved())
@@ -486,7 +516,7 @@ impl Store {
     /// Reclaims space now. Returns whether there was any to reclaim. This also runs in the background.
     ///
     /// # Errors
-    /// [`Error::Io`]; the remaining work is retried later.
+    /// Returns [`Error::Io`] if an operation on a file fails. The remaining work is retried later.
     pub async fn reclaim(&self) -> Result<bool> {
         self.parts.reclaimer.reclaim_once().await
     }
@@ -496,13 +526,14 @@ impl Store {
         self.shared().config.disk.note_orphans();
     }
 
-    /// Returns a snapshot of the counters.
+    /// Returns the current statistics.
     pub fn stats(&self) -> Stats {
         let shared = self.shared();
         let state = shared.state();
         let counters = shared.counters.borrow();
         let logs = state.logs.totals();
         let extents = state.extents.totals();
+
         Stats {
             batches: counters.batches,
             records: counters.records,
@@ -547,18 +578,22 @@ impl Store {
             let directory = self.directory().display();
             tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the next start reports any lost shards");
         }
+
+        // Close the queue only now, because a rescue must still append to the log.
         self.shared().queue.close();
         self.shared().reclaim.notify();
         self.parts.writer.wait_for_exit().await;
         self.parts.quiesce().await;
     }
 
-    /// Like [`Store::shutdown`], and leaves the logs so that the next start does not read their unused space.
+    /// Like [`Store::shutdown`], but also seals the active log and retires the prepared one, so that the next startup
+    /// need not scan their unused space.
     pub async fn close(&self) {
         let shared = self.shared();
         let can_write = shared.is_open() && !shared.config.disk.is_hung();
         self.parts.writer.set_seal_on_exit(can_write);
         self.shutdown().await;
+
         let preallocator = &self.parts.preallocator;
         if can_write
             && let Some(prepared) = preallocator.take_ready()
@@ -568,9 +603,11 @@ impl Store {
         }
     }
 
-    /// Like [`Store::shutdown`], and then closes all files and frees the index, for a node that goes on without this store.
+    /// Like [`Store::shutdown`], but also closes all files and frees the index. This is for a node that keeps running
+    /// without this store.
     pub async fn release_files(&self) {
         self.shutdown().await;
+
         let parts = &self.parts;
         parts.shared.files.close();
         parts.watch.close();
@@ -601,6 +638,7 @@ fn location(extent: u16, slot: IndexSlot) -> Location {
     } else {
         Class::Log
     };
+
     let offset = slot_offset(slot);
     debug_assert!(offset.is_multiple_of(UNIT_BYTES));
     Location {

@@ -1,12 +1,12 @@
 //! Coalesces data syncs of extent segments: all blobs that wait for a segment share one sync (a *round*).
 //!
 //! Any core of the node may write extents. The core that owns the segment syncs them while it writes their publish
-//! records. One sync of a segment runs at a time and covers every write that completed before it began. Requests that
-//! arrive meanwhile share the next round.
+//! records. Only one sync of a segment runs at a time, and it covers every write that completed before it began.
+//! Requests that arrive in the meantime share the next round.
 //!
-//! After a failed sync, the contents of all pages written since the last successful sync are unknown, for all writers,
-//! and the next sync would succeed without them. So the segment is sealed: all waiters fail, nothing more is reserved
-//! or published in the segment, and extents published earlier stay readable.
+//! After a failed sync, the contents of all pages written since the last successful sync are unknown, whichever writer
+//! they belong to. The next sync would succeed without those pages. The segment is therefore *sealed*: all waiters
+//! fail, and nothing more is reserved or published in it. Extents that were published earlier stay readable.
 //!
 //! Invariants of [`ExtentSyncs`]:
 //! - Each sync of an extent segment belongs to a round, and at most one round runs for each segment. A sync outside
@@ -26,7 +26,7 @@ use crate::format::Class;
 /// The outcome of one sync.
 pub(super) type Round = Rc<Outcome<()>>;
 
-/// The segments that are being synced, each with its next round if that has waiters.
+/// The segments that are being synced, each with its next round if any caller waits for that round.
 #[derive(Default)]
 struct Rounds(RefCell<BTreeMap<u32, Option<Round>>>);
 
@@ -34,7 +34,7 @@ struct Rounds(RefCell<BTreeMap<u32, Option<Round>>>);
 enum Joined {
     /// No sync is running, so the caller must start this round.
     First(Round),
-    /// This round starts when the running one has ended.
+    /// This round starts when the running round has ended.
     Next(Round),
 }
 
@@ -85,11 +85,14 @@ impl ExtentSyncs {
         }
     }
 
-    /// Starts to make everything written to an extent segment before this call durable. The round gives the outcome:
-    /// [`Error::Io`] if the sync fails, and [`Error::Busy`] for later rounds, because the segment is sealed.
+    /// Starts to sync everything that was written to an extent segment before this call, and returns the round to wait
+    /// for.
+    ///
+    /// The outcome of the round is [`Error::Io`] if its sync fails. Later rounds then end with [`Error::Busy`], because
+    /// the segment is sealed.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the segment is already sealed.
+    /// Returns [`Error::Busy`] if the segment is already sealed.
     pub(super) async fn start_sync(self: &Rc<Self>, segment: u32) -> Result<Round> {
         self.check_sealed(segment)?;
         match self.rounds.join(segment) {
@@ -117,6 +120,7 @@ impl ExtentSyncs {
         let sealed = self.check_sealed(segment);
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
+
         let file = self.shared.segment_file(Class::Extent, segment).await?;
         self.shared.counters.borrow_mut().extent_syncs += 1;
         let synced = self.shared.track(file.sync_data()).await;
@@ -126,6 +130,7 @@ impl ExtentSyncs {
         } else {
             synced
         };
+
         if let Err(error) = synced {
             tracing::error!(core = self.shared.config.core, segment, %error, "cannot sync an extent segment");
             self.shared.state_mut().extents.seal(segment);

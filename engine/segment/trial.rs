@@ -1,5 +1,5 @@
-//! The trial that a store must pass after its drive has failed writes. It writes one page in the
-//! same way as a large blob is written.
+//! A *trial* is the test that a store must pass after writes to its drive have failed. It writes one page in the same
+//! way as a large blob is written.
 //!
 //! Invariant: fewer than [`FAILED_PAGES_MAX`] pages stay reserved between trials, and none after a trial that
 //! succeeded.
@@ -15,7 +15,7 @@ use crate::error::{Corrupt, Error, Result};
 use crate::format::Class;
 use crate::io::{self, ALIGNMENT};
 
-/// The number of different pages that consecutive trials use.
+/// The number of different pages that consecutive failing trials use.
 const FAILED_PAGES_MAX: usize = 256;
 
 /// Runs the trial writes of one store.
@@ -38,7 +38,8 @@ impl Trials {
     /// Writes a reserved page, syncs it, and reads it back. Takes over the reservation.
     pub(super) async fn run(&self, reservation: Reservation) -> Result<()> {
         let result = self.write_and_compare(reservation).await;
-        // A page that fails stays reserved for a while, so that one bad sector does not fail every trial.
+
+        // Keep a page that has failed reserved for a while, so that one bad sector does not fail every trial.
         let mut reserved = self.failed_pages.borrow_mut();
         debug_assert!(reserved.len() < FAILED_PAGES_MAX);
         reserved.push(reservation);
@@ -55,6 +56,7 @@ impl Trials {
         let file = shared
             .segment_file(Class::Extent, reservation.segment)
             .await?;
+
         let mut page = Buf::with_capacity(ALIGNMENT);
         page.set_len(ALIGNMENT);
         io::fill_random(&mut page);
@@ -65,6 +67,7 @@ impl Trials {
             .await?
             .get()
             .await?;
+
         let read = file
             .read_at(reservation.offset, ALIGNMENT)
             .await

@@ -1,15 +1,16 @@
-//! Deals with the segment files that are removed or replaced while the store is running.
+//! Detects the segment files that are removed or replaced while the store is running. Such a file has *vanished*.
 //!
-//! An open file outlives its name, so reads and writes would not notice. Each store therefore compares its segments with its
-//! directory: periodically, before a scrub, and when it shuts down. It then vouches only for what its next start would find.
+//! An open file outlives its name, so reads and writes would not notice the loss. Each store therefore compares its
+//! segments with its directory: periodically, before a scrub, and when it shuts down. Afterwards it reports as intact
+//! only the shards that its next startup would find.
 //!
-//! | file that has vanished       | action                                                                                 |
-//! |------------------------------|----------------------------------------------------------------------------------------|
-//! | an extent segment            | closed and never written again; an inventory reads its shards by path                  |
-//! | a log that is still open     | its records are copied to a new log; until then the drive is unverified                |
-//! | a log that is closed or bad  | its publish records are written again from memory; an inventory reads its small shards |
+//! | file that has vanished         | action                                                                             |
+//! |--------------------------------|------------------------------------------------------------------------------------|
+//! | an extent segment              | closed and never written again; an inventory reads its shards by path              |
+//! | a log whose file is still open | its records are copied to a new log; until then the drive is unverified            |
+//! | a closed or damaged log        | its publish records are rewritten from memory; an inventory reads its small shards |
 //!
-//! A tombstone that is lost brings a shard back at the next start, which deletes it as an orphan.
+//! If a tombstone is lost, the next startup finds the deleted shard again, and deletes it as an orphan.
 //!
 //! [`FileWatch`] only finds and records vanished files. [`super::reclaim`] copies the records of a vanished log,
 //! which is called its *rescue*.
@@ -36,24 +37,24 @@ use crate::io::{self, File};
 /// The inode numbers of the segment files in a directory.
 pub(super) type Listing = BTreeMap<(Class, u32), u64>;
 
-/// What a segment's name led to when it last changed.
+/// The file to which a segment's name led when a check last saw it change.
 #[derive(Clone)]
 struct SeenInode {
     /// `None` if the name was absent.
     inode: Option<u64>,
-    /// The handle that was open then. One that was opened later may be of another file.
+    /// The handle that was open at that time. A handle that was opened later may belong to a different file.
     file: Weak<File>,
 }
 
-/// What a store knows about the files behind its segments.
+/// Tracks the files behind the segments of one store.
 pub(super) struct FileWatch {
     shared: Rc<SharedStore>,
     sightings: RefCell<BTreeMap<(Class, u32), SeenInode>>,
-    /// The writer's log and handle, which the table of open files may have evicted.
+    /// The id and the handle of the active log. The table of open files may have evicted that handle.
     active_log: RefCell<(u32, Weak<File>)>,
     /// The logs whose files have vanished, until they are retired.
     vanished_logs: RefCell<BTreeSet<u32>>,
-    /// Those of them whose records have yet to be copied, with their files if these were open.
+    /// The vanished logs whose records have not been copied yet, each with its file if that was open.
     unsaved_logs: RefCell<BTreeMap<u32, Option<Arc<File>>>>,
 }
 
@@ -134,13 +135,15 @@ impl FileWatch {
     }
 
     pub(super) async fn compare_with_directory(&self) -> Result<()> {
-        // A segment that is created later may be missing from the listing.
+        // List the segments before the directory. A segment that is created later may be missing from the listing.
         let segments = self.segments();
         let listing = list_segments(&self.shared.dir).await?;
+
         for segment @ (class, id) in segments {
             io::yield_if_needed().await;
             let inode = listing.get(&segment).copied();
             let previous = self.sightings.borrow().get(&segment).cloned();
+
             let original = match &previous {
                 None => self.open_file(class, id),
                 Some(previous) if previous.inode != inode => previous.file.upgrade(),
@@ -148,11 +151,14 @@ impl FileWatch {
                 Some(_) if inode.is_none() && self.open_file(class, id).is_some() => None,
                 Some(_) => continue,
             };
+
             let has_vanished = match &original {
-                // On some file systems, the inode numbers in a listing change by themselves.
+                // Ask the open handle, because on some file systems the inode numbers in a listing change
+                // spontaneously.
                 Some(file) => !self.is_in_place(file, class, id).await?,
                 None => inode.is_none() || previous.is_some(),
             };
+
             if has_vanished {
                 self.note_vanished(class, id).await?;
                 self.note_sighting(segment, inode, None);
@@ -198,7 +204,8 @@ impl FileWatch {
     }
 
     pub(super) async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
-        // Nothing may be written to a directory that has taken the place of an unmounted drive.
+        // Do nothing if the drive was unmounted. A rescue would write to the directory that has taken the drive's
+        // place.
         let is_mounted = self
             .shared
             .config
@@ -209,6 +216,7 @@ impl FileWatch {
         if !is_mounted || self.shared.is_dead((class, id)) {
             return Ok(());
         }
+
         let path = self.shared.segment_path(class, id);
         let path = path.display();
         if class == Class::Extent {
@@ -217,6 +225,7 @@ impl FileWatch {
             tracing::error!(%path, "a segment file was removed or replaced; checking the drive for lost shards");
             return Ok(());
         }
+
         self.vanished_logs.borrow_mut().insert(id);
         let mut unsaved = self.unsaved_logs.borrow_mut();
         unsaved.entry(id).or_insert_with(|| {
@@ -229,7 +238,7 @@ impl FileWatch {
         Ok(())
     }
 
-    /// Closes a file, so that reads see what is at its path, and asks for an inventory.
+    /// Closes a file, so that reads open whichever file is now at its path, and requests an inventory.
     pub(super) fn give_up(&self, class: Class, id: u32) {
         self.shared.files.forget(self.shared.config.core, class, id);
         self.shared.config.disk.note_lost_file();
@@ -245,6 +254,7 @@ pub(super) async fn list_segments(dir: &Path) -> Result<Listing> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         listed => listed.map_err(|error| check_error(&error))?,
     };
+
     let mut listing = Listing::new();
     for (name, inode) in entries {
         let segment = match names::parse(&name) {

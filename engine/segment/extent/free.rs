@@ -40,6 +40,8 @@ impl FreeRanges {
                 .is_none(),
             "free ranges must not overlap"
         );
+
+        // Join the range with the free ranges that touch it on either side.
         if let Some((&(_, previous_offset), &previous_length)) = self
             .by_address
             .range((segment, 0)..(segment, offset))
@@ -55,6 +57,7 @@ impl FreeRanges {
             }
         }
         length += self.remove(segment, offset + length);
+
         self.by_address.insert((segment, offset), length);
         self.by_length.insert((length, segment, offset));
         self.bytes += length;
@@ -97,7 +100,8 @@ impl FreeRanges {
         })
     }
 
-    /// Takes at most `max_length` bytes that begin at a multiple of `step` and end at `end`, the end of the segment.
+    /// Takes at most `max_length` free bytes from the end of a segment, which is at `end`. The range that is taken
+    /// begins at a multiple of `step`.
     pub(super) fn take_tail(
         &mut self,
         segment: u32,
@@ -111,6 +115,7 @@ impl FreeRanges {
         if start + length != end || offset >= end {
             return None;
         }
+
         self.remove(segment, start);
         self.add(segment, start, offset - start);
         Some(Reservation {

@@ -5,8 +5,9 @@
 //! of space. *Sparse* ranges may be holes (they were punched out, or their state is unknown since a restart) and are
 //! allocated before use. Reservations take the best fit among the backed ranges.
 //!
-//! On btrfs, a hole frees nothing until the whole of its allocation is unused. There, free ranges stay backed, and only the ends of
-//! files are cut off. The files that btrfs would not overwrite in place are sealed, so that they empty over time.
+//! On btrfs, a hole frees no space until the whole allocation that contains it is unused. On that file system, free
+//! ranges therefore stay backed, and only the ends of files are cut off. Files that btrfs would not overwrite in place
+//! are *sealed*: they receive no new extents, so they empty over time.
 //!
 //! The free ranges of all segments are indexed together, and totals are kept current, so that the cost of an operation does not
 //! grow with the number of segments or extents.
@@ -23,10 +24,10 @@ use crate::io::align_up;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RangeState {
-    /// Given to a writer, by the reservation with this number.
+    /// Held by a writer, under the reservation with this number.
     Reserved(u64),
-    /// The publish record is queued. Even if that fails, the record may be on disk: the space stays taken until the
-    /// next start.
+    /// The publish record is queued. The record may reach the disk even if its batch fails, so after a failure the
+    /// space stays taken until the next startup.
     Publishing,
     /// Holds an extent. Its publish record lies in log segment `log`.
     Published { key: Key, log: u32 },
@@ -53,10 +54,10 @@ struct FreeSpace {
 struct Segment {
     /// Length of the file.
     file_bytes: u64,
-    /// The file is missing or was replaced: nothing is reserved in it.
+    /// The file is missing or was replaced, so no space is reserved in it.
     missing: bool,
-    /// A data sync of the file failed, or it has copy-on-write: nothing more is reserved or published in it
-    /// until the next start.
+    /// A data sync of the file has failed, or the file uses copy-on-write. Nothing more is reserved or published in it
+    /// until the next startup.
     sealed: bool,
     /// Recovery may have missed extents of this segment, so no space is reserved in it or punched
     /// out of it.
@@ -79,13 +80,13 @@ impl Segment {
 #[derive(Debug, Default)]
 pub(super) struct Extents {
     segments: BTreeMap<u32, Segment>,
-    /// The free ranges of the usable segments, and of the others.
+    /// The free ranges of the usable segments. `unusable` has those of missing, sealed and withheld segments.
     usable: FreeSpace,
     unusable: FreeSpace,
     /// The segments whose sparse ranges may still be allocated on disk.
     untrimmed: BTreeSet<u32>,
     sealed: BTreeSet<u32>,
-    /// Whether the segments that are not sealed have no holes, and get none.
+    /// Whether holes are avoided. If so, the segments that are not sealed have no holes, and none are punched.
     avoids_holes: bool,
     taken_bytes: u64,
     taken_ranges: usize,
@@ -117,7 +118,7 @@ impl Extents {
         );
     }
 
-    /// Registers a segment that a publish record names, but whose file does not exist.
+    /// Registers a segment to which a publish record refers, but whose file does not exist.
     fn add_missing_segment(&mut self, id: u32) {
         self.insert_segment(
             id,
@@ -134,7 +135,8 @@ impl Extents {
         self.untrimmed.insert(id);
     }
 
-    /// Notes that the files are [`crate::io::SpaceReuse::OverwriteOnly`], unless they are sealed.
+    /// Notes that the files are [`crate::io::SpaceReuse::OverwriteOnly`], so that holes are punched only into sealed
+    /// segments.
     pub(super) fn avoid_holes(&mut self) {
         self.avoids_holes = true;
     }
@@ -156,9 +158,11 @@ impl Extents {
         let FreeSpace { backed, sparse } = self.free_space(id);
         let backed = backed.take_segment(id);
         let sparse = sparse.take_segment(id);
+
         if let Some(segment) = self.segments.get_mut(&id) {
             change(segment);
         }
+
         for range in backed {
             self.add_backed(range);
         }
@@ -167,7 +171,7 @@ impl Extents {
         }
     }
 
-    /// Whether a range may be in a free list.
+    /// Whether no part of a range is taken, so that the range may be in a free list.
     fn is_untaken(&self, range: Reservation) -> bool {
         self.segments
             .get(&range.segment)
@@ -210,6 +214,7 @@ impl Extents {
             segment, offset, ..
         } = self.usable.backed.take(length, length)?;
         debug_assert!(self.in_file(segment, offset + length));
+
         self.last_reservation += 1;
         self.take(
             segment,
@@ -225,8 +230,8 @@ impl Extents {
         })
     }
 
-    /// Removes a sparse range of `min_bytes` to `max_bytes` bytes from the free list, so that the caller can allocate it on
-    /// disk. The caller hands it back with [`Extents::add_backed`] or [`Extents::add_sparse`].
+    /// Removes a sparse range of `min_bytes` to `max_bytes` bytes from the free list, so that the caller can allocate
+    /// it on disk. The caller must return the range with [`Extents::add_backed`] or [`Extents::add_sparse`].
     pub(super) fn take_sparse(&mut self, min_bytes: u64, max_bytes: u64) -> Option<Reservation> {
         self.usable.sparse.take(min_bytes, max_bytes)
     }
@@ -264,7 +269,8 @@ impl Extents {
         }
     }
 
-    /// Returns the id and length of a segment that can grow by `step`, if any. Usually that is the newest.
+    /// Returns the id and length of a segment that can grow by `step`, if there is one. Usually this is the newest
+    /// segment.
     pub(super) fn growable(&self, step: u64, limit: u64) -> Option<(u32, u64)> {
         self.segments
             .iter()
@@ -298,8 +304,8 @@ impl Extents {
         }
     }
 
-    /// Releases a writer's reservation. A reservation that was published is ignored: its range may belong to another
-    /// writer by now.
+    /// Releases a writer's reservation, and returns whether it was still held. A reservation that has been published is
+    /// ignored, because its range may belong to another writer by now.
     pub(super) fn release(&mut self, reservation: Reservation) -> bool {
         let was_reserved = self.is_reserved(reservation);
         if was_reserved {
@@ -323,15 +329,15 @@ impl Extents {
         taken.is_some_and(|taken| taken.state == RangeState::Reserved(reservation.number))
     }
 
-    /// Seals a segment, as after a failed sync, which may have lost any write since the last successful sync. Published
-    /// extents stay.
+    /// Seals a segment, so that nothing more is reserved or published in it. Extents that are already published remain.
+    /// This follows a failed sync, which may have lost any write since the last successful sync.
     pub(super) fn seal(&mut self, id: u32) {
         crate::reach!("extent-segment-sealed");
         self.change(id, |segment| segment.sealed = true);
         self.sealed.insert(id);
     }
 
-    /// Gives up a segment whose file was removed or replaced. Its extents stay, but count as outside their file.
+    /// Stops using a segment whose file was removed or replaced. Its extents remain, but count as outside their file.
     pub(super) fn set_missing(&mut self, id: u32) {
         self.change(id, |segment| {
             segment.missing = true;
@@ -379,6 +385,7 @@ impl Extents {
             return;
         };
         debug_assert_eq!(taken.state, RangeState::Publishing);
+
         let used_bytes = align_up(length);
         assert!(
             used_bytes <= taken.length,
@@ -390,13 +397,15 @@ impl Extents {
             state: RangeState::Published { key, log },
             pins: taken.pins,
         };
+
         self.taken_bytes -= unused_bytes;
         self.free_space(segment)
             .backed
             .add(segment, offset + used_bytes, unused_bytes);
     }
 
-    /// Replays a publish record. Returns the older extents that it overlaps and so supersedes.
+    /// Replays a publish record. The record supersedes the older extents that it overlaps. Returns their keys, each
+    /// with the log segment of its publish record.
     pub(super) fn replay(
         &mut self,
         segment: u32,
@@ -409,6 +418,7 @@ impl Extents {
             crate::reach!("extent-file-missing");
             self.add_missing_segment(segment);
         }
+
         let end = offset + align_up(length);
         let mut superseded = Vec::new();
         if let Some(extent_segment) = self.segments.get(&segment) {
@@ -429,6 +439,7 @@ impl Extents {
                 }
             }
         }
+
         self.take(
             segment,
             offset,
@@ -462,7 +473,8 @@ impl Extents {
         }
     }
 
-    /// Begins a delete: the extent is dead, but its space is not yet free. Returns its publish record's segment.
+    /// Begins a delete: the extent is dead, but its space is not yet free. Returns the log segment that holds its
+    /// publish record.
     pub(super) fn begin_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
         let taken = self.taken_mut(segment, offset)?;
         match taken.state {
@@ -474,7 +486,7 @@ impl Extents {
         }
     }
 
-    /// Ends a delete that became durable: the space is free once its last reader has finished.
+    /// Completes a delete that has become durable. The space is freed once its last reader has finished.
     pub(super) fn end_delete(&mut self, id: u32, offset: u64) {
         let Some(taken) = self.taken_mut(id, offset) else {
             return;
@@ -489,7 +501,7 @@ impl Extents {
         }
     }
 
-    /// Replays a delete. Returns the publish record's segment.
+    /// Replays a delete. Returns the log segment that holds the extent's publish record.
     pub(super) fn replay_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
         match self.remove_taken(segment, offset)?.state {
             RangeState::Published { log, .. } => Some(log),
@@ -497,13 +509,15 @@ impl Extents {
         }
     }
 
-    /// Ends the recovery of a segment. Unclaimed ranges become free and count as sparse, unless their file is known to have no
-    /// holes. If `damaged`, publish records may have been missed, so all free space is withheld.
+    /// Completes the recovery of a segment, in which the ranges that no publish record has claimed become free. They
+    /// count as sparse, unless their file is known to have no holes. If `damaged` is set, recovery may have missed
+    /// publish records, so all free space is withheld.
     pub(super) fn finish_recovery(&mut self, id: u32, damaged: bool) {
         let Some(segment) = self.segments.get_mut(&id) else {
             return;
         };
         segment.withheld = damaged;
+
         let space = if segment.is_usable() {
             &mut self.usable
         } else {
@@ -514,6 +528,9 @@ impl Extents {
         } else {
             &mut space.sparse
         };
+
+        // Free the gaps between the extents, and then the rest of the file. An extent may lie beyond the end of a
+        // damaged file.
         let mut gap_start = 0;
         for (offset, taken) in &segment.taken {
             if *offset > gap_start {
@@ -532,7 +549,7 @@ impl Extents {
         self.segments.values().any(|segment| segment.withheld)
     }
 
-    /// Releases the withheld space: all extents are known.
+    /// Releases the withheld space. The caller has established that all extents are known.
     pub(super) fn end_withholding(&mut self) {
         let withheld: Vec<u32> = self
             .segments
@@ -570,9 +587,12 @@ impl Extents {
         self.usable.backed.bytes()
     }
 
-    /// Removes ranges from the free lists for hole punching: backed ranges beyond `keep_bytes` bytes in total, every backed
-    /// range of a sealed segment and, with `untrimmed`, sparse ranges that may still be allocated. The caller hands
-    /// them back with [`Extents::add_sparse`].
+    /// Removes ranges from the free lists, so that the caller can punch holes for them:
+    /// - the backed ranges that exceed `keep_bytes` in total,
+    /// - every backed range of a sealed segment,
+    /// - if `untrimmed` is set, the sparse ranges that may still be allocated on disk.
+    ///
+    /// The caller must return the ranges with [`Extents::add_sparse`].
     pub(super) fn take_for_punching(
         &mut self,
         keep_bytes: u64,
@@ -583,6 +603,7 @@ impl Extents {
             let excess = self.backed_bytes() - keep_bytes;
             ranges.extend(self.usable.backed.take_last(align_up(excess)));
         }
+
         let may_punch = |id: &u32| {
             self.segments
                 .get(id)
@@ -591,6 +612,7 @@ impl Extents {
         for id in self.sealed.iter().filter(|id| may_punch(id)) {
             ranges.extend(self.unusable.backed.take_segment(*id));
         }
+
         if untrimmed {
             let trimmed: Vec<u32> = self.untrimmed.extract_if(.., may_punch).collect();
             for id in trimmed {
@@ -600,8 +622,9 @@ impl Extents {
         ranges
     }
 
-    /// Where holes are avoided, removes the free ends of files from the free list, but leaves `keep_bytes` in it. Each end begins at
-    /// a multiple of `step`. The caller hands them back with [`Extents::shrink`] or [`Extents::add_backed`].
+    /// If holes are avoided, removes the free ends of files from the free list, but leaves `keep_bytes` in the list.
+    /// Each end begins at a multiple of `step`. The caller must return the ranges with [`Extents::shrink`] or
+    /// [`Extents::add_backed`].
     pub(super) fn take_tails(&mut self, keep_bytes: u64, step: u64) -> Vec<Reservation> {
         let mut tails = Vec::new();
         let backed = &mut self.usable.backed;

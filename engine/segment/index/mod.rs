@@ -5,6 +5,9 @@
 //! time, by a quarter). Deletion shifts entries back, so there are no tombstones and look-ups stay short.
 //!
 //! All entries of a blob share one hash and lie in one probe run, so a single look-up by blob finds all its extents.
+//!
+//! An entry can be *marked*, which means that the metadata references its blob. Orphan garbage collection deletes the
+//! blobs that have no marked entry.
 
 use smallvec::SmallVec;
 
@@ -76,6 +79,7 @@ impl IndexEntry {
         if slot.in_extent {
             flags |= EXTENT;
         }
+
         let Key {
             data_id,
             shard,
@@ -87,6 +91,7 @@ impl IndexEntry {
             length,
             ..
         } = slot;
+
         IndexEntry {
             id: data_id.0,
             shard,
@@ -130,7 +135,7 @@ struct Table {
 /// The index of one core.
 pub struct Index {
     tables: Vec<Table>,
-    /// Recovery is over: entries are added with the mark set.
+    /// Whether recovery is over. From then on, new entries are marked.
     recovered: bool,
 }
 
@@ -145,7 +150,7 @@ fn hash(id: &[u8; 16]) -> u64 {
     mix64(value as u64 ^ mix64((value >> 64) as u64))
 }
 
-/// Selects the table by the top six bits of a hash. The slot in the table comes from the low 32.
+/// Selects the table by the top six bits of a hash. The low 32 bits select the slot in that table.
 fn table_of(hash: u64) -> usize {
     (hash >> 58) as usize & (INDEX_TABLES - 1)
 }
@@ -242,6 +247,7 @@ impl Table {
         let removed = self.slots[position];
         let mut hole = position;
         let mut probe = self.next(position);
+
         while self.slots[probe].used() {
             let home = self.home(hash(&self.slots[probe].id));
             // An entry may fill the hole only if that does not move it before its home slot.
@@ -251,6 +257,7 @@ impl Table {
             }
             probe = self.next(probe);
         }
+
         self.slots[hole] = EMPTY;
         self.used -= 1;
         removed
@@ -276,11 +283,13 @@ impl Index {
         if self.recovered {
             entry.flags |= MARKED;
         }
+
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
         if let Some(position) = table.find(hash, &key) {
             return Some(std::mem::replace(&mut table.slots[position], entry).slot());
         }
+
         table.grow();
         table.insert_new(hash, entry);
         None
@@ -357,6 +366,7 @@ impl Index {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
         let mut removed = SmallVec::new();
+
         loop {
             let Some(position) = table
                 .probe_run(hash)
@@ -367,13 +377,14 @@ impl Index {
             let entry = table.remove_at(position);
             removed.push((entry.key(), entry.slot()));
         }
+
         if !removed.is_empty() {
             table.shrink();
         }
         removed
     }
 
-    /// Ends recovery. Entries added from now on are marked, so that they are not taken for orphans.
+    /// Notes that recovery is over. Entries added from now on are marked, so that they are not mistaken for orphans.
     pub fn end_recovery(&mut self) {
         self.recovered = true;
     }
@@ -386,6 +397,7 @@ impl Index {
             .probe_run(hash)
             .filter(|&position| table.slots[position].id == data_id.0)
             .collect();
+
         let mut expected_extents = 0;
         for &position in &positions {
             let entry = &mut table.slots[position];

@@ -1,8 +1,8 @@
 //! Parses the batches of a log segment after a crash, and distinguishes a torn tail from damage. No I/O.
 //!
-//! A segment is read batch by batch. Batches are numbered from 1, and each is written and synced before the next. So
-//! only the last batch can be torn, and everything before a later valid batch was once durable. The old headers
-//! in a reused file are not valid, because the checksum is salted.
+//! A segment is read batch by batch. Batches are numbered from 1, and each batch is written and synced before the next.
+//! Only the last batch can therefore be torn, and everything before a later valid batch was once durable. The old
+//! headers in a reused file do not verify, because the checksum is salted.
 //!
 //! |    | at the offset of the next batch     | later batch exists | meaning         | action                                    |
 //! |----|-------------------------------------|--------------------|-----------------|-------------------------------------------|
@@ -16,10 +16,11 @@
 //! | B8 | a record of a later version or kind | –                  | a newer program | refuse to start                           |
 //! | B9 | valid and invalid records           | no                 | torn, or damage | replay the valid records, seal the log    |
 //!
-//! Each record has the number of its batch, so a batch is found even if its first header is lost.
+//! Each record carries the number of its batch, so a batch is found even if its first header is lost.
 //!
-//! An unacknowledged record may be intact on disk. Replaying it and discarding it are both correct. But a torn batch looks like an
-//! acknowledged one with a bad sector, so B9 keeps what it can. A batch appended after it would turn it into B5.
+//! An unacknowledged record may be intact on disk. Replaying it and discarding it are both correct. But a torn batch
+//! looks the same as an acknowledged batch with a bad sector, so B9 keeps the valid records. The log is then sealed,
+//! because appending another batch would turn the case into B5 at the next startup.
 
 use crate::buf::is_zero;
 use crate::error::{Corrupt, Error, Result};
@@ -111,7 +112,7 @@ pub enum BatchAction {
         entries: Vec<SegmentEntry>,
         next: u64,
     },
-    /// The batches end here. `torn`: an unacknowledged batch was cut off.
+    /// The batches end here. `torn` is set if an unacknowledged batch was cut off.
     End { torn: bool },
 }
 
@@ -124,8 +125,8 @@ pub(super) fn first_header(page: &[u8], salt: Salt) -> Result<Option<RecordHeade
     }
 }
 
-/// Reads the batch at the start of `bytes`, which lie at `offset` in the segment and either hold
-/// [`MAX_BATCH_BYTES`] or end with the segment.
+/// Reads the batch at the start of `bytes`, which begin at `offset` in the segment. `bytes` must either be
+/// [`MAX_BATCH_BYTES`] long or end where the segment ends.
 pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> {
     let outline = match first_header(bytes, salt)? {
         Some(first) => Some((first.batch, u64::from(first.batch_bytes))),
@@ -134,6 +135,7 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
     let Some((number, length)) = outline else {
         return Ok(ParsedBatch::Nothing);
     };
+
     let mut entries = Vec::new();
     let mut bad = Vec::new();
     let available_bytes = (length as usize).min(bytes.len());
@@ -145,18 +147,20 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
             cause: Corrupt::Short,
         });
     }
+
     let batch = &bytes[..available_bytes];
     let mut position = 0;
     while position + HEADER_BYTES <= batch.len() {
         if position > 0 && batch[position] == 0 && is_zero(&batch[position..]) {
             break;
         }
+
         let record = offset + position as u64;
         let header = match RecordHeader::decode(&batch[position..], salt) {
             Ok(header) if header.batch == number => header,
             Err(error @ Error::Unsupported(_)) => return Err(error),
             _ => {
-                // The length of this record is unknown: look for the next record of the batch.
+                // The length of this record is unknown, so search for the next record of the batch.
                 bad.push(Damage {
                     segment: salt.segment,
                     offset: record,
@@ -170,6 +174,7 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
                 continue;
             }
         };
+
         let result = header
             .check_body(&batch[position + HEADER_BYTES..])
             .and_then(|body| entries_of(&header, body, record));
@@ -187,6 +192,7 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
         }
         position += record_bytes(header.body_bytes as usize);
     }
+
     Ok(if bad.is_empty() {
         ParsedBatch::Whole {
             number,
@@ -203,12 +209,14 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
     })
 }
 
-/// Returns the number of a batch whose first header is lost, and its length up to the last record that has a valid header.
+/// Returns the number and the length of a batch whose first header is lost. The length extends to the last record that
+/// has a valid header.
 fn outline_from_later_records(bytes: &[u8], salt: Salt) -> Option<(u32, u64)> {
     let bytes = &bytes[..bytes.len().min(MAX_BATCH_BYTES)];
     if is_zero(bytes) {
         return None;
     }
+
     let mut headers = headers_after(bytes, 0, salt).peekable();
     let number = headers.peek().map(|(_, header)| header.batch)?;
     let (position, last) = headers
@@ -254,6 +262,7 @@ pub(super) fn entries_of(
         },
         RecordKind::Publish => EntryKind::Publish(Publish::decode(body)?),
     };
+
     let blob = &header.blob;
     Ok(vec![SegmentEntry {
         data_id: blob.data_id,
@@ -293,7 +302,7 @@ pub fn decide(
             crate::reach!("older-batch-at-the-end");
             BatchAction::End { torn: false }
         }
-        // The rest of a torn batch that shorter batches have replaced.
+        // This is the remainder of an old torn batch, whose beginning has since been overwritten by shorter batches.
         (ParsedBatch::Partial { number, .. }, None) if number <= last_number => {
             BatchAction::End { torn: false }
         }
@@ -342,12 +351,14 @@ pub fn decide(
             Some(next),
         ) => {
             crate::reach!("batch-damaged-before-a-later-one");
-            // The next batch may have lost its first header too.
+            // Continue directly after this batch, because the search for a later batch skips any that has lost its
+            // first header.
             let next = if number > last_number {
                 next.min(offset + length)
             } else {
                 next
             };
+
             // A batch with an older number is stale data from an earlier tail: do not replay it.
             let (number, entries) = if number > last_number {
                 (number, entries)

@@ -1,5 +1,5 @@
 //! The in-memory state of a core's segments (index, log segments, extents), and how each record changes it. The same
-//! rules apply to records that have just become durable and to records replayed at start. No I/O.
+//! rules apply to records that have just become durable and to records that are replayed at startup. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +16,10 @@ use crate::ids::DataId;
 /// Length of a publish record.
 pub(super) const PUBLISH_RECORD_BYTES: u64 = record_bytes(Publish::BYTES) as u64;
 
-/// The memory of an extent in the allocator, bytes. Its B-tree is about half full, because files are filled from front to back.
+/// The memory that an extent takes in the allocator, in bytes. The allocator's B-tree is about half full, because files
+/// are filled from front to back.
 const EXTENT_MEMORY_BYTES: usize = 112;
-/// The memory of a segment in the accounts of logs, extents, summaries and watched files, bytes.
+/// The memory that a segment takes in the tables of logs, extents, summaries and watched files, in bytes.
 const SEGMENT_MEMORY_BYTES: usize = 400;
 
 #[derive(Default)]
@@ -51,9 +52,9 @@ impl Deletion {
 /// When the space of a dead extent may be reused.
 #[derive(Clone, Copy)]
 enum Reuse {
-    /// The record that makes it dead is already durable.
+    /// Immediately, because the record that makes the extent dead is already durable.
     Now,
-    /// Once its tombstone is durable.
+    /// Once the extent's tombstone is durable.
     AfterTombstone,
 }
 
@@ -116,7 +117,8 @@ pub(super) fn slot_offset(slot: IndexSlot) -> u64 {
 }
 
 impl StoreState {
-    /// Returns the memory that grows with the stored shards, bytes. That of the B-trees is an estimate.
+    /// Returns the memory that grows with the number of stored shards, in bytes. The memory of the B-trees is an
+    /// estimate.
     pub(super) fn memory_bytes(&self) -> usize {
         let logs = self.logs.totals();
         let extents = self.extents.totals();
@@ -135,6 +137,8 @@ impl StoreState {
             (EntryKind::Blob { length }, Some(moved)) => {
                 self.copy_done(entry.data_id);
                 let Moved::Blob(from) = moved else { return };
+
+                // The copy replaces its original only if the index still points to that original.
                 match self.index.get(&key) {
                     Some(slot) if slot == from => {
                         self.index.relocate(&key, blob_slot(entry, log, length));
@@ -158,6 +162,7 @@ impl StoreState {
             (EntryKind::Publish(extent), Some(moved)) => {
                 self.copy_done(entry.data_id);
                 let Moved::Publish(from) = moved else { return };
+
                 match self.extents.publisher(extent.segment, extent.offset) {
                     Some(publisher) if publisher == (key, from) => {
                         crate::reach!("publish-record-copied");
@@ -183,7 +188,7 @@ impl StoreState {
     pub(super) fn apply_failed(&mut self, pending: &PendingEntry) {
         let data_id = pending.entry.data_id;
         match (pending.entry.kind, pending.moved) {
-            // The rewrite fails as a whole: the segment keeps the tombstone.
+            // The compaction fails as a whole, so the old segment keeps the tombstone.
             (_, Some(Moved::Tombstone)) => crate::reach!("copy-of-a-tombstone-failed"),
             (_, Some(_)) => {
                 crate::reach!("copy-of-a-record-failed");
@@ -199,8 +204,8 @@ impl StoreState {
         }
     }
 
-    /// Notes that a compaction has queued a copy of one record of a blob. Until the copy is durable, its segment is
-    /// unknown.
+    /// Notes that a compaction has queued a copy of one record of a blob. The segment that will hold the copy is
+    /// unknown until the copy is durable.
     pub(super) fn copy_queued(&mut self, data_id: DataId) {
         *self.queued_copies.entry(data_id).or_default() += 1;
     }
@@ -216,7 +221,7 @@ impl StoreState {
         }
     }
 
-    /// Replays a record found at start in log segment `log`. Segments are replayed in the order of their ids.
+    /// Replays a record that startup has found in log segment `log`. Segments are replayed in the order of their ids.
     pub(super) fn replay(&mut self, entry: &SegmentEntry, log: u32) {
         let key = key_of(entry);
         match entry.kind {
@@ -230,6 +235,7 @@ impl StoreState {
                     key,
                     log,
                 );
+
                 for (old, publisher) in superseded {
                     crate::reach!("overlapping-extents-replayed");
                     self.logs.sub_live(publisher, PUBLISH_RECORD_BYTES);
@@ -239,6 +245,7 @@ impl StoreState {
                         self.index.remove(&old);
                     }
                 }
+
                 self.add(key, slot, log);
             }
             EntryKind::Tombstone { oldest, newest } => {
@@ -250,7 +257,8 @@ impl StoreState {
         }
     }
 
-    /// Indexes a record. A record that it replaces is dead, and stays in its segment as an older copy.
+    /// Adds a record to the index. If it replaces another record, the replaced record is dead, but remains in its
+    /// segment as an older copy.
     fn add(&mut self, key: Key, slot: IndexSlot, log: u32) {
         let record_bytes = if slot.in_extent {
             PUBLISH_RECORD_BYTES
@@ -258,12 +266,14 @@ impl StoreState {
             blob_bytes(slot.length)
         };
         self.logs.add_live(log, record_bytes);
+
         let Some(old) = self.index.insert(key, slot) else {
             return;
         };
         if (old.segment, old.offset, old.in_extent) == (slot.segment, slot.offset, slot.in_extent) {
             return;
         }
+
         if let Some(holder) = self.forget(old, Reuse::Now)
             && holder != log
         {
@@ -278,6 +288,7 @@ impl StoreState {
             self.logs.sub_live(slot.segment, blob_bytes(slot.length));
             return Some(slot.segment);
         }
+
         let offset = slot_offset(slot);
         let publisher = match reuse {
             Reuse::Now => self.extents.replay_delete(slot.segment, offset)?,
@@ -287,9 +298,11 @@ impl StoreState {
         Some(publisher)
     }
 
-    /// Removes a blob from the index. Readers no longer find it; its space stays taken until the tombstone is durable.
-    /// If the blob is not stored here, the range is `None` and no tombstone is needed. Also retries an earlier failed
-    /// delete.
+    /// Removes a blob from the index, so that readers no longer find it. Its space stays taken until the tombstone is
+    /// durable.
+    ///
+    /// The result includes any earlier delete of this blob that failed. If the blob is not stored here, the range is
+    /// `None` and no tombstone is needed.
     pub(super) fn delete(&mut self, data_id: DataId) -> Deletion {
         crate::reach!(
             "failed-delete-retried",
@@ -299,6 +312,7 @@ impl StoreState {
             "delete-while-a-copy-is-queued",
             self.queued_copies.contains_key(&data_id)
         );
+
         let mut deletion = self.failed_deletes.remove(&data_id).unwrap_or_default();
         for (_, slot) in self.index.remove_blob(data_id) {
             if let Some(holder) = self.forget(slot, Reuse::AfterTombstone) {
@@ -308,9 +322,11 @@ impl StoreState {
                 deletion.extents.push((slot.segment, slot_offset(slot)));
             }
         }
+
         if let Some((oldest, newest)) = deletion.range {
             let (oldest, mut newest) = self.logs.tombstone_range(data_id, oldest, newest);
-            // A queued copy lands before the tombstone, in a segment that is not known yet: use the widest range.
+            // A queued copy is written before the tombstone, to a segment that is not known yet. So use the widest
+            // range.
             if self.queued_copies.contains_key(&data_id) {
                 newest = u32::MAX;
             }

@@ -1,13 +1,16 @@
-//! Copies the footers of sealed logs into a few large files, so that a start needs no seek for each log.
+//! Copies the footers of sealed logs into a few large files, called *summaries*, so that startup does not need a seek
+//! for each log.
 //!
-//! A summary is only a cache. The directory says which logs exist, and a log without a valid copy is read from its own file. So a
-//! summary may be lost, damaged or out of date at any time, and no write waits for one.
+//! A summary is only a cache. The directory determines which logs exist, and a log without a valid copy is read from
+//! its own file. A summary may therefore be lost, damaged or out of date at any time, and no write waits for a summary.
 //!
-//! A copy is valid if the summary's checksum holds, and the log's name still leads to the inode that was read. It cannot be outdated
-//! by the store itself: no start appends to a log that the name of a summary covers, or gives such an id to a new one. Version 0.3
-//! does not know that rule, so summaries are written only once it cannot run any more.
+//! A copy is valid if the summary's checksum is correct, and the log's name still leads to the inode from which the
+//! footer was read. The store itself never makes a copy out of date: it never appends to a log whose id is covered by
+//! the name of a summary, and never gives such an id to a new log. Version 0.3 does not follow that rule, so summaries
+//! are written only once version 0.3 can no longer run.
 //!
-//! A start does not notice that a summarised log was damaged in place. Reads, the scrub and [`super::read_back`] do.
+//! Startup does not notice that a summarised log was damaged in place. Reads, the scrub and [`super::read_back`] detect
+//! such damage.
 //!
 //! Invariants of [`Summariser`]:
 //! - Only the footers of sealed logs are copied.
@@ -41,7 +44,8 @@ use crate::limits::{DISK_TIMEOUT, FOOTER_PIECE_BYTES, FULL_SUMMARY_BYTES, LOG_SE
 /// A merge ends with the piece that fills its summary, and no footer is longer than its log.
 const MAX_SUMMARY_BYTES: u64 = 2 * (FULL_SUMMARY_BYTES + LOG_SEGMENT_BYTES);
 
-/// Hands a start the copies of the footers. It reads one summary ahead, so that the drive and the core work at the same time.
+/// Supplies the copies of the footers during startup. It reads one summary ahead, so that the drive and the core work
+/// concurrently.
 pub(super) struct SummaryReader<'a> {
     config: &'a Config,
     listing: Listing,
@@ -61,11 +65,13 @@ impl<'a> SummaryReader<'a> {
         for span in &spans {
             summaries.add_file(*span, 0);
         }
+
         let listing = if spans.is_empty() {
             Listing::new()
         } else {
             list_segments(&core_dir(&config.data_dir, config.core)).await?
         };
+
         let mut reader = SummaryReader {
             config,
             listing,
@@ -90,6 +96,7 @@ impl<'a> SummaryReader<'a> {
                 }
             }
         }
+
         let (span, copy) = self.copies.remove(&log)?;
         summaries.add_copy(log, span, copy.encoded_bytes());
         Some(copy)
@@ -141,18 +148,20 @@ impl Summariser {
         self.summaries.take();
     }
 
-    /// Writes one summary if that is due, and removes those that are of no use. Returns whether one was due. The files must have
-    /// been checked since the logs were sealed.
+    /// Writes one summary if one is due, and removes the summaries that are no longer used. Returns whether a summary
+    /// was due. Only logs that a check of the files has seen can be summarised.
     pub(super) async fn summarise_once(&self) -> Result<bool> {
         if !self.shared.config.allows_summaries.load(Ordering::Relaxed) || !self.may_summarise() {
             return Ok(false);
         }
+
         let pieces = self.summaries.borrow().next_merge();
         let is_due = !pieces.is_empty() && self.shared.has_room(2 * FULL_SUMMARY_BYTES);
         let mut merged = Ok(());
         if is_due {
             merged = self.merge(pieces).await;
         }
+
         self.remove_dead_summaries().await?;
         merged.map(|()| is_due)
     }
@@ -172,6 +181,7 @@ impl Summariser {
                 Piece::Summary(span) => copies.extend(self.live_copies(span).await),
             }
         }
+
         copies.sort_unstable_by_key(|copy| copy.salt.segment);
         let (Some(first), Some(last)) = (copies.first(), copies.last()) else {
             return Ok(());
@@ -180,13 +190,15 @@ impl Summariser {
             first: first.salt.segment,
             last: last.salt.segment,
         };
+
         if !self.may_summarise() {
             return Ok(());
         }
         self.write_summary(span, &copies).await?;
         crate::reach!("summary-written");
+
         let mut summaries = self.summaries.borrow_mut();
-        // The new file may have replaced one of the same name.
+        // The new file may have replaced an older summary of the same name.
         summaries.distrust(span);
         summaries.add_file(span, total_bytes(&copies));
         for copy in &copies {
@@ -198,7 +210,8 @@ impl Summariser {
         Ok(())
     }
 
-    /// Reads the footer of a log. One that is being compacted, or has no intact footer, is left out until the next start.
+    /// Reads the footer of a log. A log that is being compacted, or has no intact footer, is left out of the summaries
+    /// until the next startup.
     async fn copy_footer(&self, id: u32) -> Result<Option<LogSummary>> {
         let sealed = match self.shared.state().logs.get(id) {
             Some(&LogSegment {
@@ -213,10 +226,12 @@ impl Summariser {
             self.forget(id);
             return Ok(None);
         };
-        // The log is newer than the last check of the files.
+
+        // Without a known inode, the log is newer than the last check of the files. A later merge includes it.
         let Some(inode) = self.watch.inode_of_log(id) else {
             return Ok(None);
         };
+
         let salt = Salt {
             segment: id,
             reuse_count,
@@ -245,7 +260,7 @@ impl Summariser {
         }
     }
 
-    /// Reads the copies in a summary that still count.
+    /// Reads a summary, and returns those of its copies that are still in use.
     async fn live_copies(&self, span: Span) -> Vec<LogSummary> {
         let copies = read_or_warn(&self.shared.config, span).await;
         let mut summaries = self.summaries.borrow_mut();
@@ -257,7 +272,8 @@ impl Summariser {
         copies
     }
 
-    /// Writes a summary under a name that a start removes, and then renames it. Whether the rename is durable does not matter.
+    /// Writes a summary under a temporary name, which startup removes, and then renames it. The rename need not be
+    /// durable.
     async fn write_summary(&self, span: Span, copies: &[LogSummary]) -> Result<()> {
         let encoded = encode_summary(self.shared.config.core as u32, copies);
         let length = io::align_up(encoded.len() as u64);
@@ -268,13 +284,15 @@ impl Summariser {
             .claim(length, self.shared.config.reserve())
             .await;
         let claim = claim.ok_or(Error::Full)?;
+
         let id = self.shared.take_id();
         debug_assert!(span.last < id);
         let path = self.shared.dir.join(file_name(Role::New, id));
         let write = async {
             let file = self.shared.create_empty_file(Role::New, id).await?;
-            // One allocation keeps the file in one place, while the log grows beside it.
+            // Allocate the whole file first, so that it stays contiguous while the log grows beside it.
             self.shared.track(file.allocate(0, length)).await?;
+
             let offsets = (0..).step_by(FOOTER_PIECE_BYTES);
             for (offset, piece) in offsets.zip(encoded.chunks(FOOTER_PIECE_BYTES)) {
                 let mut buf = Buf::with_capacity(piece.len());
@@ -285,6 +303,7 @@ impl Summariser {
             self.shared.track(file.sync_data()).await?;
             io::rename(&path, &self.shared.dir.join(span.file_name())).await
         };
+
         let written = write.await;
         if written.is_err() {
             remove_unfinished(&path).await;
@@ -331,9 +350,11 @@ async fn read_summary(config: &Config, path: &Path, span: Span) -> Result<Vec<Lo
     if !(io::ALIGNMENT as u64..=MAX_SUMMARY_BYTES).contains(&length) {
         return Err(Corrupt::Field("length of a summary").into());
     }
-    // One read, so that other work on the drive cannot put seeks into it.
+
+    // Use a single read, so that other work on the drive cannot cause seeks in the middle of it.
     let bytes = file.read_at(0, io::align_down(length) as usize).await;
     let copies = decode_summary(config.core as u32, &bytes.map_err(failed)?)?;
+
     let logs = span.first..=span.last;
     if !copies.iter().all(|copy| logs.contains(&copy.salt.segment)) {
         return Err(Corrupt::Field("name of a summary").into());

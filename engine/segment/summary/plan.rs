@@ -1,18 +1,20 @@
 //! Tracks which summary holds each sealed log, and chooses what to merge next. No I/O.
 //!
-//! A summary is *full* if it has [`FULL_SUMMARY_BYTES`] about logs that still exist, and these make up half of it. The other
-//! summaries, and the logs that are in none, are *pieces*. Neighbouring pieces are merged, so that a start reads few files, and
-//! reads them in about the order of the logs.
+//! The *live* bytes of a summary are those that describe logs which still exist. A summary is *full* if it has
+//! [`FULL_SUMMARY_BYTES`] of live bytes, and they make up at least half of it.
+//!
+//! The summaries that are not full, and the logs that are in no summary, are *pieces*. Neighbouring pieces are merged,
+//! so that startup reads few files, and reads them in about the order of the logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::{FULL_SUMMARY_BYTES, PIECES_PER_SUMMARY};
 use crate::segment::names::Span;
 
-/// The most footers that one merge reads. A hard drive needs 6 s for them.
+/// The maximum number of footers that one merge reads. A hard drive needs 6 s to read that many.
 const FOOTERS_PER_MERGE: usize = 256;
 
-/// A file that a start has to read.
+/// A file that startup has to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Piece {
     Log(u32),
@@ -28,7 +30,7 @@ impl Piece {
     }
 }
 
-/// The bytes that a summary has about logs.
+/// The bytes of the copies in a summary: of all copies, and of those that are in use.
 #[derive(Clone, Copy, Default)]
 struct Usage {
     total: u64,
@@ -56,7 +58,7 @@ pub(in crate::segment) struct Summaries {
 }
 
 impl Summaries {
-    /// Notes that a file holds this many bytes. None of them count as live before [`Summaries::add_copy`].
+    /// Notes that a summary holds `total` bytes. They count as live only after [`Summaries::add_copy`].
     pub(super) fn add_file(&mut self, span: Span, total: u64) {
         self.files.entry(span).or_default().total = total;
     }
@@ -68,7 +70,7 @@ impl Summaries {
         self.files.entry(span).or_default().live += bytes;
     }
 
-    /// Notes that a log has a footer, of which no summary has a copy.
+    /// Notes that a log has a footer that is not yet in any summary.
     pub(in crate::segment) fn add_sealed(&mut self, log: u32) {
         self.forget(log);
         self.unsummarised.insert(log);
@@ -84,13 +86,13 @@ impl Summaries {
         }
     }
 
-    /// Whether a log's copy in this summary is the one that counts.
+    /// Whether this summary holds the copy of a log's footer that is in use.
     pub(super) fn holds(&self, span: Span, log: u32) -> bool {
         let copy = self.summarised.get(&log);
         copy.is_some_and(|(holder, _)| *holder == span)
     }
 
-    /// Gives up the copies in a summary, so that its logs are summarised again from their footers.
+    /// Stops using the copies in a summary, so that its logs are summarised again from their footers.
     pub(super) fn distrust(&mut self, span: Span) {
         let in_span = self.summarised.range(span.first..=span.last);
         let logs: Vec<u32> = in_span.map(|(log, _)| *log).collect();
@@ -101,7 +103,7 @@ impl Summaries {
         }
     }
 
-    /// Returns the summaries that are of no use any more.
+    /// Returns the summaries that have no live bytes.
     pub(super) fn dead_files(&self) -> Vec<Span> {
         let dead = self.files.iter().filter(|(_, usage)| usage.live == 0);
         dead.map(|(span, _)| *span).collect()
@@ -112,7 +114,8 @@ impl Summaries {
         debug_assert!(removed.is_none_or(|usage| usage.live == 0));
     }
 
-    /// Returns the first run of pieces that is worth merging; it is empty if there is none. A merge may stop once its result is full.
+    /// Returns the first run of pieces that is worth merging, or an empty list. A merge may stop once its result is
+    /// full.
     pub(super) fn next_merge(&self) -> Vec<Piece> {
         let logs = self.unsummarised.iter().take(FOOTERS_PER_MERGE);
         let logs = logs.map(|id| (Piece::Log(*id), Usage::default()));
@@ -123,7 +126,7 @@ impl Summaries {
 
         let mut runs = all.split(|(_, usage)| usage.is_full()).peekable();
         while let Some(run) = runs.next() {
-            // Only the last run grows, so only there is it worth waiting for more pieces.
+            // Only the last run can still grow, so waiting for more pieces makes sense only for that run.
             let is_last = runs.peek().is_none();
             let enough_pieces = if is_last { PIECES_PER_SUMMARY } else { 2 };
             if run.len() >= enough_pieces || run.iter().any(|(_, usage)| usage.is_wasteful()) {
