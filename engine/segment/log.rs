@@ -386,7 +386,7 @@ impl LogWriter {
     /// Seals the active log at shutdown, in such a way that the next startup may continue it.
     async fn close_log(&self, active: &ActiveSegment) {
         if let Err(error) = write_footer(active, active.batch).await {
-            tracing::warn!(directory = %self.shared.dir.display(), segment = active.id, %error, "cannot seal a log segment; the next start scans it");
+            tracing::warn!(directory = %self.shared.dir.display(), segment = active.id, %error, "cannot seal a log segment; the next startup scans it");
         }
     }
 

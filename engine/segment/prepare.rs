@@ -228,7 +228,7 @@ impl Preallocator {
         if matches!(prepared.file.is_at(path).await, Ok(true))
             && let Err(error) = io::remove_file(path).await
         {
-            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment; it is empty, so delete it");
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment; the file holds no data, so delete it by hand");
         }
     }
 

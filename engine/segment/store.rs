@@ -576,7 +576,7 @@ impl Store {
             && let Err(error) = self.parts.rescue_before_shutdown().await
         {
             let directory = self.directory().display();
-            tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the next start reports any lost shards");
+            tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the next startup reports any lost shards");
         }
 
         // Close the queue only now, because a rescue must still append to the log.
@@ -599,7 +599,7 @@ impl Store {
             && let Some(prepared) = preallocator.take_ready()
             && let Err(error) = preallocator.retire(prepared.id, prepared.length).await
         {
-            tracing::warn!(directory = %shared.dir.display(), %error, "cannot put an empty log segment aside; the next start scans it");
+            tracing::warn!(directory = %shared.dir.display(), %error, "cannot retire an empty log segment; the next startup scans it");
         }
     }
 
