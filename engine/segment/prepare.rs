@@ -157,13 +157,9 @@ impl Preallocator {
     /// Returns how many bytes of log segments can follow the active segment without using the space that is kept for
     /// the metadata.
     pub(super) fn room_for_logs(&self) -> u64 {
-        let reserve = self.shared.config.reserve() / RESERVE_DIVISOR;
-        let new_bytes = self
-            .shared
-            .config
-            .disk
-            .unclaimed_bytes()
-            .saturating_sub(reserve);
+        let config = &self.shared.config;
+        let reserve = config.reserve() / RESERVE_DIVISOR;
+        let new_bytes = config.disk.unclaimed_bytes().saturating_sub(reserve);
         new_bytes.saturating_add(self.spare_bytes())
     }
 

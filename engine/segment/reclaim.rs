@@ -190,11 +190,8 @@ impl Reclaimer {
     /// deletes need, and free no space.
     fn has_room_to_compact(&self, id: u32) -> bool {
         let logs = &self.shared.state().logs;
-        logs.needed_bytes(id)
-            <= self
-                .preallocator
-                .room_for_logs()
-                .max(logs.active_room() / 2)
+        let room_for_logs = self.preallocator.room_for_logs();
+        logs.needed_bytes(id) <= room_for_logs.max(logs.active_room() / 2)
     }
 
     /// Retires the dead log segments that have no readers. Returns whether there were any.
@@ -204,12 +201,7 @@ impl Reclaimer {
         let reusable = self.shared.state().logs.reusable();
         let mut result = Ok(!reusable.is_empty());
         for id in reusable {
-            let length = self
-                .shared
-                .state()
-                .logs
-                .get(id)
-                .map(|segment| segment.length);
+            let length = self.shared.state().logs.get(id).map(|log| log.length);
             let Some(length) = length else { continue };
 
             crate::reach!("dead-log-retired");

@@ -105,10 +105,9 @@ impl SharedStore {
     pub(super) fn take_id(&self) -> u32 {
         let id = self.next_id.get();
         debug_assert!(self.stage_of(id).is_none(), "segment id {id} is in use");
-        self.next_id.set(
-            id.checked_add(1)
-                .unwrap_or_else(|| unreachable!("all 2^32 segment ids are used")),
-        );
+
+        let next_id = id.checked_add(1).expect("all 2^32 segment ids are used");
+        self.next_id.set(next_id);
         id
     }
 

@@ -192,10 +192,9 @@ impl FileWatch {
         {
             return Some(file);
         }
-        self.shared
-            .config
-            .open_files
-            .get((self.shared.config.core, class, id))
+
+        let config = &self.shared.config;
+        config.open_files.get((config.core, class, id))
     }
 
     async fn is_in_place(&self, file: &File, class: Class, id: u32) -> Result<bool> {
@@ -206,13 +205,8 @@ impl FileWatch {
     pub(super) async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
         // Do nothing if the drive was unmounted. A rescue would write to the directory that has taken the drive's
         // place.
-        let is_mounted = self
-            .shared
-            .config
-            .disk
-            .is_mounted()
-            .await
-            .map_err(|error| check_error(&error))?;
+        let is_mounted = self.shared.config.disk.is_mounted().await;
+        let is_mounted = is_mounted.map_err(|error| check_error(&error))?;
         if !is_mounted || self.shared.is_dead((class, id)) {
             return Ok(());
         }

@@ -275,14 +275,10 @@ impl Summariser {
     /// Writes a summary under a temporary name, which startup removes, and then renames it. The rename need not be
     /// durable.
     async fn write_summary(&self, span: Span, copies: &[LogSummary]) -> Result<()> {
-        let encoded = encode_summary(self.shared.config.core as u32, copies);
+        let config = &self.shared.config;
+        let encoded = encode_summary(config.core as u32, copies);
         let length = io::align_up(encoded.len() as u64);
-        let claim = self
-            .shared
-            .config
-            .disk
-            .claim(length, self.shared.config.reserve())
-            .await;
+        let claim = config.disk.claim(length, config.reserve()).await;
         let claim = claim.ok_or(Error::Full)?;
 
         let id = self.shared.take_id();
