@@ -3,7 +3,7 @@
 //! The trailer is the last page of the file; the entries are a run of pages before it:
 //!
 //! ```text
-//! trailer: 0 magic "HMFT"  4 version u8  5 zeros  8 CRC u32  12 segment u32  16 reuse count u32
+//! trailer: 0 magic "HMFT"  4 version u8  5 zeros  8 CRC u32  12 segment u32  16 reuse nonce u32
 //!          20 entries u32  24 offset of the entries u64  32 entries' CRC u32  36 last batch u32  40 zeros to 64
 //! entry:   0 data id [16]  16 kind u8  17 shard u8  18 extent u16  20 flags u8  21 zeros
 //!          24 record offset u32 (units)  28 length u32  32 a u32  36 b u32
@@ -103,7 +103,7 @@ impl FooterTrailer {
         out[..4].copy_from_slice(&MAGIC);
         out[4] = VERSION;
         out[12..16].copy_from_slice(&self.salt.segment.to_le_bytes());
-        out[16..20].copy_from_slice(&self.salt.reuse_count.to_le_bytes());
+        out[16..20].copy_from_slice(&self.salt.reuse_nonce.to_le_bytes());
         out[20..24].copy_from_slice(&self.entries.to_le_bytes());
         out[24..32].copy_from_slice(&self.offset.to_le_bytes());
         out[32..36].copy_from_slice(&self.entries_crc.to_le_bytes());
@@ -118,7 +118,7 @@ impl FooterTrailer {
         let trailer = bytes.get(..TRAILER_BYTES)?;
         Some(Salt {
             segment: u32_at(trailer, 12),
-            reuse_count: u32_at(trailer, 16),
+            reuse_nonce: u32_at(trailer, 16),
         })
     }
 

@@ -9,7 +9,7 @@
 //! 64 batch u32        68 batch length u32 (first record of a batch, else 0)
 //! 72 zeros to 96
 //! ```
-//! The header CRC covers the 96 bytes with its own field as zero, followed by the segment's id and reuse count (the
+//! The header CRC covers the 96 bytes with its own field as zero, followed by the segment's id and reuse nonce (the
 //! salt). So neither stale bytes from an earlier use of the file nor a body that imitates records are accepted as
 //! records. The body CRC covers the body.
 
@@ -44,8 +44,8 @@ pub enum RecordKind {
 pub struct Salt {
     /// Segment id.
     pub segment: u32,
-    /// Tells the uses of a file apart. It is random, not counted, so that no client can guess it.
-    pub reuse_count: u32,
+    /// Tells the uses of a file apart. It is random, so that no client can guess it.
+    pub reuse_nonce: u32,
 }
 
 /// The description of a blob's shard. The writer sets it, and it never changes.
@@ -225,6 +225,6 @@ fn salted_crc(header: &[u8], salt: Salt) -> u32 {
     covered[..HEADER_BYTES].copy_from_slice(header);
     covered[8..12].fill(0);
     covered[HEADER_BYTES..HEADER_BYTES + 4].copy_from_slice(&salt.segment.to_le_bytes());
-    covered[HEADER_BYTES + 4..].copy_from_slice(&salt.reuse_count.to_le_bytes());
+    covered[HEADER_BYTES + 4..].copy_from_slice(&salt.reuse_nonce.to_le_bytes());
     crc32c(&covered)
 }

@@ -1,7 +1,7 @@
 //! The header of a log segment, in the first page of its file. The last page has a copy until the segment is sealed.
 //!
 //! ```text
-//! 0 magic "HMSG"   4 version u8   5 zeros   8 CRC u32   12 segment u32   16 reuse count u32   20 core u32
+//! 0 magic "HMSG"   4 version u8   5 zeros   8 CRC u32   12 segment u32   16 reuse nonce u32   20 core u32
 //! 24 segment length u64   32 created ms u64   40 zeros to 64
 //! ```
 //! The CRC covers the 64 bytes with its own field as zero.
@@ -22,7 +22,7 @@ pub struct SegmentHeader {
     /// The segment's id, also in the file's name. This core never reuses it.
     pub segment: u32,
     /// Random number for each use of the file. It is part of the salt of its records' checksums.
-    pub reuse_count: u32,
+    pub reuse_nonce: u32,
     /// The core that owns the segment.
     pub core: u32,
     /// Length of the file, bytes.
@@ -36,12 +36,12 @@ impl SegmentHeader {
     pub fn salt(&self) -> Salt {
         Salt {
             segment: self.segment,
-            reuse_count: self.reuse_count,
+            reuse_nonce: self.reuse_nonce,
         }
     }
 
-    /// Returns the reuse count in a header that may be damaged.
-    pub fn unverified_reuse_count(bytes: &[u8]) -> Option<u32> {
+    /// Returns the reuse nonce in a header that may be damaged.
+    pub fn unverified_reuse_nonce(bytes: &[u8]) -> Option<u32> {
         Some(u32_at(bytes.get(..SEGMENT_HEADER_BYTES)?, 16))
     }
 
@@ -51,7 +51,7 @@ impl SegmentHeader {
         out[..4].copy_from_slice(&MAGIC);
         out[4] = VERSION;
         out[12..16].copy_from_slice(&self.segment.to_le_bytes());
-        out[16..20].copy_from_slice(&self.reuse_count.to_le_bytes());
+        out[16..20].copy_from_slice(&self.reuse_nonce.to_le_bytes());
         out[20..24].copy_from_slice(&self.core.to_le_bytes());
         out[24..32].copy_from_slice(&self.length.to_le_bytes());
         out[32..40].copy_from_slice(&self.created_ms.to_le_bytes());
@@ -80,7 +80,7 @@ impl SegmentHeader {
         }
         Ok(SegmentHeader {
             segment: u32_at(&header, 12),
-            reuse_count: u32_at(&header, 16),
+            reuse_nonce: u32_at(&header, 16),
             core: u32_at(&header, 20),
             length: u64_at(&header, 24),
             created_ms: u64_at(&header, 32),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! head: 0 magic "HMSY"  4 version u8  5 zeros  8 CRC u32  12 core u32  16 length u64  24 zeros to 32
-//! log:  0 segment u32  4 reuse count u32  8 inode u64  16 segment length u64  24 end of the batches u64  32 entries u32  36 zeros to 40
+//! log:  0 segment u32  4 reuse nonce u32  8 inode u64  16 segment length u64  24 end of the batches u64  32 entries u32  36 zeros to 40
 //! ```
 //! Each log is followed by its entries, as in its footer. The CRC covers the bytes from 12 to the length. Zeros fill the last page.
 
@@ -21,7 +21,7 @@ const LOG_BYTES: usize = 40;
 /// What a start needs to know of a sealed log segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSummary {
-    /// The segment's id and reuse count.
+    /// The segment's id and reuse nonce.
     pub salt: Salt,
     /// The inode number of the file that the footer was read from.
     pub inode: u64,
@@ -51,7 +51,7 @@ pub fn encode_summary(core: u32, logs: &[LogSummary]) -> Vec<u8> {
     out[16..24].copy_from_slice(&length.to_le_bytes());
     for log in logs {
         out.extend_from_slice(&log.salt.segment.to_le_bytes());
-        out.extend_from_slice(&log.salt.reuse_count.to_le_bytes());
+        out.extend_from_slice(&log.salt.reuse_nonce.to_le_bytes());
         for word in [log.inode, log.length, log.tail] {
             out.extend_from_slice(&word.to_le_bytes());
         }
@@ -101,7 +101,7 @@ fn decode_log(bytes: &[u8]) -> Result<(LogSummary, &[u8])> {
     let log = LogSummary {
         salt: Salt {
             segment: u32_at(head, 0),
-            reuse_count: u32_at(head, 4),
+            reuse_nonce: u32_at(head, 4),
         },
         inode: u64_at(head, 8),
         length: u64_at(head, 16),

@@ -7,7 +7,7 @@ use crate::ids::DataId;
 
 const SALT: Salt = Salt {
     segment: 7,
-    reuse_count: 3,
+    reuse_nonce: 3,
 };
 
 fn sample() -> RecordHeader {
@@ -53,7 +53,7 @@ fn a_record_header_has_these_bytes() {
 fn a_segment_header_has_these_bytes() {
     let header = SegmentHeader {
         segment: 7,
-        reuse_count: 3,
+        reuse_nonce: 3,
         core: 1,
         length: 1 << 26,
         created_ms: 1_700_000_000_000,
@@ -139,7 +139,7 @@ fn a_trailer_of_another_use_of_the_file_does_not_count_and_one_beyond_the_file_i
     };
     let other = Salt {
         segment: 7,
-        reuse_count: 4,
+        reuse_nonce: 4,
     };
     assert_eq!(
         FooterTrailer::decode(&trailer.encode(), other, 1 << 20),
@@ -156,14 +156,14 @@ fn a_trailer_of_another_use_of_the_file_does_not_count_and_one_beyond_the_file_i
 }
 
 #[test]
-fn a_header_of_another_segment_or_reuse_count_is_refused() {
+fn a_header_of_another_segment_or_reuse_nonce_is_refused() {
     let mut bytes = [0; HEADER_BYTES];
     sample().encode(SALT, &mut bytes);
     assert_eq!(RecordHeader::decode(&bytes, SALT), Ok(sample()));
     for salt in [
         Salt { segment: 8, ..SALT },
         Salt {
-            reuse_count: 4,
+            reuse_nonce: 4,
             ..SALT
         },
     ] {
@@ -258,9 +258,9 @@ fn any_header() -> impl Strategy<Value = RecordHeader> {
 
 proptest! {
     #[test]
-    fn headers_decode_to_what_was_encoded(header in any_header(), segment: u32, reuse_count: u32) {
+    fn headers_decode_to_what_was_encoded(header in any_header(), segment: u32, reuse_nonce: u32) {
         let mut bytes = [0; HEADER_BYTES];
-        let salt = Salt { segment, reuse_count };
+        let salt = Salt { segment, reuse_nonce };
         header.encode(salt, &mut bytes);
         prop_assert_eq!(RecordHeader::decode(&bytes, salt), Ok(header));
     }
@@ -309,7 +309,7 @@ fn log_summary() -> LogSummary {
     LogSummary {
         salt: Salt {
             segment: 5,
-            reuse_count: 6,
+            reuse_nonce: 6,
         },
         inode: 9,
         length: 1 << 20,

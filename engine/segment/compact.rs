@@ -56,7 +56,7 @@ impl Compactor {
     pub(super) async fn compact(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
             stage,
-            reuse_count,
+            reuse_nonce,
             length,
             ..
         }) = self.shared.state().logs.get(id)
@@ -74,7 +74,7 @@ impl Compactor {
 
         let salt = Salt {
             segment: id,
-            reuse_count,
+            reuse_nonce,
         };
         let result = self.rewrite(id, salt, length).await;
 
@@ -131,7 +131,7 @@ impl Compactor {
     /// Copies the live records that can still be read from a damaged log segment. The segment is kept.
     pub(super) async fn copy_intact_records(&self, id: u32) -> Result<()> {
         let Some(&LogSegment {
-            reuse_count,
+            reuse_nonce,
             length,
             ..
         }) = self.shared.state().logs.get(id)
@@ -142,7 +142,7 @@ impl Compactor {
         self.shared.state_mut().logs.shadow(id);
         let salt = Salt {
             segment: id,
-            reuse_count,
+            reuse_nonce,
         };
         match self.rewrite(id, salt, length).await {
             // The damage is already reported.

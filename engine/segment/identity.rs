@@ -93,15 +93,15 @@ pub(super) async fn salt_at_end(file: &File, length: u64) -> Result<Option<Salt>
 /// Returns the salt in a damaged header, with at most one bit corrected, if the first record verifies with it. This is
 /// needed for the unsealed logs of version 0.3, which wrote no copy of the header.
 async fn salt_in_damaged_header(file: &File, id: u32, header: &[u8]) -> Result<Option<Salt>> {
-    let Some(reuse_count) = SegmentHeader::unverified_reuse_count(header) else {
+    let Some(reuse_nonce) = SegmentHeader::unverified_reuse_nonce(header) else {
         return Ok(None);
     };
 
     let record = read(file, PAGE_BYTES as u64, PAGE_BYTES).await?.bytes;
-    let corrected = (0..u32::BITS).map(|bit| reuse_count ^ (1 << bit));
-    let mut candidates = corrected.chain([reuse_count]).map(|reuse_count| Salt {
+    let corrected = (0..u32::BITS).map(|bit| reuse_nonce ^ (1 << bit));
+    let mut candidates = corrected.chain([reuse_nonce]).map(|reuse_nonce| Salt {
         segment: id,
-        reuse_count,
+        reuse_nonce,
     });
     Ok(candidates.find(|salt| RecordHeader::decode(&record, *salt).is_ok()))
 }

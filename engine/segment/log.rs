@@ -49,7 +49,7 @@ pub(super) enum Fail {
 /// The segment that batches are appended to.
 pub(super) struct ActiveSegment {
     pub(super) id: u32,
-    pub(super) reuse_count: u32,
+    pub(super) reuse_nonce: u32,
     pub(super) length: u64,
     pub(super) file: Arc<File>,
     /// Offset of the next batch.
@@ -64,13 +64,13 @@ impl ActiveSegment {
     pub(super) fn new(prepared: PreparedSegment) -> ActiveSegment {
         let PreparedSegment {
             id,
-            reuse_count,
+            reuse_nonce,
             length,
             file,
         } = prepared;
         ActiveSegment {
             id,
-            reuse_count,
+            reuse_nonce,
             length,
             file,
             tail: PAGE_BYTES as u64,
@@ -82,7 +82,7 @@ impl ActiveSegment {
     pub(super) fn salt(&self) -> Salt {
         Salt {
             segment: self.id,
-            reuse_count: self.reuse_count,
+            reuse_nonce: self.reuse_nonce,
         }
     }
 
@@ -336,7 +336,7 @@ impl LogWriter {
 
         shared.state_mut().logs.add(
             prepared.id,
-            prepared.reuse_count,
+            prepared.reuse_nonce,
             prepared.length,
             Stage::Active,
         );

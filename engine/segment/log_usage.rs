@@ -54,7 +54,7 @@ impl Stage {
 
 #[derive(Debug)]
 pub(super) struct LogSegment {
-    pub(super) reuse_count: u32,
+    pub(super) reuse_nonce: u32,
     pub(super) length: u64,
     pub(super) stage: Stage,
     /// Bytes of batches.
@@ -116,9 +116,9 @@ pub(super) struct LogTotals {
 const TOMBSTONE_COST: u64 = 24;
 
 impl Logs {
-    pub(super) fn add(&mut self, id: u32, reuse_count: u32, length: u64, stage: Stage) {
+    pub(super) fn add(&mut self, id: u32, reuse_nonce: u32, length: u64, stage: Stage) {
         let segment = LogSegment {
-            reuse_count,
+            reuse_nonce,
             length,
             stage: Stage::Active,
             used: 0,

@@ -5,7 +5,7 @@
 //! |-----|------------------------------------------------------|-------------------------------------------------------|-------------------------------------------------|
 //! | S1  | `new-`                                               | zero-filling was interrupted                          | removed                                         |
 //! | S2  | `free-` of a possible length                         | awaiting reuse; its contents are irrelevant           | kept                                            |
-//! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another reuse count      |
+//! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another reuse nonce      |
 //! | S4  | `free-` of another length, or with copy-on-write     | damage, or created with different limits or by 0.3    | removed                                         |
 //! | S5  | `log-` whose first page does not verify              | damage                                                | reported, replayed, its header written again    |
 //! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | reported, left alone, never reused              |
@@ -334,7 +334,7 @@ impl Replay<'_> {
         // Replay in the stage `Sealing`, in which the log has no rank for compaction. Otherwise each entry would change
         // the rank.
         let logs = &mut self.state.logs;
-        logs.add(id, log.salt.reuse_count, log.length, Stage::Sealing);
+        logs.add(id, log.salt.reuse_nonce, log.length, Stage::Sealing);
         logs.add_used(id, log.tail - PAGE_BYTES as u64);
         self.replay_entries(id, &log.entries).await;
         self.state.logs.set_stage(id, Stage::Sealed);
@@ -361,7 +361,7 @@ impl Replay<'_> {
             Stage::Damaged
         };
 
-        self.state.logs.add(id, salt.reuse_count, length, stage);
+        self.state.logs.add(id, salt.reuse_nonce, length, stage);
         if stage == Stage::Sealed {
             self.summaries.add_sealed(id);
         } else if stage == Stage::Damaged {
@@ -391,7 +391,7 @@ impl Replay<'_> {
         // Remember the segments that may still be appended to or need a footer. Nothing is written during the replay.
         let segment = ActiveSegment {
             id,
-            reuse_count: salt.reuse_count,
+            reuse_nonce: salt.reuse_nonce,
             length,
             file,
             tail: loaded.tail,
@@ -525,14 +525,14 @@ async fn resume(
         } else {
             parts.shared.state_mut().logs.remove(id);
             let ActiveSegment {
-                reuse_count,
+                reuse_nonce,
                 length,
                 file,
                 ..
             } = segment;
             let prepared = PreparedSegment {
                 id,
-                reuse_count,
+                reuse_nonce,
                 length,
                 file,
             };

@@ -39,7 +39,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// An empty log segment with its header.
 pub(super) struct PreparedSegment {
     pub(super) id: u32,
-    pub(super) reuse_count: u32,
+    pub(super) reuse_nonce: u32,
     pub(super) length: u64,
     pub(super) file: Arc<File>,
 }
@@ -366,9 +366,9 @@ impl Preallocator {
     ) -> std::io::Result<PreparedSegment> {
         let prepared = PreparedSegment {
             id: self.shared.take_id(),
-            // Despite its name, the reuse count is random. A client that could guess it could send a body that recovery
+            // The nonce is random. A client that could guess it could send a body that recovery
             // mistakes for records.
-            reuse_count: io::random_u64() as u32,
+            reuse_nonce: io::random_u64() as u32,
             length,
             file: Arc::new(file),
         };
@@ -396,7 +396,7 @@ impl Preallocator {
     async fn write_headers(&self, segment: &PreparedSegment) -> std::io::Result<()> {
         let salt = Salt {
             segment: segment.id,
-            reuse_count: segment.reuse_count,
+            reuse_nonce: segment.reuse_nonce,
         };
         for offset in [0, segment.length - PAGE_BYTES as u64] {
             let page = self.header_page(salt, segment.length);
@@ -411,7 +411,7 @@ impl Preallocator {
     pub(super) fn header_page(&self, salt: Salt, length: u64) -> Buf {
         let header = SegmentHeader {
             segment: salt.segment,
-            reuse_count: salt.reuse_count,
+            reuse_nonce: salt.reuse_nonce,
             core: self.shared.config.core as u32,
             length,
             created_ms: io::unix_ms(),

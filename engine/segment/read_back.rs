@@ -146,7 +146,7 @@ impl ReadBack {
 
     async fn read_place(&self, id: u32, place: Place<'_>) -> Result<()> {
         let Some(&LogSegment {
-            reuse_count,
+            reuse_nonce,
             length,
             ..
         }) = self.shared.state().logs.get(id)
@@ -169,7 +169,7 @@ impl ReadBack {
 
         let salt = Salt {
             segment: id,
-            reuse_count,
+            reuse_nonce,
         };
         match place {
             Place::Records(records) => {

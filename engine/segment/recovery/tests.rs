@@ -9,7 +9,7 @@ use crate::io::Semaphore;
 
 const SALT: Salt = Salt {
     segment: 4,
-    reuse_count: 2,
+    reuse_nonce: 2,
 };
 
 fn id(n: u8) -> DataId {

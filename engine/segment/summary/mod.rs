@@ -216,13 +216,13 @@ impl Summariser {
         let sealed = match self.shared.state().logs.get(id) {
             Some(&LogSegment {
                 stage: Stage::Sealed,
-                reuse_count,
+                reuse_nonce,
                 length,
                 ..
-            }) if !self.watch.has_vanished(id) => Some((reuse_count, length)),
+            }) if !self.watch.has_vanished(id) => Some((reuse_nonce, length)),
             _ => None,
         };
-        let Some((reuse_count, length)) = sealed else {
+        let Some((reuse_nonce, length)) = sealed else {
             self.forget(id);
             return Ok(None);
         };
@@ -234,7 +234,7 @@ impl Summariser {
 
         let salt = Salt {
             segment: id,
-            reuse_count,
+            reuse_nonce,
         };
         let path = self.shared.segment_path(Class::Log, id);
         let loaded = match File::open(&path).await {

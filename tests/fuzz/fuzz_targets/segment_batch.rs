@@ -12,7 +12,7 @@ use libfuzzer_sys::fuzz_target;
 
 const SALT: Salt = Salt {
     segment: 9,
-    reuse_count: 4,
+    reuse_nonce: 4,
 };
 
 /// One generated batch: its byte range, and the entries that its replay must return.

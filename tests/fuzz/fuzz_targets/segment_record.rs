@@ -13,7 +13,7 @@ use libfuzzer_sys::fuzz_target;
 fn record_header(source: &mut Source<'_>) {
     let salt = Salt {
         segment: source.u32(),
-        reuse_count: source.u32(),
+        reuse_nonce: source.u32(),
     };
     let mut bytes: [u8; HEADER_BYTES] = source.array();
     bytes[..4].copy_from_slice(b"HMRC");
@@ -21,7 +21,7 @@ fn record_header(source: &mut Source<'_>) {
     let sum = plain_crc(&[
         &bytes,
         &salt.segment.to_le_bytes(),
-        &salt.reuse_count.to_le_bytes(),
+        &salt.reuse_nonce.to_le_bytes(),
     ]);
     put_u32(&mut bytes, 8, sum);
     match RecordHeader::decode(&bytes, salt) {
@@ -38,7 +38,7 @@ fn record_header(source: &mut Source<'_>) {
             }
             body(&header, source.rest());
             let other = Salt {
-                reuse_count: salt.reuse_count.wrapping_add(1),
+                reuse_nonce: salt.reuse_nonce.wrapping_add(1),
                 ..salt
             };
             assert_eq!(
@@ -99,7 +99,7 @@ fn footer(source: &mut Source<'_>) {
         |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let salt = Salt {
         segment: word(12),
-        reuse_count: word(16),
+        reuse_nonce: word(16),
     };
     match FooterTrailer::decode(&bytes, salt, length) {
         Ok(trailer) => {

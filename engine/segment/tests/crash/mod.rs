@@ -139,13 +139,13 @@ fn a_record_of_a_later_version_refuses_the_start() {
         let store = open(data).await;
         fill(&store, 0..3).await;
         let (segment, at) = record(&store, 1);
-        let reuse_count = store
+        let reuse_nonce = store
             .shared()
             .state()
             .logs
             .get(segment)
             .expect("known")
-            .reuse_count;
+            .reuse_nonce;
         store.shutdown().await;
         let file = File::open(&segment_path(data, 3, Class::Log, segment))
             .await
@@ -155,7 +155,7 @@ fn a_record_of_a_later_version_refuses_the_start() {
         header[4] = 2;
         let salt = crate::format::Salt {
             segment,
-            reuse_count,
+            reuse_nonce,
         };
         crate::format::RecordHeader::put_in_batch(&mut header, salt, 2, PAGE_BYTES as u32);
         overwrite(data, Class::Log, segment, at, &header).await;
@@ -360,7 +360,7 @@ fn a_segment_abandoned_before_its_first_batch_is_reused_under_a_new_id() {
 
 /// S3: a reuse that was interrupted before the rename.
 #[test]
-fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_reuse_count() {
+fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_reuse_nonce() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..90).await;
@@ -379,7 +379,7 @@ fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_reuse_cou
             .expect("open");
         let header = SegmentHeader {
             segment: 0x99,
-            reuse_count: 7,
+            reuse_nonce: 7,
             core: 3,
             length: 256 << 10,
             created_ms: 0,
@@ -390,15 +390,15 @@ fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_reuse_cou
         file.write_at(page, 0).await.expect("write");
         let store = open(data).await;
         fill(&store, 100..330).await;
-        let reuse_counts: Vec<u32> = store
+        let reuse_nonces: Vec<u32> = store
             .shared()
             .state()
             .logs
             .iter()
-            .map(|(_, segment)| segment.reuse_count)
+            .map(|(_, segment)| segment.reuse_nonce)
             .collect();
         assert!(!files(data).contains(&free), "the file is in use");
-        assert!(!reuse_counts.contains(&7), "{reuse_counts:?}");
+        assert!(!reuse_nonces.contains(&7), "{reuse_nonces:?}");
         let store = reopen(store, data).await;
         assert_eq!(store.report().damaged, 0);
         expect_all(&store, 100..330).await;
@@ -613,7 +613,7 @@ fn a_segment_of_another_core_or_name_is_not_taken() {
         store.shutdown().await;
         let header = SegmentHeader {
             segment,
-            reuse_count: 1,
+            reuse_nonce: 1,
             core: 2,
             length: 256 << 10,
             created_ms: 0,
