@@ -28,7 +28,7 @@ use crate::limits::FIRST_GROWTH_BYTES;
 
 /// The maximum number of background tasks that touch files. It is higher than the number of segments that can be
 /// synced, sealed or prepared concurrently.
-const MAX_TASKS: usize = 1024;
+pub(super) const MAX_TASKS: usize = 1024;
 
 /// The state that the parts of one core's store share.
 pub(super) struct SharedStore {
@@ -111,8 +111,7 @@ impl SharedStore {
         id
     }
 
-    /// Spawns a background task, for which shutdown waits. The caller does not wait for the task, because a sync task
-    /// runs for as long as other writers request more syncs.
+    /// Spawns a background task, for which shutdown waits.
     pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
         let permit = self.task_permit().await;
         io::spawn(async move {

@@ -95,11 +95,23 @@ impl ExtentSyncs {
     /// Returns [`Error::Busy`] if the segment is already sealed.
     pub(super) async fn start_sync(self: &Rc<Self>, segment: u32) -> Result<Round> {
         self.check_sealed(segment)?;
+
+        // Wait for the task's permit before the round is registered. A caller that was cancelled between the two would
+        // leave a round that no task runs, and every later sync of the segment would wait for that round.
+        let permit = if self.rounds.is_running(segment) {
+            None
+        } else {
+            Some(self.shared.task_permit().await)
+        };
+
         match self.rounds.join(segment) {
             Joined::First(round) => {
-                self.shared
-                    .spawn_task(self.clone().run_rounds(segment, round.clone()))
-                    .await;
+                debug_assert!(permit.is_some());
+                let rounds = self.clone().run_rounds(segment, round.clone());
+                crate::io::spawn(async move {
+                    rounds.await;
+                    drop(permit);
+                });
                 Ok(round)
             }
             Joined::Next(round) => Ok(round),

@@ -80,3 +80,26 @@ fn a_failed_sync_also_fails_the_waiters_of_the_next_round() {
         store.shutdown().await;
     });
 }
+
+/// Regression: the cancelled caller had registered a round that no task ran, so later syncs waited forever.
+#[test]
+fn a_sync_that_is_cancelled_while_it_waits_for_a_task_does_not_block_later_syncs() {
+    run(async |data| {
+        let store = open(data).await;
+        let at = store.reserve(70_000).await.expect("reserve");
+        let syncs = store.parts().syncs.clone();
+
+        let mut permits = Vec::new();
+        for _ in 0..crate::segment::shared::MAX_TASKS {
+            permits.push(store.shared().task_permit().await);
+        }
+        let cancelled = futures_lite::future::poll_once(syncs.start_sync(at.segment)).await;
+        assert!(cancelled.is_none());
+        drop(permits);
+
+        let round = syncs.start_sync(at.segment).await.expect("starts");
+        let synced = crate::io::timeout(std::time::Duration::from_secs(60), round.get()).await;
+        assert!(matches!(synced, Ok(Ok(()))), "{synced:?}");
+        store.shutdown().await;
+    });
+}
