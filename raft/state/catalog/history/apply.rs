@@ -15,7 +15,7 @@ use crate::state::record::{
     Usage, VersionKind, VersionRecord,
 };
 
-/// Returns the value of the undo record of a key with this newest version.
+/// Encodes the undo record of a key whose newest version is `newest`.
 pub(super) fn undo_record_of(newest: Option<&VersionRecord>) -> Vec<u8> {
     let undo_record = match newest {
         Some(object) if !object.is_delete_marker() => VersionRecord {
@@ -38,20 +38,21 @@ pub(super) const fn refused(why: HistoryRefusal) -> Result<Outcome> {
 }
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Returns the refusal for a command that would add an object to a full history.
+    /// Returns a refusal if the bucket's history is full. Call this for a command that would add an object to the
+    /// history.
     pub(crate) fn refuse_full_history(&self, bucket: &BucketRecord) -> Option<Outcome> {
         if !bucket.keeps_history() || !self.history(&bucket.name)?.is_full() {
             return None;
         }
 
-        // Whoever has filled the history must not keep an operator from undoing the damage.
+        // An attacker who has filled the history must not be able to prevent an operator's rewind.
         let kind = self.caller.as_deref().map(Caller::kind);
         let is_exempt = kind == Some(CallerKind::RewindOnNode);
         (!is_exempt).then_some(Outcome::HistoryRefused(HistoryRefusal::Full))
     }
 
-    /// Call this before a key's newest version is replaced, removed or changed. Returns that version's new
-    /// [`VersionRecord::undo_s`].
+    /// Writes an undo record for a key, if its bucket keeps a history. Call this before the key's newest version is
+    /// replaced, removed or changed. Returns that version's new [`VersionRecord::undo_s`].
     #[inline]
     pub(crate) fn record_undo(
         &mut self,
@@ -68,7 +69,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(newest.map_or(0, |version| version.undo_s))
     }
 
-    /// Writes an undo record unless the key has one for this second. Returns the second if it has written one.
+    /// Writes an undo record, unless the key already has one for the current second. Returns that second if the record
+    /// is new.
     fn write_undo_record(
         &mut self,
         name: Name<'_>,
@@ -82,6 +84,8 @@ impl<R: Reader> Transaction<'_, R> {
         let row = name.undo_record(history.clock_s);
         let existing = self.rows.get(&row)?;
 
+        // An existing undo record keeps its earlier state. Only the change that it describes may be replaced: decoding
+        // the record as a version and encoding it again removes that change.
         let value = match &existing {
             None => Some(undo_record_of(newest)),
             Some(existing) if self.outranks_change_in(existing, kind)? => {
@@ -95,6 +99,7 @@ impl<R: Reader> Transaction<'_, R> {
             }
             Some(_) => None,
         };
+
         if let Some(mut value) = value {
             if self.has_generation(CALLER_GENERATION) {
                 let caller = self.caller.as_deref().cloned().unwrap_or_default();
@@ -114,19 +119,22 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(existing.is_none().then_some(history.clock_s))
     }
 
-    /// Whether the current change, of this `kind`, must replace the one that an undo record of the same second records.
+    /// Whether the current change, of this `kind`, must replace the change that is described in `undo_record`, the
+    /// key's existing undo record of the same second.
     fn outranks_change_in(&self, undo_record: &[u8], kind: EventKind) -> Result<bool> {
         if !self.caller.as_deref().is_none_or(Caller::is_client) {
             return Ok(false);
         }
 
-        // A rewind would overlook a client's change that follows the change of a lifecycle rule.
+        // A client's change replaces a change by a lifecycle rule or a rewind. Otherwise a later rewind would overlook
+        // the client's change.
         let recorded = UndoRecordFields::from_row(undo_record)?;
         if !recorded.is_by_client() {
             return Ok(true);
         }
 
-        // A thief could hide each delete behind a change of the object's tags.
+        // A delete or an overwrite replaces a harmless change. Otherwise an attacker could hide each delete by first
+        // changing the object's tags.
         let is_recorded_harmless = matches!(recorded.effect(), Effect::Tagged | Effect::AclChanged);
         let is_destructive = matches!(
             Effect::of(kind, true),
@@ -135,7 +143,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(is_recorded_harmless && is_destructive)
     }
 
-    /// Keeps the blobs of a version that ends, if a view shows it. Returns whether it has kept them.
+    /// Moves the blobs of a replaced or deleted version to `x/` rows, if a view shows that version. Returns whether the
+    /// blobs were retained.
     pub(crate) fn retain_blobs(
         &mut self,
         name: Name<'_>,
@@ -151,6 +160,7 @@ impl<R: Reader> Transaction<'_, R> {
         if !is_new_undo_record && self.is_purged(name, undo_s)? {
             return Ok(false);
         }
+
         engine::reach!("version-retained");
         for (position, blob) in (0..).zip(blobs) {
             let row = name.retained_blob(version.identity(), position);
@@ -162,11 +172,13 @@ impl<R: Reader> Transaction<'_, R> {
             self.rows.put(row, retained.to_row());
             self.count_history(name, &mut history, blob.size, u64::wrapping_add);
         }
+
         self.set_history(name.bucket(), Some(history));
         Ok(true)
     }
 
-    /// Adds a row of a key's history to the counts of its bucket, tenant and folder, or subtracts it.
+    /// Adds a history row of `bytes` to the counts of its key's bucket, tenant and folder, or subtracts it. `change` is
+    /// `u64::wrapping_add` or `u64::wrapping_sub`.
     pub(super) fn count_history(
         &mut self,
         name: Name<'_>,
@@ -178,7 +190,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.count_in_prefixes(name, Usage::of_history(change(0, bytes)));
     }
 
-    /// Whether a key's undo record of a second shows no object.
+    /// Whether a key's undo record of this second is missing or shows no object.
     pub(super) fn is_purged(&self, name: Name<'_>, second: u64) -> Result<bool> {
         let undo_record = self.record::<VersionRecord>(&name.undo_record(second))?;
         Ok(undo_record.is_none_or(|undo_record| undo_record.is_delete_marker()))
@@ -192,6 +204,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(old) = self.bucket(&command.bucket)? else {
             return Ok(Outcome::NoSuchBucket);
         };
+
         let window_s = command.window_s.unwrap_or(old.history_window_s);
         if window_s < old.history_window_s && !command.is_confirmed {
             return refused(HistoryRefusal::WouldShorten);
@@ -205,6 +218,7 @@ impl<R: Reader> Transaction<'_, R> {
         if window_s == 0 && self.running_rewind(&command.bucket)?.is_some() {
             return refused(HistoryRefusal::RewindRunning);
         }
+
         let mut history = self.history(&command.bucket).unwrap_or_default();
         let limit_bytes = command.limit_bytes.unwrap_or(history.limit_bytes);
         if history.is_raised_by(limit_bytes)
@@ -216,7 +230,7 @@ impl<R: Reader> Transaction<'_, R> {
 
         history.limit_bytes = limit_bytes;
         if window_s == 0 {
-            // The rows of this second must not serve a window that is set again at once.
+            // Skip the current second, so that its rows do not become visible if a new window is set immediately.
             history.clock_s += 1;
             history.oldest_s = history.clock_s;
             history.limit_bytes = 0;
@@ -224,6 +238,7 @@ impl<R: Reader> Transaction<'_, R> {
         } else if !old.keeps_history() {
             history.begin(self.now_ms / 1000);
         }
+
         let new = BucketRecord {
             history_window_s: window_s,
             ..BucketRecord::clone(&old)
@@ -232,6 +247,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.replace_bucket(&old, new, changes)
     }
 
+    /// Stores the state of a history, or removes it once the bucket has neither a window nor any history rows.
     pub(super) fn save_or_end_history(&mut self, bucket: &BucketRecord, history: HistoryRecord) {
         let is_needed = bucket.keeps_history() || history.rows > 0;
         self.set_history(&bucket.name, is_needed.then_some(history));
@@ -244,6 +260,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(mut history) = self.history(&bucket.name) else {
             return refused(HistoryRefusal::NoWindow);
         };
+
         if bucket.keeps_history() {
             history.advance(self.now_ms / 1000);
             self.set_history(&bucket.name, Some(history));
@@ -262,6 +279,8 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(mut history) = self.history(&bucket.name) else {
             return refused(HistoryRefusal::NoWindow);
         };
+
+        // Advance the start of the window, but never past a view that a rewind holds.
         if bucket.keeps_history() {
             let passed_s = command.seen_ms.min(self.passed_ms) / 1000;
             let mut start_s = passed_s.saturating_sub(bucket.history_window_s);
@@ -271,6 +290,9 @@ impl<R: Reader> Transaction<'_, R> {
             history.oldest_s = history.oldest_s.max(start_s);
             history.clock_s = history.clock_s.max(history.oldest_s);
         }
+
+        // The proposer only lists candidates. Delete a row only if it belongs to this bucket and lies before the
+        // window.
         for row in &command.rows {
             match key::decode(row) {
                 Ok(RowKey::UndoRecord(name, second))
@@ -297,11 +319,13 @@ impl<R: Reader> Transaction<'_, R> {
                 _ => {}
             }
         }
+
         self.save_or_end_history(&bucket, history);
         Ok(Outcome::Done)
     }
 
-    /// A purged undo record says that its key had no object. If it were deleted, the views before it would show a later object.
+    /// Erases rows of the history. Undo records are not deleted, but overwritten to say that the key had no object. If
+    /// an undo record were deleted, the views before it would show a later object.
     pub(crate) fn purge_history(
         &mut self,
         command: &PurgeHistory,
@@ -313,6 +337,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(mut history) = self.history(&bucket.name) else {
             return refused(HistoryRefusal::NoWindow);
         };
+
         let blank = undo_record_of(None);
         for row in &command.rows {
             match key::decode(row) {
@@ -337,7 +362,8 @@ impl<R: Reader> Transaction<'_, R> {
                     let Some(retained) = self.record::<RetainedBlob>(row)? else {
                         continue;
                     };
-                    // The version may have ended after the key's undo records were purged.
+                    // Keep the blob if an undo record still shows its version. The version may have been replaced or
+                    // deleted after the key's undo records were purged.
                     if self.is_purged(name, retained.until_s)? {
                         self.release_retained(name, row, &retained, &mut history, changes)?;
                     }
@@ -345,6 +371,7 @@ impl<R: Reader> Transaction<'_, R> {
                 _ => {}
             }
         }
+
         self.save_or_end_history(&bucket, history);
         Ok(Outcome::Done)
     }

@@ -1,33 +1,35 @@
-//! Says who has changed a key, and how. Apply stores that in the key's undo record, so it is part of the commit.
+//! Records who changed a key, and how. Apply stores this in the key's undo record, so it is committed with the change.
 //!
-//! A key has one undo record for each second in which it has changed. The undo record records the first change of that second,
-//! except that a client's change takes the place of one by a lifecycle rule or a rewind, and that a delete or an overwrite takes the
-//! place of a change of tags or of an ACL.
+//! A key has one undo record for each second in which it changed. That record describes the first change of the second,
+//! with two exceptions:
+//! - A client's change replaces a change by a lifecycle rule or a rewind.
+//! - A client's delete or overwrite replaces a change of the tags or the ACL.
 
 use prost::Message;
 
 use crate::Result;
 use crate::state::record::{Caller, EventKind, Record, VersionKind};
 
-/// The change that has caused an undo record.
+/// The change for which an undo record was written.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RecordedChange {
-    /// Read it with `kind()`.
+    /// The stored [`EventKind`]; read it with `kind()`.
     #[prost(enumeration = "EventKind", tag = "1")]
     pub kind: i32,
-    /// Who has made the change.
+    /// Who made the change.
     #[prost(message, required, tag = "2")]
     pub caller: Caller,
 }
 
-/// The fields of an `h/` row that describe its change. The row is a [`VersionRecord`](crate::state::record::VersionRecord)
-/// with one more field, so that the rows of versions need not decode that field.
+/// The fields of an undo record (`h/` row) that describe its change. The row is a
+/// [`VersionRecord`](crate::state::record::VersionRecord) with the additional field `change`. That field is declared
+/// only here, so that ordinary version rows need not decode it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct UndoRecordFields {
     /// The [`VersionKind`] of the key's state before the change.
     #[prost(enumeration = "VersionKind", tag = "3")]
     pub kind: i32,
-    /// When the key's object before the change was written, milliseconds since 1970.
+    /// The Last-Modified time of the object that the key had before the change, milliseconds since 1970.
     #[prost(uint64, tag = "4")]
     pub modified_ms: u64,
     /// The change; `None` if it was made before generation 10, or was purged.
@@ -39,20 +41,20 @@ impl Record for UndoRecordFields {
     const NAME: &'static str = "undo record";
 }
 
-/// What a change has done to the object of a key.
+/// The effect of a change on a key's object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The key had no object, and got one.
     Created,
-    /// Another object has taken its place, or a copy onto itself has replaced its metadata.
+    /// Another object replaced the object, or a CopyObject onto itself replaced its metadata.
     Overwritten,
-    /// It was deleted, or hidden by a delete marker.
+    /// The object was deleted, or hidden by a delete marker.
     Deleted,
-    /// Its tags were set or removed.
+    /// The object's tags were set or removed.
     Tagged,
-    /// Its ACL was set.
+    /// The object's ACL was set.
     AclChanged,
-    /// Its storage class was changed.
+    /// The object's storage class was changed.
     Transitioned,
     /// The key had no object, and a delete marker was added or removed.
     MarkerChanged,
@@ -67,16 +69,17 @@ pub struct KeyChange {
     pub key: String,
     /// The second of the change, since 1970. The view of this second shows the state before the change.
     pub second: u64,
-    /// What the change has done.
+    /// The effect of the change.
     pub effect: Effect,
-    /// When the key's object before the change was written, milliseconds since 1970. It has no meaning if the key had none.
+    /// The Last-Modified time of the object that the key had before the change, milliseconds since 1970. Meaningless if
+    /// the key had no object.
     pub object_written_ms: u64,
-    /// Who has made the change.
+    /// Who made the change.
     pub caller: Caller,
 }
 
 impl RecordedChange {
-    /// Adds the change to the value of an undo record.
+    /// Appends the change to an encoded undo record.
     pub(super) fn append_to(self, undo_record: &mut Vec<u8>) {
         let fields = UndoRecordFields {
             change: Some(self),
@@ -92,14 +95,14 @@ impl UndoRecordFields {
         self.kind() == VersionKind::Object
     }
 
-    /// Whether a client has made the change, or may have made it.
+    /// Whether a client made the change. A change whose caller is unknown counts as a client's.
     pub fn is_by_client(&self) -> bool {
         self.change
             .as_ref()
             .is_none_or(|change| change.caller.is_client())
     }
 
-    /// Returns what the change has done.
+    /// Returns the effect of the change.
     pub fn effect(&self) -> Effect {
         match &self.change {
             Some(change) => Effect::of(change.kind(), self.had_object()),
@@ -109,7 +112,7 @@ impl UndoRecordFields {
 }
 
 impl Effect {
-    /// Returns the effect of an event on a key that had an object before it, or had none.
+    /// Returns the effect of an event. `had_object` says whether the key had an object before the event.
     pub(super) fn of(kind: EventKind, had_object: bool) -> Effect {
         match kind {
             kind if kind.creates_object() && had_object => Effect::Overwritten,

@@ -15,8 +15,8 @@ pub struct ChangeHistory {
     /// See [`HistoryRecord::limit_bytes`](crate::state::record::HistoryRecord::limit_bytes).
     #[prost(uint64, optional, tag = "3")]
     pub limit_bytes: Option<u64>,
-    /// Whether an operator on a node has agreed. Only then may the window become shorter, or from generation 10 on, the limit
-    /// higher.
+    /// Whether an operator on a node has confirmed the change. Confirmation is required to shorten the window and,
+    /// since generation 10, to raise the limit.
     #[prost(bool, tag = "4")]
     pub is_confirmed: bool,
 }
@@ -35,13 +35,14 @@ pub struct SealHistory {
     pub bucket: String,
 }
 
-/// Moves the start of a bucket's window, and deletes those of the given rows that lie before it.
+/// Advances the start of a bucket's window, and deletes any of the listed rows that lie before the new start.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ExpireHistory {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The proposer's time, milliseconds since 1970. It counts only as far as a quorum of clocks has passed it.
+    /// The proposer's time, milliseconds since 1970. Apply uses this time, or the time that a quorum of clocks has
+    /// passed if that is earlier.
     #[prost(uint64, tag = "2")]
     pub seen_ms: u64,
     /// Keys of the bucket's `h/` and `x/` rows.
@@ -49,7 +50,7 @@ pub struct ExpireHistory {
     pub rows: Vec<Vec<u8>>,
 }
 
-/// Erases rows of a key's history, whatever their age. Its undo records must be purged before its blobs.
+/// Erases rows of a key's history, whatever their age. The key's undo records must be purged before its retained blobs.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct PurgeHistory {
     /// The bucket.
@@ -66,8 +67,8 @@ impl PurgeHistory {
     }
 }
 
-/// Gives up the views of a span of time, and deletes those of the given rows that no other view needs. A key's undo records must
-/// be given in order, and before its blobs.
+/// Drops the views of a span of time, and deletes any of the listed rows that no other view needs. A key's undo records
+/// must be listed in order, and before its retained blobs.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DropHistory {
     /// The bucket.
@@ -107,13 +108,13 @@ pub struct KeyToRewind {
     /// The key.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// The id of its new version or delete marker.
+    /// The id for the key's new version or delete marker.
     #[prost(message, required, tag = "2")]
     pub version_id: Bytes16,
 }
 
-/// Starts a rewind if none is running, or updates the running one that has the same id. It can also give up the views that
-/// an ended rewind holds.
+/// Starts a rewind if none is running, or updates the running rewind with the same id. The command can also release the
+/// views that a rewind still holds after it has ended.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveRewind {
     /// The bucket.
@@ -122,10 +123,11 @@ pub struct SaveRewind {
     /// The rewind.
     #[prost(message, required, tag = "2")]
     pub rewind: RewindRecord,
-    /// Whether it starts with this command.
+    /// Whether this command starts the rewind.
     #[prost(bool, tag = "3")]
     pub is_new: bool,
-    /// Whether an operator on a node gives up all held views. The rewind need not be running for that. Since generation 10.
+    /// Whether an operator on a node releases all held views. This is allowed even if the rewind has ended. Since
+    /// generation 10.
     #[prost(bool, tag = "4")]
     pub gives_up: bool,
 }

@@ -1,4 +1,5 @@
-//! Compares a key with its state in a view. A rewind's preview, its job and apply all use this one comparison.
+//! Compares a key's present state with its state in a view. The preview of a rewind, the rewind job and apply all use
+//! this comparison.
 
 use std::ops::ControlFlow;
 
@@ -14,17 +15,17 @@ use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{BucketRecord, Bytes16, Record, RewindRecord, VersionRecord};
 
-/// About the size of the change in an undo record, bytes.
+/// The approximate size of the change that an undo record describes, bytes.
 const CHANGE_BYTES: u64 = 32;
 
 /// What has happened to a key since a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DifferenceKind {
-    /// Its object was deleted.
+    /// The key's object was deleted.
     Deleted,
-    /// Its object has other bytes, headers, tags or grants.
+    /// The key's object now has different bytes, headers, tags or grants.
     Changed,
-    /// It had no object then.
+    /// The key has an object, but had none in the view.
     Created,
 }
 
@@ -33,39 +34,40 @@ pub enum DifferenceKind {
 pub struct Difference {
     /// The key.
     pub key: String,
-    /// How it differs.
+    /// How the key differs.
     pub kind: DifferenceKind,
-    /// Its object in the view, without blobs; `None` if it had none.
+    /// The key's object in the view, without blobs; `None` if the key had no object.
     pub earlier: Option<VersionRecord>,
-    /// The size of its present object, bytes.
+    /// The size of the key's present object, bytes.
     pub present_size: u64,
-    /// The number of parts of its present object.
+    /// The number of parts of the key's present object.
     pub present_parts: u32,
-    /// About what the undo record of its present state would add to the history, bytes.
+    /// The approximate size that an undo record of the key's present state would add to the history, bytes.
     pub undo_record_bytes: u64,
-    /// The [`Precondition::base_version`] of its present state.
+    /// The [`Precondition::base_version`] of the key's present state.
     pub base_version: Bytes16,
-    /// Whether a client has written an object to the key within the view's second. The view does not have that object yet.
+    /// Whether a client wrote an object to the key during the view's second. The view shows the start of that second,
+    /// so it does not include the object.
     pub is_written_in_second: bool,
-    /// The first change that a client has made since the rewind's preview. A rewind leaves such a key alone.
+    /// The first change that a client has made to the key since the rewind's preview. A rewind skips such a key.
     pub overtaken_by: Option<KeyChange>,
 }
 
 impl Difference {
-    /// The size of the key's object in the view, or else of its present one, bytes.
+    /// The size of the key's object in the view or, if the view has none, of its present object, bytes.
     pub fn size(&self) -> u64 {
         self.earlier
             .as_ref()
             .map_or(self.present_size, |earlier| earlier.size)
     }
 
-    /// About the number of blobs whose rows change when the difference is undone.
+    /// The approximate number of blobs whose rows change when the difference is undone.
     pub fn blob_count(&self) -> usize {
         let earlier_parts = self.earlier.as_ref().map_or(0, |it| it.part_count);
         earlier_parts.max(self.present_parts).max(1) as usize
     }
 
-    /// Returns what `rewind` has to undo at a key; `None` if there is nothing. The rewind's view must exist.
+    /// Returns the difference that `rewind` must undo for a key; `None` if there is none. The rewind's view must exist.
     pub(crate) fn find(
         rows: &impl Reader,
         bucket: &BucketRecord,
@@ -80,13 +82,14 @@ impl Difference {
         let newest = read::newest_row(rows, name)?;
         let present = newest.as_ref().and_then(target_of);
 
-        // An ACL that cannot be restored is no difference.
+        // Ignore an ACL that the bucket's settings do not allow the rewind to restore.
         if let Some(earlier) = &mut earlier
             && !bucket.accepts_grants()
             && present.is_none_or(|present| present.grants == 0)
         {
             earlier.grants = 0;
         }
+
         let kind = match (&earlier, present) {
             (Some(earlier), Some(present)) if !is_same_object(earlier, present) => {
                 DifferenceKind::Changed
@@ -96,16 +99,18 @@ impl Difference {
             _ => return Ok(None),
         };
 
-        // An object that was uploaded to an unused key after the preview has never been a part of the rewind.
+        // An object that was uploaded to an unused key after the preview is outside the rewind, so it does not count as
+        // skipped.
         let since_preview = ChangesSince::read(rows, name, rewind.started_s)?;
         if kind == DifferenceKind::Created && since_preview.was_unused {
             return Ok(None);
         }
 
-        // An operator who undoes a rewind does not want to keep that rewind's own writes.
+        // Only a client's write counts. An operator who undoes a rewind does not want to keep that rewind's own writes.
         let first_change = UndoRecordFields::from_row(&value)?;
         let is_write = matches!(first_change.effect(), Effect::Created | Effect::Overwritten);
         let is_written = is_write && first_change.is_by_client();
+
         Ok(Some(Difference {
             key: name.key().to_owned(),
             kind,
@@ -121,7 +126,7 @@ impl Difference {
     }
 }
 
-/// What has happened to a key from a second on.
+/// A summary of a key's changes since the start of a given second.
 #[derive(Default)]
 struct ChangesSince {
     /// Whether the key has changed, and had no object at the start of that second.
@@ -131,7 +136,8 @@ struct ChangesSince {
 }
 
 impl ChangesSince {
-    /// Reads a key's undo records up to the first one of a client. Lifecycle rules and rewinds add only a few before that.
+    /// Reads a key's undo records from `since_s` on, and stops at the first change by a client. The scan is short,
+    /// because lifecycle rules and rewinds add only a few records.
     fn read(rows: &impl Reader, name: Name<'_>, since_s: u64) -> Result<ChangesSince> {
         let mut changes = ChangesSince::default();
         let mut is_first = true;
@@ -182,8 +188,10 @@ fn second_of(row: &[u8]) -> Result<u64> {
     }
 }
 
-/// Whether two versions have the same bytes, headers, tags and ACL. The checksum counts, because two files with the same MD5
-/// are easy to make. The storage class does not, or a rewind would undo all that a lifecycle rule has moved.
+/// Whether two versions have the same bytes, headers, tags and ACL.
+///
+/// The checksum is compared too, because it is easy to make two files with the same MD5. The storage class is not
+/// compared, because a rewind would otherwise undo every transition of a lifecycle rule.
 fn is_same_object(earlier: &VersionRecord, present: &VersionRecord) -> bool {
     earlier.size == present.size
         && earlier.md5 == present.md5

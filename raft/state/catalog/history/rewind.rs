@@ -1,13 +1,15 @@
 //! Applies the commands of a rewind, which makes the keys of a bucket equal to a view.
 //!
-//! The job only names keys. Apply compares each key with the view, and restores or deletes it as a client's write would, so that
-//! locks, quotas, events and replication apply as usual. A restored version shares the blobs of the earlier one.
+//! The rewind job only lists keys. Apply compares each key with the view, and restores or deletes it in the same way as
+//! a client's write, so that locks, quotas, events and replication apply as usual. A restored version shares the blobs
+//! of the earlier version.
 //!
 //! Invariants:
-//! - A rewind never undoes what a client has changed since its preview.
-//! - A rewind's view does not expire until a rewind of the same keys to that view has succeeded, or an operator on a node has
-//!   given it up. No other access key can release it.
-//! - No object is restored under a harmful setting that has changed since the view, unless the operator has agreed to it.
+//! - A rewind never undoes a change that a client made after the rewind's preview.
+//! - A rewind *holds* its view. The view does not expire until a rewind of the same keys to that view has succeeded, or
+//!   an operator on a node has released it. A rewind by a different access key cannot release it.
+//! - No object is restored while a setting that would harm it (a [`Hazard`]) has changed since the view, unless the
+//!   operator has accepted that change.
 
 use super::apply::refused;
 use super::command::{RewindKeys, SaveRewind};
@@ -26,37 +28,40 @@ use crate::state::record::{
     SettingChange, SettingKind, VersionRecord, Versioning,
 };
 
-/// A rewind that is started with an access key cannot add a held view to this many. A held view is never dropped to make room.
+/// A rewind that is started with an access key is refused if it would raise the number of held views above this. A held
+/// view is never dropped to make room.
 const HELD_VIEWS_FOR_KEYS_MAX: usize = 8;
-/// The same for a rewind that is started on a node. The further views are reserved, so that no thief can use them up.
+/// The limit of held views for a rewind that is started on a node. It is higher, so that an attacker with an access key
+/// cannot use up all views.
 const HELD_VIEWS_MAX: usize = 32;
 
 /// What [`RewindKeys`] has done with one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyOutcome {
-    /// The key got its earlier object back.
+    /// The key's earlier object was restored.
     Restored,
-    /// The key had no object in the view, and its present one was deleted.
+    /// The key had no object in the view, so its present object was deleted.
     Deleted,
     /// The key does not differ from the view.
     Unchanged,
     /// A client has changed the key since the preview.
     Overtaken,
-    /// Versioning is suspended, so a write would destroy the null version, which no view has unless it is current.
+    /// The key was not changed, because versioning is suspended. A write would destroy the null version, and no view
+    /// shows that version unless it is current.
     VersioningSuspended,
-    /// The write was refused. With [`Outcome::CannotShare`], a blob has too many owners. With [`Outcome::NotEncrypted`], its data
-    /// key must be rewrapped first.
+    /// The write was refused. [`Outcome::CannotShare`] means that a blob has too many owners, and
+    /// [`Outcome::NotEncrypted`] means that a blob's data key must be rewrapped first.
     Refused(Outcome),
 }
 
-/// What a setting of a bucket would do to the objects that a rewind restores.
+/// A way in which a bucket's setting would harm the objects that a rewind restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hazard<'a> {
-    /// They would be locked.
+    /// The default retention would lock the objects.
     Retention(DefaultRetention),
-    /// The lifecycle rule with this id could expire them.
+    /// The lifecycle rule with this id could expire the objects.
     Expiration(&'a str),
-    /// They would be sent to the target with this name.
+    /// The objects would be replicated to the target with this name.
     Replication(&'a str),
 }
 
@@ -72,7 +77,8 @@ impl Hazard<'_> {
 }
 
 impl BucketRecord {
-    /// Returns what the bucket's settings would do to restored objects with this prefix. Each setting appears at most once.
+    /// Returns the hazards that the bucket's settings pose to restored objects with this prefix. Each setting appears
+    /// at most once.
     pub fn hazards(&self, prefix: &str) -> Vec<Hazard<'_>> {
         let overlaps = |other: &str| other.starts_with(prefix) || prefix.starts_with(other);
         let retention = self.object_lock.and_then(|lock| lock.default);
@@ -93,13 +99,14 @@ impl BucketRecord {
         hazards.into_iter().flatten().collect()
     }
 
-    /// Returns the last change of each setting that has changed from the start of a second on.
+    /// Returns the last change of each setting that has changed since the start of `second`.
     pub fn settings_changed_since(&self, second: u64) -> impl Iterator<Item = &SettingChange> {
         let changes = self.setting_changes.iter();
         changes.filter(move |change| change.changed_ms / 1000 >= second)
     }
 
-    /// Returns a change since the view of `rewind` that has caused a hazard, and to which the operator has not agreed.
+    /// Returns a change of a setting that was made since the view of `rewind`, causes a hazard, and has not been
+    /// accepted by the operator.
     pub fn unaccepted_change(&self, rewind: &RewindRecord) -> Option<&SettingChange> {
         let hazards = self.hazards(&rewind.prefix);
         self.settings_changed_since(rewind.to_s).find(|change| {
@@ -169,6 +176,7 @@ impl<R: Reader> Transaction<'_, R> {
                 rewind.ended_s = history.clock_s;
             }
         }
+
         self.rows.put(key::rewind(&bucket.name), rewind.to_row());
         Ok(Outcome::Done)
     }
@@ -193,6 +201,7 @@ impl<R: Reader> Transaction<'_, R> {
         }
 
         self.caller = Some(Box::new(rewind.caller_of_changes()));
+
         let mut outcomes = Vec::with_capacity(command.keys.len());
         for key in &command.keys {
             outcomes.push(match Name::new(&bucket.name, &key.key) {
@@ -246,7 +255,7 @@ impl<R: Reader> Transaction<'_, R> {
         })
     }
 
-    /// Adds a version that equals the `earlier` object of a key, and shares its blobs.
+    /// Adds a version that equals a key's `earlier` object, and that shares the blobs of that object.
     fn restore_object(
         &mut self,
         name: Name<'_>,
@@ -263,7 +272,8 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(refusal);
         }
 
-        // The bytes are on the drives already, so a blob may be damaged, unencrypted, or on another class of drives.
+        // Unlike a client's copy, a rewind also shares a blob that is damaged, unencrypted, or on another class of
+        // drives, because those bytes are already stored that way.
         let source = BlobSource::all_of(name.bucket(), name.key(), earlier).read(&self.rows)?;
         if size_of_blobs(&source) != earlier.size {
             return Ok(Outcome::InvalidRecord);
@@ -272,13 +282,14 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::CannotShare);
         }
         for OwnedBlob { blob, .. } in &source {
-            // Key rotation may have passed the place of the new version, so its keys must be current.
+            // Key rotation may already have passed the row of the new version, so the current master key must wrap its
+            // data keys.
             if blob.key.is_some() && !self.are_encrypted(std::slice::from_ref(blob))? {
                 return Ok(Outcome::NotEncrypted);
             }
         }
 
-        // Both steps may rewrite the key's newest version, so read its state again afterwards.
+        // Both calls may rewrite the key's newest version, so read the key's state again afterwards.
         version.blobs = self.share(source, changes)?;
         self.restore_acl(name, bucket, earlier, version.grants, changes)?;
         let state = self.key_state(name, bucket.versioning())?;
@@ -292,7 +303,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Gives the original version its ACL back, if the bucket keeps that version. It would otherwise stay public under its id.
+    /// Restores the ACL of the original version, if the bucket still has that version. Otherwise a version that was
+    /// made public would stay readable by its version id.
     fn restore_acl(
         &mut self,
         name: Name<'_>,
@@ -315,7 +327,7 @@ impl<R: Reader> Transaction<'_, R> {
 }
 
 impl VersionRecord {
-    /// Returns the version, without blobs, with which a rewind restores this object in a bucket.
+    /// Returns the new version, without blobs, that a rewind writes to restore this object in `bucket`.
     pub fn restored_in(&self, bucket: &BucketRecord, version_id: Bytes16) -> VersionRecord {
         VersionRecord {
             version_id,
@@ -336,7 +348,7 @@ impl VersionRecord {
     }
 }
 
-/// Whether a new rewind can hold its view besides those that are `held` already.
+/// Whether a new rewind can hold its view in addition to the views that are already `held`.
 fn has_room_to_hold(rewind: &RewindRecord, held: &[HeldView]) -> bool {
     let views_max = if rewind.is_from_node() {
         HELD_VIEWS_MAX
@@ -356,6 +368,8 @@ fn held_views_after(rewind: &RewindRecord, mut held: Vec<HeldView>) -> Vec<HeldV
         return held;
     }
 
+    // The rewind has not succeeded yet, so it holds its view. It takes over an existing hold on the same view if it
+    // may.
     held.retain(|view| !(view.is_of(rewind) && view.yields_to(rewind)));
     if !held.iter().any(|view| view.is_of(rewind)) {
         held.push(HeldView {

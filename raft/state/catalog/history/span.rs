@@ -1,9 +1,10 @@
-//! Drops the history of a span of time, such as the junk with which an attacker has filled it.
+//! Drops the history of a span of time, for example to remove junk with which an attacker has filled the history.
 //!
-//! The views before and after the span stay exact, and those within it are refused from then on. Two rules keep them exact:
-//! - A key's first undo record from the start of the span on stays, because the earlier views show it.
-//! - An undo record stays while an earlier undo record of the same version exists. A version's retained blobs are released with
-//!   its last undo record, so that undo record must not be deleted before the earlier ones.
+//! Reads of the views within the span are refused from then on. Two rules keep the views before and after the span
+//! exact:
+//! - A key's first undo record at or after the start of the span is kept, because earlier views show it.
+//! - An undo record is kept as long as the same version has an earlier undo record. A version's retained blobs are
+//!   released together with its last undo record, so that record must be deleted last.
 
 use super::apply::refused;
 use super::command::DropHistory;
@@ -37,7 +38,7 @@ impl<R: Reader> Transaction<'_, R> {
             return refused(HistoryRefusal::NoView);
         }
 
-        // A running rewind finds the changes of clients in the undo records, so it needs them all.
+        // A running rewind needs all undo records, because it uses them to detect the changes of clients.
         let rewind = self.latest_rewind(&bucket.name)?;
         if rewind.as_ref().is_some_and(|rewind| rewind.is_running()) {
             return refused(HistoryRefusal::RewindRunning);
@@ -46,7 +47,7 @@ impl<R: Reader> Transaction<'_, R> {
             return refused(HistoryRefusal::ViewIsHeld);
         }
 
-        // Refuse the views before any of their rows goes.
+        // Record the span before deleting any rows, so that no reader sees an incomplete view.
         let dropped_spans = with_span(&bucket.dropped_spans, span, history.oldest_s);
         if dropped_spans.len() > SPANS_MAX {
             return refused(HistoryRefusal::TooManySpans);
@@ -86,11 +87,12 @@ impl<R: Reader> Transaction<'_, R> {
                 _ => {}
             }
         }
+
         self.save_or_end_history(&bucket, history);
         Ok(Outcome::Done)
     }
 
-    /// Whether only the views in `span` need a key's undo record of this second.
+    /// Whether a key's undo record of this second is needed only by the views in `span`.
     fn serves_only(
         &self,
         span: DroppedSpan,
@@ -108,7 +110,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 }
 
-/// Returns the `spans` with a new one. Spans that touch are merged, and those that end before `oldest_s` are left out.
+/// Returns `spans` with `new` added. Spans that touch are merged, and spans that end before `oldest_s` are omitted.
 fn with_span(spans: &[DroppedSpan], mut new: DroppedSpan, oldest_s: u64) -> Vec<DroppedSpan> {
     let mut result = Vec::new();
     for span in spans.iter().filter(|span| span.until_s >= oldest_s) {

@@ -16,7 +16,8 @@ use crate::{Error, Result};
 /// Precedes the time in the name of a view, as in `photos--at-20270102t140000z`.
 pub const NAME_INFIX: &str = "--at-";
 
-/// A listing reads the history of this many keys at first, and then of ever more. It may skip them at any moment.
+/// The number of keys whose undo records a listing reads in its first chunk. Later chunks grow. The first is small
+/// because the listing may stop or skip ahead at any row.
 const FIRST_CHUNK_KEYS: usize = 2;
 
 /// Splits the name of a view into its bucket and its time, which has the form `20270102t140000z`.
@@ -35,14 +36,16 @@ pub(crate) fn history(reader: &impl Reader, bucket: &str) -> Result<Option<Histo
     Ok(usage.and_then(|usage| usage.history))
 }
 
-/// The rows of a bucket at the start of a second. As a [`Reader`], it serves only listings of that bucket's current objects.
+/// A bucket as it was at the start of a second. Its [`Reader`] implementation supports only listings of the bucket's
+/// current objects.
 pub(crate) struct BucketView<'a, R> {
     rows: &'a R,
     bucket: &'a str,
     second: u64,
 }
 
-/// A key that has rows in the history, and the undo record that a view shows; `None` if it shows the present state.
+/// A key that has undo records, and the undo record that the view shows; `None` if the view shows the key's present
+/// state.
 struct KeyHistory {
     key: String,
     undo_record: Option<Slice>,
@@ -52,7 +55,7 @@ impl<'a, R: Reader> BucketView<'a, R> {
     /// Opens the view of a second, counted since 1970.
     ///
     /// # Errors
-    /// [`Error::NoView`] if these rows do not have it.
+    /// Returns [`Error::NoView`] if the bucket has no view of that second.
     pub(crate) fn open(rows: &'a R, bucket: &'a str, second: u64) -> Result<Self> {
         let has_window = read::bucket(rows, bucket)?
             .is_some_and(|it| it.keeps_history() && it.dropped_span(second).is_none());
@@ -76,6 +79,9 @@ impl<'a, R: Reader> BucketView<'a, R> {
         if object.is_delete_marker() {
             return Ok(None);
         }
+
+        // The undo record lists no blobs. They are in the version's rows if the version still exists, and otherwise in
+        // `x/` rows.
         object.has_blob_list = false;
         if let Some((_, version)) = read::version_with_identity(self.rows, name, object.identity())?
         {
@@ -89,11 +95,13 @@ impl<'a, R: Reader> BucketView<'a, R> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
+
         object.check().map_err(|why| corrupt("undo record", why))?;
         Ok(Some(object))
     }
 
-    /// Returns the first `max` keys that have `h/` rows or their tombstones in a range. Each costs at most two seeks.
+    /// Returns the first `max` keys that have `h/` rows, or tombstones of such rows, in a range. Each key costs at most
+    /// two seeks.
     fn key_histories(&self, start: &[u8], end: &[u8], max: usize) -> Result<Vec<KeyHistory>> {
         let mut keys: Vec<KeyHistory> = Vec::new();
         let mut next = Some(start.to_vec());
@@ -104,6 +112,7 @@ impl<'a, R: Reader> BucketView<'a, R> {
                     let RowKey::UndoRecord(name, second) = key::decode(row)? else {
                         return Err(corrupt("row key", "not the key of an undo record"));
                     };
+
                     if keys.last().is_none_or(|last| last.key != name.key()) {
                         if keys.len() == max {
                             return Ok(ControlFlow::Break(()));
@@ -114,11 +123,15 @@ impl<'a, R: Reader> BucketView<'a, R> {
                         });
                         steps = 0;
                     }
+
                     let last = keys.len() - 1;
                     let undo_record = &mut keys[last].undo_record;
                     if undo_record.is_none() && second >= self.second && !value.is_empty() {
                         *undo_record = Some(value.into());
                     }
+
+                    // Step over a few of the key's rows. If it has more, seek to its next relevant row, or to the next
+                    // key.
                     steps += 1;
                     if steps <= STEPS_BEFORE_SEEK {
                         return Ok(ControlFlow::Continue(()));
@@ -134,8 +147,8 @@ impl<'a, R: Reader> BucketView<'a, R> {
         Ok(keys)
     }
 
-    /// Compares the next keys of a rewind to this view, after [`RewindRecord::after`]. Only keys that have a history are read.
-    /// Also returns the next `after`, unless no key is left.
+    /// Compares the next batch of a rewind's keys, those after [`RewindRecord::after`], with this view. Only keys that
+    /// have undo records are read. Also returns the next value of `after`, or `None` if no key is left.
     pub(crate) fn differences(
         &self,
         rewind: &RewindRecord,
@@ -159,7 +172,7 @@ impl<'a, R: Reader> BucketView<'a, R> {
     }
 }
 
-/// Returns the key in another table that has the same components.
+/// Returns the row key that has the same components as `row`, but another tag.
 fn with_tag(tag: u8, row: &[u8]) -> Vec<u8> {
     [&[tag], &row[1..]].concat()
 }
@@ -169,24 +182,28 @@ impl<R: Reader> Reader for BucketView<'_, R> {
         Err(Error::InvalidName("a view can only be scanned"))
     }
 
-    /// Scans `v/` rows, with each key's undo record in the place of its newest version.
+    /// Scans `v/` rows, and substitutes a key's undo record for its newest version.
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         let history_end = with_tag(key::TAG_UNDO_RECORD, end);
         let mut start = start.to_vec();
         let mut max_keys = FIRST_CHUNK_KEYS;
         let mut flow = ControlFlow::Continue(());
         while flow.is_continue() && &start[..] < end {
+            // Read the undo records of the next few keys. The chunk ends after the last of these keys.
             let history_start = with_tag(key::TAG_UNDO_RECORD, &start);
             let keys = self.key_histories(&history_start, &history_end, max_keys)?;
             let chunk_end = match keys.get(max_keys - 1) {
                 Some(last) => key::prefix_end(&Name::new(self.bucket, &last.key)?.newest()),
                 None => end.to_vec(),
             };
+
+            // Turn the undo records into changes that overlay the present rows.
             let mut changes: Vec<(Slice, Option<Slice>)> = Vec::new();
             for KeyHistory { key, undo_record } in keys {
                 let mut row = Name::new(self.bucket, &key)?.newest();
                 if undo_record.is_none() {
-                    // A tombstone where no row can be, so that the key counts against the budget of the scan.
+                    // Add a tombstone at a row key that cannot exist, so that this key counts against the scan's
+                    // budget.
                     row.push(0);
                 }
                 // A scan may continue in the middle of a key.
@@ -194,11 +211,13 @@ impl<R: Reader> Reader for BucketView<'_, R> {
                     changes.push((row.into(), undo_record));
                 }
             }
+
             let changes = changes.iter().map(|(row, value)| (row, value));
             scan_with_changes(self.rows, changes, &start, &chunk_end, &mut |row, value| {
                 flow = visit(row, value)?;
                 Ok(flow)
             })?;
+
             start = chunk_end;
             max_keys = JOB_BATCH.min(2 * max_keys);
         }
