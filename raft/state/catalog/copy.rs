@@ -1,9 +1,11 @@
-//! Copies that move no bytes: the commands that make a new version or a new part a further owner of existing blobs.
+//! CopyObject and UploadPartCopy without moving any bytes. These commands make a new version or a new part an
+//! additional owner of existing blobs.
 //!
-//! A command names its source, and apply takes the blobs' records from the source's rows as they are at that moment. So a
-//! repair that commits in between is never undone. A refused command releases nothing, because it has no blob of its own.
+//! A command only identifies its source. Apply reads the blob records from the source's rows when it executes the
+//! command, so it never undoes a repair that committed after the command was proposed. A refused command releases
+//! nothing, because it has no blob of its own.
 //!
-//! The [placement index](crate::state::cluster::index) explains owners, and has their invariants.
+//! The [placement index](crate::state::cluster::index) defines owners, and states their invariants.
 
 use crate::Result;
 use crate::limits::{OWNERS_FOR_COPIES_MAX, SHARED_BLOBS_PER_COMMAND};
@@ -18,11 +20,12 @@ use crate::state::record::{
     VersionIdentity, VersionKind, VersionRecord,
 };
 
-/// The names of the owners that one command writes may take this many bytes for each owner that it allows a blob. Only objects
-/// with thousands of parts, long keys and many copies reach that.
+/// Limits the total size of the owner names that one command writes: the limit is this many bytes, times the maximum
+/// number of owners per blob. Only objects with thousands of parts, long keys and many copies reach it.
 const NAME_BYTES_PER_OWNER_MAX: usize = 2 << 20;
 
-/// Some consecutive blobs of a version, which may have ended and be kept only by its bucket's history.
+/// Identifies consecutive blobs of a version. The version may have been replaced or deleted, so that only the bucket's
+/// history keeps its blobs.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct BlobSource {
     /// The version's bucket.
@@ -45,7 +48,7 @@ pub struct BlobSource {
     pub count: u32,
 }
 
-/// Adds a version that shares all blobs of another.
+/// Adds a version that shares all blobs of another version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct CopyVersion {
@@ -56,7 +59,7 @@ pub struct CopyVersion {
     /// The version, without blobs.
     #[prost(message, required, tag = "3")]
     pub version: VersionRecord,
-    /// Applies to the current version.
+    /// The conditions that the current version of the destination must meet.
     #[prost(message, optional, tag = "4")]
     pub precondition: Option<Precondition>,
     #[prost(message, required, tag = "5")]
@@ -92,10 +95,10 @@ impl CopyPart {
     }
 }
 
-/// A blob of a version, and where its record is.
+/// A blob of a version, and the row that holds its record.
 #[derive(Clone, Debug)]
 pub struct OwnedBlob {
-    /// The key of the row that has the record.
+    /// The key of the row that holds the record.
     pub row: Vec<u8>,
     /// The name of that row in the placement index.
     owner: Vec<u8>,
@@ -104,7 +107,7 @@ pub struct OwnedBlob {
 }
 
 impl BlobSource {
-    /// Names all blobs of an object. The object may be given without its blobs, as in an undo record.
+    /// Identifies all blobs of an object. `object` need not include its blobs, so it may come from an undo record.
     pub fn all_of(bucket: &str, key: &str, object: &VersionRecord) -> BlobSource {
         let identity = object.identity();
         BlobSource {
@@ -120,8 +123,8 @@ impl BlobSource {
         }
     }
 
-    /// Reads the blobs from their version's rows, or else from the history. Returns fewer than `count` blobs if the others
-    /// do not exist.
+    /// Reads the blobs from their version's rows or, if the version no longer exists, from the history. Returns fewer
+    /// than `count` blobs if the rest do not exist.
     pub fn read(&self, rows: &impl Reader) -> Result<Vec<OwnedBlob>> {
         let Ok(name) = Name::new(&self.bucket, &self.key) else {
             return Ok(Vec::new());
@@ -171,7 +174,7 @@ fn read_retained_blob(rows: &impl Reader, row: Vec<u8>) -> Result<Option<OwnedBl
     }))
 }
 
-/// Returns the size of some blobs together, bytes.
+/// Returns the total size of the blobs, bytes.
 pub(crate) fn size_of_blobs(blobs: &[OwnedBlob]) -> u64 {
     let sizes = blobs.iter().map(|owned| owned.blob.size);
     sizes.fold(0, u64::saturating_add)
@@ -214,7 +217,8 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::InvalidRecord);
         }
 
-        // The source may be a version of the same key, so read the key's state again once the source is marked.
+        // The source may be a version of the same key, and `share` rewrites its row. So read the key's state again
+        // afterwards.
         version.blobs = self.share(source, changes)?;
         let state = self.key_state(name, bucket.versioning())?;
         let version = self.add_version(name, &bucket, state, version, EventKind::Copy, changes)?;
@@ -252,6 +256,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(blob) = self.share(source.unwrap_or_default(), changes)?.pop() else {
             return Ok(Outcome::CannotShare);
         };
+
         part.blob = BlobRecord {
             part_number: part.number,
             md5: Some(part.md5),
@@ -263,7 +268,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Reads the blobs for a client's copy of `size` bytes; `None` if the bytes must be copied instead.
+    /// Reads the blobs for a client's copy of `size` bytes. Returns `None` if they cannot be shared, so that the bytes
+    /// must be copied instead.
     fn source_for_copy(
         &mut self,
         source: &BlobSource,
@@ -273,6 +279,7 @@ impl<R: Reader> Transaction<'_, R> {
         if source.count as usize > SHARED_BLOBS_PER_COMMAND {
             return Ok(None);
         }
+
         let blobs = source.read(&self.rows)?;
         if blobs.len() != source.count as usize || size_of_blobs(&blobs) != size {
             return Ok(None);
@@ -281,7 +288,7 @@ impl<R: Reader> Transaction<'_, R> {
         for OwnedBlob { blob, .. } in &blobs {
             let is_in_its_class =
                 blob.has_other_class == self.has_other_class(storage_class, blob.size);
-            // Key rotation scans the rows once, and may have passed the place of the new owner already.
+            // Key rotation scans the rows only once, and may already have passed the row of the new owner.
             let has_current_key = self.are_encrypted(std::slice::from_ref(blob))?;
             if blob.damaged != 0 || !is_in_its_class || !has_current_key {
                 return Ok(None);
@@ -292,17 +299,17 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(has_room.then_some(blobs))
     }
 
-    /// Whether one more owner for each entry of `blobs` leaves every blob with at most `owners_max` owners, and the
-    /// command with a bounded number of bytes to write.
+    /// Whether each entry of `blobs` can get one more owner. No blob may end up with more than `owners_max` owners, and
+    /// the owner names that the command writes must stay within [`NAME_BYTES_PER_OWNER_MAX`].
     pub(crate) fn have_fewer_owners(&self, blobs: &[OwnedBlob], owners_max: usize) -> Result<bool> {
         let mut shared: Vec<&BlobRecord> = blobs.iter().map(|owned| &owned.blob).collect();
         shared.retain(|blob| blob.is_shared);
         shared.sort_unstable_by_key(|blob| blob.data_id);
 
-        // Every row of the index that gets an owner is written again, with the names of all its owners.
+        // Every index row that gains an owner is rewritten, with the names of all its owners.
         let mut name_bytes = 0;
 
-        // An object has the same blob several times if a client has copied one part to several.
+        // An object contains the same blob several times if a client copied one source part into several parts.
         for occurrences in shared.chunk_by(|one, other| one.data_id == other.data_id) {
             let record = self.index_record(occurrences[0])?;
             let Some(record) = record else { continue };
@@ -317,8 +324,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(true)
     }
 
-    /// Marks blobs as shared in the rows of their present owner, and returns their records for a new one. This rewrites
-    /// those rows, so a copy of them that the caller has read before is outdated.
+    /// Marks blobs as shared in the rows of their current owner, and returns their records for the new owner. This
+    /// rewrites the current owner's rows, so any record that the caller read from them earlier is out of date.
     pub(crate) fn share(
         &mut self,
         source: Vec<OwnedBlob>,
@@ -331,7 +338,7 @@ impl<R: Reader> Transaction<'_, R> {
                 ..blob.clone()
             };
 
-            // An empty blob has neither shards nor an index row, so its owners need not know of each other.
+            // An empty blob has neither shards nor an index row, so its owners need not be tracked.
             if !blob.is_shared && blob.size > 0 {
                 self.edit_blob_in(&row, |stored| stored.is_shared = true, changes)?;
                 self.reindex_blob(&blob, &shared, vec![owner]);

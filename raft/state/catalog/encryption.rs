@@ -37,7 +37,7 @@ pub struct WrappedKey {
     /// The fingerprint of the wrapping key.
     #[prost(fixed64, tag = "2")]
     pub by: u64,
-    /// The wrapping key is a client's (SSE-C), which the cluster does not store.
+    /// Whether the wrapping key is a client's key (SSE-C), which the cluster does not store.
     #[prost(bool, tag = "3")]
     pub by_client: bool,
     /// The data id under which the blob was encrypted, if its id has changed since.
@@ -109,6 +109,7 @@ impl<R: Reader> Transaction<'_, R> {
         if self.encryption()? != from {
             return Ok(Outcome::RecordChanged);
         }
+
         let is_valid_transition = match (from, to.retiring) {
             (None, None) => true,
             (
@@ -130,6 +131,7 @@ impl<R: Reader> Transaction<'_, R> {
         if !is_valid_transition {
             return Ok(Outcome::InvalidRecord);
         }
+
         self.rows.put(key::ENCRYPTION.to_vec(), to.to_row());
         self.applier.encryption = Some(Some(to));
         changes.push(Change::Encryption(to));

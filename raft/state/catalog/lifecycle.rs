@@ -29,11 +29,11 @@ pub struct Lifecycle {
     /// A random number that distinguishes this configuration from the bucket's earlier ones.
     #[prost(fixed64, tag = "2")]
     pub revision: u64,
-    /// The client chose `varies_by_storage_class` as the default minimum size for transitions.
+    /// Whether the client chose `varies_by_storage_class` as the default minimum size for transitions.
     #[prost(bool, tag = "3")]
     pub minimum_size_varies: bool,
-    /// The client asked for a default minimum size for transitions. If not, objects of any size transition. Since
-    /// generation 9.
+    /// Whether the client asked for a default minimum size for transitions. If not, objects of any size transition.
+    /// Since generation 9.
     #[prost(bool, tag = "4")]
     pub has_minimum_size: bool,
 }
@@ -50,7 +50,7 @@ pub struct LifecycleRule {
     /// The required prefix of the key.
     #[prost(string, optional, tag = "3")]
     pub prefix: Option<String>,
-    /// The client gave the prefix outside of a `Filter`, and expects it there.
+    /// Whether the client gave the prefix outside a `Filter`, and so expects to read it back there.
     #[prost(bool, tag = "4")]
     pub is_legacy: bool,
     /// The required tags, in any order.
@@ -71,10 +71,10 @@ pub struct LifecycleRule {
     /// Whether a delete marker is removed once it is its key's only version.
     #[prost(bool, optional, tag = "10")]
     pub removes_markers: Option<bool>,
-    /// The days for which a version stays after it has become noncurrent.
+    /// The number of days for which a version is kept after it has become noncurrent.
     #[prost(uint32, optional, tag = "11")]
     pub noncurrent_days: Option<u32>,
-    /// The number of a key's newest noncurrent objects that stay whatever their age.
+    /// The number of a key's newest noncurrent objects that are kept, whatever their age.
     #[prost(uint32, optional, tag = "12")]
     pub noncurrent_kept: Option<u32>,
     /// The age in days at which an upload is aborted.
@@ -228,8 +228,8 @@ impl Lifecycle {
         }
     }
 
-    /// Returns the storage class to which the rules move a version at `now_ms`, milliseconds since 1970. Of several, it is the
-    /// coldest, as at AWS.
+    /// Returns the storage class to which the rules move a version at `now_ms`, milliseconds since 1970. If several
+    /// transitions are due, the coldest class wins, as at AWS.
     pub fn transition(
         &self,
         key: &str,
@@ -240,6 +240,7 @@ impl Lifecycle {
         if version.is_delete_marker() {
             return None;
         }
+
         let present = StorageClass::from_stored(version.storage_class.as_deref());
         let mut coldest = present;
         let matching = self
@@ -255,6 +256,7 @@ impl Lifecycle {
                 }
             }
         }
+
         (coldest > present).then_some(coldest)
     }
 
@@ -268,7 +270,7 @@ impl Lifecycle {
         }
     }
 
-    /// The most noncurrent objects of a key that any action spares.
+    /// The largest number of a key's noncurrent objects that any action exempts.
     fn max_noncurrent_kept(&self) -> u32 {
         let by_rule = self.enabled().flat_map(|rule| {
             let by_transition = rule.transitions.iter().map(|action| action.noncurrent_kept);
@@ -297,7 +299,7 @@ pub struct LifecycleProgress {
     /// The day on which that pass began, counted from 1970.
     #[prost(uint64, tag = "2")]
     pub day: u64,
-    /// The last key that the pass has completed; `None` once the pass has ended.
+    /// The last key that the pass has completed; `None` once the pass has finished.
     #[prost(string, optional, tag = "3")]
     pub after_key: Option<String>,
 }
@@ -319,7 +321,7 @@ pub struct ClockRecord {
     /// The last backward jump. It is kept until the clock reaches the time from which it jumped.
     #[prost(message, optional, tag = "3")]
     pub behind: Option<ClockSpan>,
-    /// The times that the clock showed between a backward jump and the jump that corrected it.
+    /// The range of wrong times that the clock showed between a backward jump and the jump that corrected it.
     #[prost(message, optional, tag = "4")]
     pub too_early: Option<ClockSpan>,
     /// When that correction was made.
@@ -330,16 +332,16 @@ pub struct ClockRecord {
 /// A span of a clock's readings, in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ClockSpan {
-    /// The earliest.
+    /// The earliest reading.
     #[prost(uint64, tag = "1")]
     pub from_ms: u64,
-    /// The latest.
+    /// The latest reading.
     #[prost(uint64, tag = "2")]
     pub to_ms: u64,
 }
 
 impl ClockRecord {
-    /// Returns the latest time at which something with this timestamp may really have been written.
+    /// Returns the latest real time at which a record with this timestamp may have been written.
     pub fn latest_ms(&self, timestamp_ms: u64) -> u64 {
         match self.too_early {
             Some(span) if (span.from_ms..=span.to_ms).contains(&timestamp_ms) => {
@@ -366,13 +368,13 @@ pub struct Expire {
     /// The id of the upload, or of the version even if it is the null version.
     #[prost(message, required, tag = "3")]
     pub id: Bytes16,
-    /// `id` names an upload.
+    /// Whether `id` identifies an upload rather than a version.
     #[prost(bool, tag = "4")]
     pub is_upload: bool,
-    /// The version was its key's newest.
+    /// Whether the version was its key's newest when the job read it.
     #[prost(bool, tag = "5")]
     pub was_current: bool,
-    /// The tags that the version had.
+    /// The tags that the version had when the job read it.
     #[prost(message, optional, tag = "6")]
     pub tags: Option<Tags>,
     /// The id of the delete marker, if one is needed.
@@ -396,7 +398,7 @@ pub struct Transition {
     /// The id of the version, even if it is the null version.
     #[prost(message, required, tag = "3")]
     pub id: Bytes16,
-    /// The version was its key's newest.
+    /// Whether the version was its key's newest when the job read it.
     #[prost(bool, tag = "4")]
     pub was_current: bool,
     /// The time by the job's clock, milliseconds since 1970. Both this time and a quorum of clocks
@@ -408,19 +410,19 @@ pub struct Transition {
 /// Saves the given state of the lifecycle job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveLifecycle {
-    /// The bucket of `progress`.
+    /// The bucket to which `progress` belongs.
     #[prost(string, tag = "1")]
     pub bucket: String,
     /// The progress in that bucket.
     #[prost(message, optional, tag = "2")]
     pub progress: Option<LifecycleProgress>,
-    /// The clock.
+    /// The clock as the job last saw it.
     #[prost(message, optional, tag = "3")]
     pub clock: Option<ClockRecord>,
 }
 
-/// Maximum number of newer versions that one command visits. Further versions are not counted,
-/// which can only keep a version from expiring.
+/// Maximum number of newer versions that one command visits. Further versions are not counted. This can prevent a
+/// version from expiring, but never makes it expire early.
 const NEWER_VERSIONS_MAX: usize = 1000;
 
 impl<R: Reader> Transaction<'_, R> {
@@ -436,6 +438,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(rules) = &bucket.lifecycle else {
             return Ok(Outcome::NotExpired);
         };
+
         if command.is_upload {
             let upload = read::upload(&self.rows, name, command.id)?;
             let due = upload.and_then(|upload| rules.abortion(&command.key, upload.created_ms));
@@ -444,6 +447,7 @@ impl<R: Reader> Transaction<'_, R> {
             {
                 return Ok(refusal);
             }
+
             let Expire {
                 bucket,
                 key,
@@ -459,16 +463,20 @@ impl<R: Reader> Transaction<'_, R> {
                 changes,
             );
         }
+
         let found = self.locate(name, command.id, command.was_current, rules)?;
         let Some((version, position)) = found.filter(|(version, _)| version.tags == command.tags)
         else {
             engine::reach!("changed-before-its-expiry");
             return Ok(Outcome::NotExpired);
         };
+
         let due = rules.expiry(&command.key, &version, position);
         if let Some(refusal) = self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms) {
             return Ok(refusal);
         }
+
+        // Keep a version until it has reached all replicas.
         let status = replication_status(&self.rows, &bucket, &command.key, &version)?;
         if status > Some(ReplicationStatus::Completed) {
             engine::reach!("expiry-awaits-replication");
@@ -500,7 +508,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Changes a version's storage class. The outcomes are those of [`Self::expire`]. A lock does not prevent it.
+    /// Changes a version's storage class. The outcomes are the same as for [`Self::expire`]. Object Lock does not
+    /// prevent a transition.
     pub(crate) fn transition(
         &mut self,
         command: &Transition,
@@ -515,10 +524,13 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(rules) = &bucket.lifecycle else {
             return Ok(Outcome::NotExpired);
         };
+
         let found = self.locate(name, command.id, command.was_current, rules)?;
         let Some((mut version, position)) = found else {
             return Ok(Outcome::NotExpired);
         };
+
+        // The job's clock and a quorum of clocks must agree on the new class.
         let target_at = |ms| rules.transition(&command.key, &version, position, ms);
         let Some(target) = target_at(command.seen_ms) else {
             return Ok(Outcome::NotExpired);
@@ -551,7 +563,8 @@ impl<R: Reader> Transaction<'_, R> {
         }
     }
 
-    /// Returns the candidate's row and position; `None` if it is gone, or is no longer in the same place.
+    /// Returns the candidate's record and position. Returns `None` if the version was deleted, or is no longer current
+    /// or noncurrent as `was_current` says.
     fn locate(
         &self,
         name: Name<'_>,
@@ -562,6 +575,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(newest) = read::newest_row(&self.rows, name)? else {
             return Ok(None);
         };
+
         if was_current {
             if newest.version_id != id {
                 return Ok(None);
@@ -570,9 +584,13 @@ impl<R: Reader> Transaction<'_, R> {
                 && read::next_older_row(&self.rows, name, &newest)?.is_none();
             return Ok(Some((newest, Position::Current { is_only })));
         }
+
         let Some(version) = self.record::<VersionRecord>(&name.version(id))? else {
             return Ok(None);
         };
+
+        // Walk towards the newest version. The first successor shows when the version became noncurrent. Stop once
+        // enough newer objects are counted for every rule.
         let max_kept_versions = rules.max_noncurrent_kept();
         let mut next = version.newer;
         let mut since_ms = None;
@@ -591,6 +609,7 @@ impl<R: Reader> Transaction<'_, R> {
             next = successor.newer;
             newer += u32::from(!successor.is_delete_marker());
         }
+
         let since_ms = version.noncurrent_since_ms(since_ms.unwrap_or(newest.supersedes_ms()));
         Ok(Some((version, Position::Noncurrent { since_ms, newer })))
     }

@@ -21,7 +21,7 @@ pub struct Retention {
     /// The stored [`LockMode`]; read it with `mode()`.
     #[prost(enumeration = "LockMode", tag = "1")]
     pub mode: i32,
-    /// Milliseconds since 1970.
+    /// The end of the retention, milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub until_ms: u64,
 }
@@ -60,15 +60,17 @@ pub struct DefaultRetention {
 }
 
 impl DefaultRetention {
-    /// Returns the end of a retention that starts at `start_ms`, in milliseconds since 1970. Years that start on 29
-    /// February end on 1 March, unless they end in a leap year.
+    /// Returns the end of a retention that starts at `start_ms`, in milliseconds since 1970. A period in years that
+    /// starts on 29 February ends on 1 March, unless it ends in a leap year.
     pub fn until_ms(&self, start_ms: u64) -> u64 {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         /// Days from 0000-03-01 to 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
         const EPOCH_DAY: u64 = 719_468;
+
         let day = start_ms / DAY_MS + EPOCH_DAY;
         let estimate = day * 400 / first_day(400);
         let year = estimate + u64::from(first_day(estimate + 1) <= day);
+
         let days = first_day(year + u64::from(self.years)) - first_day(year) + u64::from(self.days);
         start_ms.saturating_add(days.saturating_mul(DAY_MS))
     }
@@ -108,7 +110,7 @@ fn check_mode(mode: i32) -> Result<(), &'static str> {
         .map_err(|_| "unknown retention mode")
 }
 
-/// Whether a retention in governance mode binds a command.
+/// Whether a command must respect a retention in governance mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Governance {
     Enforced,
@@ -151,6 +153,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(old) = self.active(version.lock.and_then(|lock| lock.retention)) else {
             return true;
         };
+
         let keeps_protection =
             new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
         keeps_protection
@@ -170,6 +173,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(default) = bucket.object_lock.and_then(|lock| lock.default) else {
             return requested;
         };
+
         let retention = Some(Retention {
             mode: default.mode,
             until_ms: default.until_ms(self.now_ms),

@@ -1,5 +1,6 @@
-//! Storage classes (AWS, "Understanding and managing Amazon S3 storage classes"), and the class of drives that each one
-//! chooses. A storage class changes nothing else: every object has the same redundancy, and is readable at once.
+//! Storage classes (AWS, "Understanding and managing Amazon S3 storage classes"), and the class of drives that each
+//! storage class selects. A storage class has no other effect: every object has the same redundancy, and is readable
+//! immediately.
 
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::layout::DriveClass;
@@ -12,7 +13,8 @@ use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{BlobRecord, Record, VersionRecord};
 
-/// A storage class of S3. A lifecycle transition leads only to a later one in this order, as at AWS.
+/// A storage class of S3. As at AWS, a lifecycle transition can only move an object to a class that is later in this
+/// order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "S3 defines these classes")]
 pub enum StorageClass {
@@ -110,8 +112,9 @@ impl<R: Reader> Transaction<'_, R> {
         chosen != by_size && self.has_generation(DRIVE_CLASS_GENERATION)
     }
 
-    /// Gives an existing version a storage class, and puts its blobs into the placement groups of that class. The repair job
-    /// then moves them. `version` must be the record as stored in its row, which the caller writes.
+    /// Changes the storage class of an existing version, and assigns its blobs to the placement groups of that class.
+    /// The repair job then moves the shards. `version` must be the record as stored in its row, and the caller must
+    /// write that row afterwards.
     pub(crate) fn set_storage_class(
         &mut self,
         name: Name<'_>,
@@ -136,6 +139,7 @@ impl<R: Reader> Transaction<'_, R> {
                 has_changed |= self.regroup(&owner, blob, class, changes)?;
             }
         }
+
         if has_changed {
             changes.push(Change::Blobs {
                 bucket: name.bucket().to_owned(),
@@ -146,8 +150,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Indexes a blob under the class of drives that a storage class chooses, which moves a shared blob for all its owners.
-    /// Returns whether its record has changed.
+    /// Indexes a blob under the class of drives that a storage class selects. A shared blob moves for all its owners.
+    /// Returns whether the blob's record has changed.
     fn regroup(
         &mut self,
         owner: &[u8],
@@ -163,7 +167,7 @@ impl<R: Reader> Transaction<'_, R> {
         let old = blob.clone();
         blob.has_other_class = has_other_class;
         if old.is_shared {
-            // This does nothing for the second part of an object that has the same blob twice.
+            // If an object contains the same blob twice, the second call does nothing.
             self.replace_shared_placement(&old, blob, changes)?;
         } else {
             self.reindex_blob(&old, blob, vec![owner.to_vec()]);

@@ -38,7 +38,7 @@ pub struct Query<'a> {
     pub prefix: &'a str,
     /// Groups keys into common prefixes, unless it is `None` or empty.
     pub delimiter: Option<&'a str>,
-    /// Only keys (or common prefixes) after this one; empty: from the start.
+    /// Only keys and common prefixes after this marker are listed. If it is empty, the listing starts at the beginning.
     pub marker: &'a str,
     /// Maximum number of entries on a page. 0 gives an empty page that is not truncated.
     pub max: usize,
@@ -67,9 +67,9 @@ pub struct Page<T, M> {
 pub struct ListedObject {
     /// The object's key.
     pub key: String,
-    /// What a listing shows of the object's current version.
+    /// The fields of the object's current version that a listing shows.
     pub version: ListedFields,
-    /// That version, if the listing is [`objects_with_records`].
+    /// The whole record of that version. Only [`objects_with_records`] sets it.
     pub record: Option<Box<VersionRecord>>,
 }
 
@@ -89,13 +89,13 @@ pub struct ListedVersion {
 pub struct ListedBucket {
     /// The bucket's name.
     pub name: String,
-    /// When it was created, milliseconds since 1970.
+    /// When the bucket was created, milliseconds since 1970.
     pub created_ms: u64,
-    /// Whether its policy contains the text that the listing looks for.
+    /// Whether the bucket's policy contains the text that the listing searches for.
     pub policy_matches: bool,
 }
 
-/// The fields of a [`BucketRecord`] that a listing needs. Decoding a `b/` row as this skips the others.
+/// The fields of a [`BucketRecord`] that a listing needs. Decoding a `b/` row into this type skips the other fields.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct BucketFields {
     #[prost(string, tag = "1")]
@@ -111,7 +111,8 @@ impl Record for BucketFields {
 }
 
 impl ListedBucket {
-    /// Decodes the value of a `b/` row, and looks for `policy_text` in its policy. Also returns the entry's bytes of memory.
+    /// Decodes the value of a `b/` row, and searches its policy for `policy_text`. Also returns the memory that the
+    /// entry takes, bytes.
     pub(crate) fn decode(value: &[u8], policy_text: Option<&str>) -> Result<(ListedBucket, usize)> {
         let fields = BucketFields::from_row(value)?;
         let bytes = size_of::<ListedBucket>() + fields.name.len();
@@ -137,7 +138,7 @@ pub enum VersionMarker {
 /// The state of an unfinished page between two chunks of a scan.
 pub struct Cursor<T> {
     entries: Vec<T>,
-    /// About how much memory the entries take.
+    /// The approximate memory that the entries take, bytes.
     page_bytes: usize,
     /// The row at which the next chunk starts.
     resume: Option<Vec<u8>>,
@@ -220,6 +221,7 @@ fn current_objects(
         if !older.is_empty() {
             return Ok(RowAction::Skip { same_tail: 0 });
         }
+
         let version = ListedFields::from_row(value)?;
         if version.is_delete_marker() {
             return Ok(RowAction::Skip { same_tail: 0 });
@@ -236,6 +238,7 @@ fn current_objects(
         };
         Ok(RowAction::Take(object, bytes))
     })?;
+
     let Some((entries, truncated)) = page else {
         return Ok(None);
     };
@@ -264,6 +267,7 @@ pub fn versions(
         (Some(marker), Ok(name)) => after_version(reader, name, marker)?,
         _ => scan.after_marker(),
     };
+
     let mut ends_inside_key = false;
     let page = scan.run(reader, cursor, start, |key, older, value| {
         ends_inside_key = !older.is_empty();
@@ -276,6 +280,7 @@ pub fn versions(
         };
         Ok(RowAction::Take(listed, bytes))
     })?;
+
     let Some((entries, truncated)) = page else {
         return Ok(None);
     };
@@ -285,8 +290,8 @@ pub fn versions(
             version,
             is_latest,
         }) => {
-            // If the key has other versions, a `null` marker loses its position when that version is deleted or
-            // replaced. An id does not.
+            // If the key has other versions, use the id as the marker. A `null` marker would lose its position when the
+            // null version is deleted or replaced.
             let is_lone_null = version.null_version && *is_latest && !ends_inside_key;
             let marker = if is_lone_null {
                 VersionMarker::Null
@@ -300,7 +305,7 @@ pub fn versions(
     Ok(Some(Page { entries, next }))
 }
 
-/// Returns about how much memory the strings and lists of a record take, once its row's `value` is decoded.
+/// Estimates the memory that a record's strings and lists take once its row's `value` is decoded, bytes.
 fn heap_bytes(value: &[u8], headers: Option<&ObjectHeaders>, tags: Option<&Tags>) -> usize {
     const PAIR_BYTES: usize = 64;
 
@@ -317,12 +322,14 @@ fn last_if_truncated<T>(entries: &[T], truncated: bool) -> Option<&T> {
 /// Returns the row key at which to resume after a version marker.
 fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) -> Result<Vec<u8>> {
     let id = match marker {
-        // A client may continue after the last version that it has seen, instead of using the page's marker.
+        // The id may be an alias, because a client may continue after the last version that it saw instead of using the
+        // page's marker.
         VersionMarker::Id(id) => Some(read::id_of_alias(reader, name, id)?.unwrap_or(id)),
         VersionMarker::Null => {
             read::version_row(reader, name, &Selector::Null(true))?.map(|null| null.version_id)
         }
     };
+
     let newest = read::newest_row(reader, name)?;
     Ok(match id {
         // If versions were deleted since the previous page, the newest may be a version that was not listed yet.
@@ -352,7 +359,9 @@ pub fn uploads(
         (Some(id), Ok(name)) => key::prefix_end(&name.upload(id)),
         _ => scan.after_marker(),
     };
+
     let page = scan.run(reader, cursor, start, |_, tail, value| match tail.len() {
+        // After the object key, an upload's row has the upload id. A part's row also has two bytes for its number.
         16 => {
             let upload = UploadRecord::from_row(value)?;
             let bytes = heap_bytes(value, upload.headers.as_ref(), upload.tags.as_ref());
@@ -362,6 +371,7 @@ pub fn uploads(
         18 => Ok(RowAction::Skip { same_tail: 16 }),
         _ => Err(corrupt("row key", "not the key of an upload or a part")),
     })?;
+
     let Some((entries, truncated)) = page else {
         return Ok(None);
     };
@@ -383,6 +393,7 @@ pub fn parts(
     let Some(upload) = read::upload(reader, name, upload_id)? else {
         return Ok(None);
     };
+
     let mut page = PartsPage {
         upload,
         parts: Vec::new(),
@@ -397,6 +408,7 @@ pub fn parts(
     if max == 0 {
         return Ok(Some(page));
     }
+
     let end = key::prefix_end(&name.upload(upload_id));
     reader.scan(&name.part(upload_id, first), &end, &mut |_, value| {
         if page.parts.len() == max {
@@ -409,8 +421,9 @@ pub fn parts(
     Ok(Some(page))
 }
 
-/// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more. `decode` turns the
-/// value of a row into an entry, and the bytes with which that counts towards [`PAGE_BYTES_MAX`].
+/// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more. `decode` turns
+/// the value of a row into an entry. It also returns the entry's size in bytes, which counts towards
+/// [`PAGE_BYTES_MAX`].
 pub fn buckets<T>(
     reader: &impl Reader,
     prefix: &str,
@@ -422,6 +435,7 @@ pub fn buckets<T>(
     let buckets = &mut cursor.entries;
     let mut budget = cursor.budget;
     let mut truncated = false;
+
     let mut first_row = vec![key::TAG_BUCKET];
     first_row.extend_from_slice(prefix.as_bytes());
     let start = if marker.is_empty() {
@@ -429,6 +443,7 @@ pub fn buckets<T>(
     } else {
         key::prefix_end(&key::in_bucket(key::TAG_BUCKET, marker))
     };
+
     if max > 0 && !prefix.contains('\0') {
         let start = cursor
             .resume
@@ -450,6 +465,7 @@ pub fn buckets<T>(
             },
         )?;
     }
+
     if cursor.resume.is_some() {
         return Ok(None);
     }
@@ -458,7 +474,7 @@ pub fn buckets<T>(
 
 /// What to do with a row.
 enum RowAction<T> {
-    /// List the row as an entry, which owns this many bytes of memory besides its key.
+    /// List the row as an entry. The number is the memory that the entry owns in addition to its key, bytes.
     Take(T, usize),
     /// Skip the row, and all rows that share its object key and the first `same_tail` bytes after that key.
     Skip { same_tail: usize },
@@ -504,21 +520,26 @@ impl BucketScan<'_> {
         if max == 0 || prefix.contains('\0') || key::check_bucket(self.bucket).is_err() {
             return Ok(Some((Vec::new(), false)));
         }
+
         let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
         let mut first_row = key::in_bucket(self.tag, self.bucket);
         let key_offset = first_row.len();
         first_row.extend_from_slice(prefix.as_bytes());
         let end = key::prefix_end(&first_row);
-        // The length of a key's common prefix.
+
+        // Returns the length of a key's common prefix, if it has one.
         let group_of = |key: &str| {
             let delimiter = delimiter?;
             Some(prefix.len() + key.strip_prefix(prefix)?.find(delimiter)? + delimiter.len())
         };
-        // The last common prefix listed, on this page or the one before.
+        // The last common prefix that was listed, on this page or the previous page.
         let mut common = match entries.last() {
             Some(Listed::CommonPrefix(last)) => last.clone(),
             _ => marker[..group_of(marker).unwrap_or(0)].to_owned(),
         };
+
+        // Each iteration is one scan. After several consecutive skipped rows, `skip` stops the scan, and the next scan
+        // starts after the whole group of rows.
         let mut truncated = false;
         let mut next_start = cursor.resume.take().or(Some(start.max(first_row)));
         while let Some(start) = next_start.take() {
@@ -531,15 +552,18 @@ impl BucketScan<'_> {
                 next_start = Some(key::prefix_end(group));
                 ControlFlow::Break(())
             };
+
             cursor.resume = budget.scan(reader, &start, &end, &mut |row, value| {
                 let (key, tail) = key::component(&row[key_offset..]).ok_or(corrupt(
                     "row key",
                     "the object key is not NUL-terminated UTF-8",
                 ))?;
+
                 let group = group_of(key);
                 if let Some(len) = group.filter(|len| common == key[..*len]) {
                     return Ok(skip(&row[..key_offset + len]));
                 }
+
                 let (entry, bytes) = match (on_row(key, tail, value)?, group) {
                     (RowAction::Take(..), Some(len)) => {
                         (Listed::CommonPrefix(key[..len].to_owned()), 0)
@@ -549,10 +573,14 @@ impl BucketScan<'_> {
                         return Ok(skip(&row[..key_offset + key.len() + 1 + same_tail]));
                     }
                 };
+
+                // Check for a full page only after finding another entry, so that the last page is never marked as
+                // truncated.
                 if entries.len() == max || cursor.page_bytes >= PAGE_BYTES_MAX {
                     truncated = true;
                     return Ok(ControlFlow::Break(()));
                 }
+
                 if let Listed::CommonPrefix(new) = &entry {
                     common.clone_from(new);
                 }
@@ -562,6 +590,7 @@ impl BucketScan<'_> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
+
         if cursor.resume.is_some() {
             return Ok(None);
         }

@@ -41,6 +41,7 @@ impl<R: Reader> Transaction<'_, R> {
         if upload.check().is_err() {
             return Ok(Outcome::InvalidRecord);
         }
+
         let Some(bucket) = self.bucket(&upload.bucket)? else {
             return Ok(Outcome::NoSuchBucket);
         };
@@ -51,7 +52,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::AclsDisabled);
         }
 
-        // A node never reuses an id, but the usage must not depend on that.
+        // A node never reuses an upload id, but the usage must stay correct even if one did.
         let replaced = self.record::<UploadRecord>(&name.upload(upload.upload_id))?;
         let freed = replaced.map(|replaced| Usage::of_upload(name, &replaced));
         let charge = Usage::of_upload(name, upload) - freed.unwrap_or_default();
@@ -105,6 +106,7 @@ impl<R: Reader> Transaction<'_, R> {
                 ));
             }
         };
+
         if self.bucket(&command.bucket)?.is_none() {
             return Ok(self.refuse(Outcome::NoSuchBucket, new_blobs, changes));
         }
@@ -112,12 +114,14 @@ impl<R: Reader> Transaction<'_, R> {
             engine::reach!("part-of-an-ended-upload");
             return Ok(self.refuse(Outcome::NoSuchUpload, new_blobs, changes));
         };
+
         if !self.are_encrypted(new_blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
         }
         if !has_drives {
             return Ok(self.refuse(Outcome::LayoutChanged, new_blobs, changes));
         }
+
         let row = name.part(command.upload_id, number);
         let replaced = self.record::<PartRecord>(&row)?;
         if !self.part_fits_quota(name, part.size, replaced.as_ref()) {
@@ -131,7 +135,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Whether the quotas allow a part of `size` bytes in place of the `replaced` one.
+    /// Whether the quotas allow a part of `size` bytes, which takes the place of the `replaced` part.
     pub(crate) fn part_fits_quota(
         &self,
         name: Name<'_>,
@@ -201,6 +205,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(bucket) = self.bucket(&command.bucket)? else {
             return Ok(Outcome::NoSuchBucket);
         };
+
         let (state, refused) =
             self.state_for_write(name, &bucket, command.precondition.as_ref())?;
         let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {
@@ -209,6 +214,7 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(outcome) = refused {
             return Ok(outcome);
         }
+
         let chosen_parts = match self.listed_parts(name, command)? {
             Ok(chosen_parts) => chosen_parts,
             Err(refused) => return Ok(refused),
@@ -219,7 +225,8 @@ impl<R: Reader> Transaction<'_, R> {
             Err(refused) => return Ok(refused),
         };
 
-        // The upload and its parts count already. So the growth is 0, except before generation 10, when uploads did not count.
+        // The upload and its parts are already counted, so the growth is normally 0. Before generation 10, however,
+        // uploads were not counted.
         let mut freed = upload_usage + state.replaced_usage(name);
         for part in &chosen_parts {
             freed = freed + Usage::of_part(name, part.size);
@@ -228,13 +235,14 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(refusal) = self.refuse_write_over_quota(name, &bucket, growth) {
             return Ok(refusal);
         }
-        self.count_usage(name, -upload_usage);
 
+        self.count_usage(name, -upload_usage);
         let parts = self.parts(name, command.upload_id)?;
-        // Both lists ascend by number.
+        // Both lists are sorted by part number, so one pass finds the unused parts.
         let mut kept = chosen_parts.iter().map(|part| part.number).peekable();
         let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
         self.end_upload(name, command.upload_id, &parts, unused, changes)?;
+
         let version = self.add_version(
             name,
             &bucket,
@@ -246,15 +254,16 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Handles a `CompleteUpload` command whose upload no longer exists. If an identical request
-    /// created a version that still exists, returns the same outcome again, because the client may
-    /// have missed the first response. The proposer searches further than the newest few versions.
+    /// Handles a `CompleteUpload` command whose upload no longer exists. If an identical request created a version that
+    /// still exists, returns the same outcome again, because the client may have missed the first response. Apply
+    /// searches only the newest few versions; the proposer searches the older ones.
     fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
         let versions_max = self.versions_walked_max();
         let Some(row) = read::completed_row(&self.rows, name, command.upload_id, versions_max)?
         else {
             return Ok(Outcome::NoSuchUpload);
         };
+
         // Refuse before loading the blobs if the version has more blobs than the command lists, so
         // that a small command cannot make apply read 10,000 rows.
         let first_unlisted_row = name.version_part(
@@ -264,6 +273,7 @@ impl<R: Reader> Transaction<'_, R> {
         if row.has_blob_list && self.rows.get(&first_unlisted_row)?.is_some() {
             return Ok(Outcome::NoSuchUpload);
         }
+
         let version = read::with_blobs(&self.rows, name, row)?;
         Ok(command.repeated(version))
     }
@@ -281,6 +291,7 @@ impl<R: Reader> Transaction<'_, R> {
         if !listed.is_sorted_by(|a, b| a.number < b.number) {
             return Ok(Err(Outcome::InvalidPartOrder));
         }
+
         let mut chosen_parts = Vec::new();
         for (index, part) in listed.iter().enumerate() {
             let number = part.number;
@@ -291,6 +302,7 @@ impl<R: Reader> Transaction<'_, R> {
             let Some(stored_part) = stored_part else {
                 return Ok(Err(Outcome::InvalidPart { number }));
             };
+
             let same_checksum = part.checksum.is_empty() || part.checksum == stored_part.checksum;
             let same_md5 = part.md5 == stored_part.md5;
             if !same_md5 || !same_checksum {
@@ -352,8 +364,9 @@ impl<R: Reader> Transaction<'_, R> {
 }
 
 impl CompleteUpload {
-    /// Returns the outcome of this command if its upload has already become `version`, which must have its blobs. Such a
-    /// command changes nothing, so a caller that has read the version need not propose it.
+    /// Returns the outcome of this command for an upload that has already been completed as `version`. `version` must
+    /// include its blobs. A repeated command changes nothing, so a caller that has read the version need not propose
+    /// the command.
     pub fn repeated(&self, version: VersionRecord) -> Outcome {
         if !matches_version(self, &version) {
             return Outcome::NoSuchUpload;
@@ -407,15 +420,18 @@ fn assemble(
     {
         return Err(Outcome::SizeMismatch);
     }
+
     let checksum = checksum_of(upload.checksum, chosen_parts)?;
     if command.expected_checksum.is_some() && command.expected_checksum != checksum {
         return Err(Outcome::BadChecksum);
     }
+
     let mut md5 = Md5::new();
     for part in chosen_parts {
         md5.update(part.md5.to_bytes());
     }
     let md5: [u8; 16] = md5.finalize().into();
+
     Ok(VersionRecord {
         version_id: command.version_id,
         kind: VersionKind::Object.into(),
@@ -434,8 +450,8 @@ fn assemble(
     })
 }
 
-/// Combines the checksums of the chosen parts. An upload that requested no checksum gets the default algorithm if every
-/// part has such a checksum; parts stored by earlier releases may not.
+/// Combines the checksums of the chosen parts. An upload that requested no checksum gets the default algorithm,
+/// provided that every part has such a checksum. Parts stored by earlier releases may have none.
 fn checksum_of(
     requested: Option<ChecksumSpec>,
     chosen_parts: &[PartRecord],
@@ -452,6 +468,7 @@ fn checksum_of(
         }
         (None, _) => {}
     }
+
     let parts: Vec<_> = chosen_parts
         .iter()
         .map(|part| (part.checksum.as_slice(), part.size))

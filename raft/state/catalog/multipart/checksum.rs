@@ -8,16 +8,18 @@ use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
 /// A part's checksum, and how many bytes it covers.
 pub(crate) type PartChecksum<'a> = (&'a [u8], u64);
 
-/// Returns the object's checksum; `None` if S3 does not support this algorithm and type, or a part lacks a checksum.
+/// Returns the object's checksum; `None` if S3 does not support this algorithm and type, or if a part has no checksum.
 pub(crate) fn combine(spec: ChecksumSpec, parts: &[PartChecksum<'_>]) -> Option<Checksum> {
     if !spec.is_supported() {
         return None;
     }
+
     let algorithm = spec.algorithm()?;
     let mut sums = Vec::with_capacity(parts.len());
     for &(value, size) in parts {
         sums.push((hash::Checksum::new(algorithm, value)?, size));
     }
+
     let (&(first, _), rest) = sums.split_first()?;
     let sum = match spec.kind() {
         ChecksumType::FullObject => rest

@@ -46,7 +46,7 @@ impl PutPart {
     }
 }
 
-/// Ends an upload without an object.
+/// Aborts an upload, without creating an object.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct AbortUpload {
@@ -94,7 +94,7 @@ pub struct CompleteUpload {
     /// The id of the new version.
     #[prost(message, required, tag = "5")]
     pub version_id: Bytes16,
-    /// Applies to the current version.
+    /// The conditions that the key's current version must meet.
     #[prost(message, optional, tag = "6")]
     pub precondition: Option<Precondition>,
     /// The checksum that the client expects of the object.

@@ -18,7 +18,8 @@ pub struct UploadRecord {
     /// The object's key, as in the row's key.
     #[prost(string, tag = "3")]
     pub key: String,
-    /// When the upload was started, milliseconds since 1970. Since generation 8, not before the cluster's time of its entry.
+    /// When the upload was started, milliseconds since 1970. Since generation 8, this is never earlier than the time of
+    /// the log entry that created the upload.
     #[prost(uint64, tag = "4")]
     pub created_ms: u64,
     /// The headers that the object will have.
@@ -41,20 +42,22 @@ pub struct UploadRecord {
     /// The fingerprint of the client's key that encrypts the parts, if there is one.
     #[prost(fixed64, optional, tag = "11")]
     pub customer_key: Option<u64>,
-    /// The [base version](crate::state::command::Precondition::base_version) of a conditional Complete.
+    /// The [base version](crate::state::command::Precondition::base_version) for a conditional CompleteMultipartUpload.
     #[prost(message, optional, tag = "12")]
     pub base_version: Option<Bytes16>,
     /// The grants of the ACL that the object will have.
     #[prost(uint32, tag = "13")]
     pub grants: u32,
-    /// It was created with a condition that `base_version` met, so it may replace no other version.
+    /// Whether the upload was created with a condition, which `base_version` met. If so, the upload may replace only
+    /// that version.
     #[prost(bool, tag = "14")]
     pub is_conditional: bool,
     /// The headers of the upload's first request that policies can test. `None` if the upload was
     /// created before generation 8.
     #[prost(message, optional, tag = "15")]
     pub policy_headers: Option<PolicyHeaders>,
-    /// The time at which the upload's first request was authorised, if apply has made `created_ms` later.
+    /// The time at which the upload's first request was authorised, milliseconds since 1970. It is set only if apply
+    /// moved `created_ms` to a later time.
     #[prost(uint64, optional, tag = "16")]
     pub authorised_ms: Option<u64>,
 }

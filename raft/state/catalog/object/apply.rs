@@ -29,6 +29,7 @@ impl<R: Reader> Transaction<'_, R> {
             mut version,
             precondition,
         } = command;
+
         let Ok(name) = Name::new(&bucket, &key) else {
             return Ok(self.refuse(Outcome::InvalidKey, &version.blobs, changes));
         };
@@ -39,6 +40,7 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(self.refuse(Outcome::InvalidRecord, &version.blobs, changes));
         }
+
         let Some(record) = self.bucket(&bucket)? else {
             return Ok(self.refuse(Outcome::NoSuchBucket, &version.blobs, changes));
         };
@@ -47,6 +49,9 @@ impl<R: Reader> Transaction<'_, R> {
             engine::reach!("condition-failed-at-commit");
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
+
+        // The client already knows the proposed id. Apply keeps that id as the version's alias. A cluster that does not
+        // support aliases yet can keep it only if it sorts after the key's other ids.
         if precondition.is_some_and(|precondition| precondition.keeps_version_id) {
             let has_aliases = self.has_generation(FAILOVER_GENERATION);
             let can_keep_id = has_aliases || state.precedes(version.version_id);
@@ -55,6 +60,7 @@ impl<R: Reader> Transaction<'_, R> {
             }
             version.alias = has_aliases.then_some(version.version_id);
         }
+
         if let Some(outcome) = self.refuse_object(name, &record, &version, &state) {
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
@@ -64,6 +70,7 @@ impl<R: Reader> Transaction<'_, R> {
         if !self.accept_blobs(&mut version.blobs) {
             return Ok(self.refuse(Outcome::LayoutChanged, &version.blobs, changes));
         }
+
         for blob in &mut version.blobs {
             blob.has_other_class =
                 self.has_other_class(version.storage_class.as_deref(), blob.size);
@@ -72,7 +79,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Returns the refusal if a bucket does not accept the lock, the ACL or the size of a new object.
+    /// Returns a refusal if a bucket does not accept the lock, the ACL or the size of a new object.
     #[inline]
     pub(crate) fn refuse_object(
         &self,
@@ -106,12 +113,14 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         };
         let versioning = record.versioning();
-        // An import adds a delete marker, and never deletes.
+
+        // An import may only add a delete marker. It never deletes a version.
         if Precondition::import_of(command.precondition.as_ref()).is_some()
             && (versioning == Versioning::Unversioned || !matches!(selector, Selector::Current(_)))
         {
             return Ok(Outcome::PreconditionFailed);
         }
+
         let version = match selector {
             Selector::Current(_) | Selector::Null(_) if versioning == Versioning::Unversioned => {
                 return self.delete_unversioned(name, &record, command, changes);
@@ -119,6 +128,7 @@ impl<R: Reader> Transaction<'_, R> {
             Selector::Current(_) => return self.add_delete_marker(name, &record, command, changes),
             Selector::Null(_) | Selector::Id(_) => read::version_row(&self.rows, name, selector)?,
         };
+
         let target = version.as_ref().and_then(target_of);
         if let Some(outcome) = refusal(command.precondition.as_ref(), target) {
             return Ok(outcome);
@@ -126,6 +136,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(version) = version else {
             return Ok(nothing_deleted());
         };
+
         let governance = Governance::bypassed_if(command.bypasses_governance);
         if self.is_protected(&version, governance) {
             return Ok(Outcome::ObjectLocked);
@@ -133,6 +144,7 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(refusal) = self.refuse_full_history(&record) {
             return Ok(refusal);
         }
+
         self.remove_version(name, &record, &version, EventKind::Delete, changes)?;
         Ok(deleted(&version, true))
     }
@@ -152,12 +164,14 @@ impl<R: Reader> Transaction<'_, R> {
         ) {
             return Ok(outcome);
         }
+
         let Some(version) = version else {
             return Ok(nothing_deleted());
         };
         if let Some(refusal) = self.refuse_full_history(bucket) {
             return Ok(refusal);
         }
+
         self.remove_unversioned(name, bucket, &version, EventKind::Delete, changes)?;
         Ok(deleted(&version, true))
     }
@@ -209,12 +223,14 @@ impl<R: Reader> Transaction<'_, R> {
         else {
             return Err(Error::later_version());
         };
+
         let Ok(name) = Name::new(&bucket, &key) else {
             return Ok(Outcome::InvalidKey);
         };
         let Some(bucket) = self.bucket(&bucket)? else {
             return Ok(Outcome::NoSuchBucket);
         };
+
         let version = read::version_row(&self.rows, name, &selector)?;
         let Some(mut version) = version.filter(|version| !version.is_delete_marker()) else {
             return Ok(Outcome::NoSuchKey);
@@ -222,6 +238,9 @@ impl<R: Reader> Transaction<'_, R> {
         if expected.is_some_and(|id| id != version.write_id()) {
             return Ok(Outcome::VersionReplaced);
         }
+
+        // Record when the tags or the legal hold changed, so that replication does not overwrite them with an older
+        // value.
         let changed_ms = match change {
             VersionChange::Tags(_) => Some(&mut version.tagged_ms),
             VersionChange::LegalHold(_) => Some(&mut version.hold_changed_ms),
@@ -235,6 +254,8 @@ impl<R: Reader> Transaction<'_, R> {
             }
             *changed_ms = as_of_ms.unwrap_or(self.now_ms.max(changed_ms.saturating_add(1)));
         }
+
+        // A change that the history records needs room in the history. Making an object private is exempt.
         let kind = event_kind(&change);
         let makes_private = version.grants != 0 && matches!(change, VersionChange::Grants(0));
         if kind.changes_views() && !makes_private {

@@ -8,7 +8,7 @@ use engine::hash::ChecksumAlgorithm;
 pub enum ChecksumType {
     /// All bytes of the object.
     FullObject = 0,
-    /// The parts' checksums, concatenated; its text ends with `-N`.
+    /// The concatenated checksums of the parts. The text of such a checksum ends with `-N`.
     Composite = 1,
 }
 
@@ -106,7 +106,7 @@ impl ChecksumSpec {
             .find(|&algorithm| number_of(algorithm) == self.algorithm)
     }
 
-    /// Algorithm and kind; `None` if the algorithm is unknown.
+    /// Returns the algorithm and the kind; `None` if the algorithm is unknown.
     pub fn known(self) -> Option<(ChecksumAlgorithm, ChecksumType)> {
         Some((self.algorithm()?, self.kind()))
     }

@@ -7,26 +7,27 @@ use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, 
 /// The conditions that a version must meet for a command to be executed. ETags have no quotes.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Precondition {
-    /// `If-Match: *`: there is an object.
+    /// `If-Match: *`: the key must have an object.
     #[prost(bool, tag = "1")]
     pub if_match_any: bool,
-    /// `If-Match`: its ETag is one of these.
+    /// `If-Match`: the object's ETag must be one of these.
     #[prost(string, repeated, tag = "2")]
     pub if_match: Vec<String>,
-    /// `If-None-Match: *`: there is no object.
+    /// `If-None-Match: *`: the key must have no object.
     #[prost(bool, tag = "3")]
     pub if_none_match_any: bool,
-    /// `If-None-Match`: its ETag is none of these.
+    /// `If-None-Match`: the object's ETag must be none of these.
     #[prost(string, repeated, tag = "4")]
     pub if_none_match: Vec<String>,
     /// The write id of the key's object when the request or its upload began; all zeros if there was no object. If
     /// set, the key's current object must be unchanged.
     #[prost(message, optional, tag = "5")]
     pub base_version: Option<Bytes16>,
-    /// The client already knows the id of the new version, so a [`PutVersion`] keeps it as its alias.
+    /// Whether the client already knows the id of the new version. If so, a [`PutVersion`] keeps that id as the
+    /// version's alias.
     #[prost(bool, tag = "6")]
     pub keeps_version_id: bool,
-    /// Set if the new version is a copy from another server.
+    /// Set if the new version is imported or replicated from another server.
     #[prost(message, optional, boxed, tag = "7")]
     pub import: Option<Box<Import>>,
 }
@@ -62,7 +63,7 @@ pub struct PutVersion {
     /// The version. Apply decides whether it is the null version.
     #[prost(message, required, tag = "3")]
     pub version: VersionRecord,
-    /// Applies to the current version.
+    /// The conditions that the key's current version must meet.
     #[prost(message, optional, tag = "4")]
     pub precondition: Option<Precondition>,
 }
@@ -107,18 +108,18 @@ pub struct DeleteVersion {
     pub bucket: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// Which version.
+    /// The version to delete.
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub selector: Option<Selector>,
     /// The id of the delete marker, if the bucket's versioning state calls for one.
     #[prost(message, required, tag = "6")]
     pub marker_version_id: Bytes16,
-    /// Applies to the current object, or to the version that the selector names (AWS does not have the latter; the
-    /// protocol refuses it).
+    /// The conditions that the current object must meet, or the version that `selector` identifies. AWS does not
+    /// support conditions on a specific version, so the S3 front end refuses them.
     #[prost(message, optional, tag = "7")]
     pub precondition: Option<Precondition>,
     // Tag 8 is reserved: it was the owner's id, always empty.
-    /// The sender requested, and is permitted, to bypass a retention in governance mode.
+    /// Whether the caller asked to bypass a retention in governance mode, and is permitted to do so.
     #[prost(bool, tag = "9")]
     pub bypasses_governance: bool,
 }
@@ -145,7 +146,7 @@ pub struct ChangeVersion {
     pub bucket: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// Which version.
+    /// The version to change.
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub selector: Option<Selector>,
     #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9, 11")]
@@ -153,8 +154,9 @@ pub struct ChangeVersion {
     /// The write id that the selected version must have, because the permission or the change depended on its state.
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
-    /// Set if replication changes the tags or the legal hold: a time at which the original had them, milliseconds since 1970.
-    /// Those that were set later stay, and the outcome is `Outcome::PreconditionFailed`.
+    /// Set if replication changes the tags or the legal hold: a time at which the source version had the new value,
+    /// milliseconds since 1970. If the stored value was set later, it is kept, and the outcome is
+    /// `Outcome::PreconditionFailed`.
     #[prost(uint64, optional, tag = "12")]
     pub as_of_ms: Option<u64>,
 }
@@ -199,10 +201,11 @@ pub enum VersionChange {
     /// The version's tags.
     #[prost(message, tag = "8")]
     Tags(Tags),
-    /// The grants of its ACL.
+    /// The grants of the version's ACL.
     #[prost(uint32, tag = "9")]
     Grants(u32),
-    /// All that a copy onto itself replaces. Refused with `Outcome::VersionReplaced` if the bucket has to keep the version.
+    /// All the metadata that a CopyObject onto itself replaces. Refused with `Outcome::VersionReplaced` if the bucket's
+    /// versioning requires the version to be kept.
     #[prost(message, boxed, tag = "11")]
     Metadata(Box<NewMetadata>),
 }
@@ -230,7 +233,7 @@ pub struct ChangeRetention {
     /// The new retention; `None` to remove it.
     #[prost(message, optional, tag = "1")]
     pub retention: Option<Retention>,
-    /// The sender requested, and is permitted, to bypass a retention in governance mode.
+    /// Whether the caller asked to bypass a retention in governance mode, and is permitted to do so.
     #[prost(bool, tag = "2")]
     pub bypasses_governance: bool,
 }

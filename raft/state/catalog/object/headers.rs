@@ -3,15 +3,15 @@
 /// One entry of an object's user metadata.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct UserMetadata {
-    /// Lower case, without `x-amz-meta-`.
+    /// The name, in lower case and without `x-amz-meta-`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Decoded (RFC 2047).
+    /// The value, after RFC 2047 decoding.
     #[prost(string, tag = "2")]
     pub value: String,
 }
 
-/// Headers that versions and uploads share, as the client gave them; absent if it gave none.
+/// The headers of a version or an upload, as the client sent them. A header that the client did not send is `None`.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ObjectHeaders {

@@ -4,8 +4,8 @@
 //! `If-Match` without a current object returns NoSuchKey, for both writes and deletes, and a delete marker does not
 //! count as an object. AWS was observed to do this, although RFC 9110 specifies PreconditionFailed.
 //!
-//! A condition that holds is still refused if the object has changed since the write began (AWS, "Conditional write
-//! scenarios"). A condition that fails is reported first.
+//! Even if its condition holds, a write is refused if the object has changed since the write began (AWS, "Conditional
+//! write scenarios"). If the condition fails as well, that failure is reported instead of the conflict.
 
 use crate::state::command::{Outcome, Precondition};
 use crate::state::record::VersionRecord;
@@ -23,6 +23,7 @@ pub(crate) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -
         base_version,
         ..
     } = precondition?;
+
     if let Some(tag) = target.map(VersionRecord::etag) {
         let matches = *if_match_any || if_match.is_empty() || if_match.contains(&tag);
         if !matches || *if_none_match_any || if_none_match.contains(&tag) {
@@ -31,6 +32,7 @@ pub(crate) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -
     } else if *if_match_any || !if_match.is_empty() {
         return Some(Outcome::NoSuchKey);
     }
+
     let has_changed =
         base_version.is_some_and(|base| base != Precondition::base_version_of(target));
     engine::reach!("conditional-write-conflicts", has_changed);

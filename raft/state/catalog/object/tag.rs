@@ -1,6 +1,6 @@
 //! Tags of objects and buckets.
 
-/// The maximum number of tags on a bucket. Apply enforces it, so a change needs a new generation.
+/// The maximum number of tags on a bucket. Apply enforces this limit, so changing it requires a new generation.
 pub const BUCKET_TAGS_MAX: usize = 50;
 
 /// A tag.
@@ -17,7 +17,7 @@ pub struct Tag {
 /// All tags of an object or a bucket, as clients set them.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Tags {
-    /// Sorted by key.
+    /// The tags, sorted by key.
     #[prost(message, repeated, tag = "1")]
     pub all: Vec<Tag>,
 }
@@ -28,7 +28,7 @@ pub struct TagEdit {
     /// The tags to add. Each replaces a tag with the same key.
     #[prost(message, repeated, tag = "1")]
     pub added: Vec<Tag>,
-    /// The keys of the tags to remove. A key that no tag has is ignored.
+    /// The keys of the tags to remove. Unknown keys are ignored.
     #[prost(string, repeated, tag = "2")]
     pub removed: Vec<String>,
 }

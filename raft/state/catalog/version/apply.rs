@@ -1,4 +1,4 @@
-//! Maintains a key's version list, which is doubly linked from newest to oldest: reads, adds and removes versions.
+//! Reads, adds and removes the versions of a key. They form a doubly linked list, from newest to oldest.
 
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ use crate::state::record::{
     BucketRecord, Bytes16, EventKind, Record, Usage, VersionPointer, VersionRecord, Versioning,
 };
 
-/// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded. Its large
-/// parts are boxed, because it is moved several times per command.
+/// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded. The large
+/// fields are boxed, because the struct is moved several times per command.
 pub(crate) struct KeyState {
     newest: Option<Box<VersionRecord>>,
     /// The null version, if it is not the newest and a write would replace it.
     older_null: Option<Box<VersionRecord>>,
-    /// The versioning state under which the command writes. An import chooses its own.
+    /// The versioning state under which the command writes. For an import, this may differ from the bucket's state.
     versioning: Versioning,
     /// The Last-Modified time of an imported version.
     imported_ms: Option<u64>,
@@ -34,7 +34,7 @@ pub(crate) struct KeyState {
 }
 
 impl KeyState {
-    /// Whether all versions of the key have lower ids.
+    /// Whether all versions of the key have ids below `id`.
     pub(crate) fn precedes(&self, id: Bytes16) -> bool {
         self.newest
             .as_ref()
@@ -56,7 +56,8 @@ impl KeyState {
         replaced.map_or_else(Usage::default, |version| Usage::of_version(name, version))
     }
 
-    /// Whether a new delete marker would hide the current object. A replica may be inserted below it instead.
+    /// Whether a new delete marker would hide the current object. A replicated marker does not if it is inserted below
+    /// that object.
     pub(crate) fn hides_object(&self) -> bool {
         let becomes_newest = self.replica.as_ref().is_none_or(|it| it.newer.is_none());
         self.target().is_some() && becomes_newest
@@ -75,7 +76,7 @@ pub(crate) fn target_of(version: &VersionRecord) -> Target<'_> {
 }
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Returns how many of a key's versions the command of a request may pass.
+    /// Returns how many of a key's versions apply may visit for one request.
     pub(crate) fn versions_walked_max(&self) -> usize {
         if self.has_generation(SHORT_WALK_GENERATION) {
             VERSIONS_WALKED_MAX
@@ -103,8 +104,8 @@ impl<R: Reader> Transaction<'_, R> {
         })
     }
 
-    /// Reads the state of a key for a client's new version. Also returns the refusal if the precondition does not hold, or the
-    /// bucket's history has no room for what the version replaces.
+    /// Reads the state of a key before a client's write. Also returns a refusal if the precondition does not hold, or
+    /// if the bucket's history has no room for the version that the write replaces.
     pub(crate) fn state_for_write(
         &self,
         name: Name<'_>,
@@ -130,6 +131,8 @@ impl<R: Reader> Transaction<'_, R> {
             let refused = refusal(precondition, state.target());
             return Ok((state, refused));
         };
+
+        // A replica is inserted at the position that its id gives it.
         if let Some(id) = import.replica_id {
             let mut state = self.key_state(name, Versioning::Enabled)?;
             state.imported_ms = Some(import.modified_ms);
@@ -147,6 +150,9 @@ impl<R: Reader> Transaction<'_, R> {
             };
             return Ok((state, refused));
         }
+
+        // Any other imported version becomes the newest, and is the null version only if it was the null version at its
+        // source.
         let versioning = match (bucket.versioning(), import.is_null) {
             (Versioning::Unversioned, _) => Versioning::Unversioned,
             (_, true) => Versioning::Suspended,
@@ -156,6 +162,8 @@ impl<R: Reader> Transaction<'_, R> {
             imported_ms: Some(import.modified_ms),
             ..self.key_state(name, versioning)?
         };
+
+        // The import must follow the expected version, so that a repeated request does not add the version twice.
         let newest = state.newest.as_ref().map(|newest| {
             if newest.null_version {
                 Selector::Null(true)
@@ -170,7 +178,7 @@ impl<R: Reader> Transaction<'_, R> {
             .replaced()
             .is_some_and(|replaced| self.is_protected(replaced, Governance::Enforced))
         {
-            // No other write replaces a version in a bucket with Object Lock.
+            // Only an import can replace a version in a bucket with Object Lock.
             Some(Outcome::ObjectLocked)
         } else {
             refusal(precondition, state.target())
@@ -178,8 +186,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok((state, refused))
     }
 
-    /// Adds the newest version of a key, replacing the null version if the bucket's versioning state says so. Only a replica
-    /// may go below the newest version.
+    /// Adds a version as the newest of its key. It replaces the null version if the bucket's versioning state requires
+    /// that. Only a replica may be inserted below the newest version.
     pub(crate) fn add_version(
         &mut self,
         name: Name<'_>,
@@ -198,15 +206,19 @@ impl<R: Reader> Transaction<'_, R> {
             .imported_ms
             .unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_deref()));
         version.null_version = versioning != Versioning::Enabled;
+
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;
-            // The newest version's link may have changed.
+            // Dropping the null version may have changed the newest version's link, so read that version again.
             state.newest = read::newest_row(&self.rows, name)?.map(Box::new);
         }
+
         self.clear_delete_fence(bucket, changes)?;
         version.sequence = 0;
         version.undo_s = 0;
         version.arrived_ms = None;
+
+        // Choose the id. A replica keeps its own id, and may belong below the newest version.
         if let Some(replica) = state.replica.take() {
             version.version_id = replica.id;
             version.alias = replica.alias;
@@ -221,13 +233,17 @@ impl<R: Reader> Transaction<'_, R> {
             version.is_expiry = kind == EventKind::ExpireMarker;
             version.version_id = id::at_commit(&version, state.newest.as_deref(), self.now_ms);
         }
+
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
         let undo_s = self.record_undo(name, bucket, state.newest.as_deref(), kind)?;
+
+        // The previous newest version is either replaced, or moves to the row of an older version.
         if let Some(newest) = state.newest.as_deref() {
             if versioning != Versioning::Unversioned {
                 version.version_id = version.version_id.or_after(newest.version_id);
             }
+
             if newest.null_version && version.null_version {
                 self.release_blobs(name, newest, undo_s, changes)?;
                 version.older = newest.older;
@@ -252,6 +268,7 @@ impl<R: Reader> Transaction<'_, R> {
                 }
             }
         }
+
         self.log_write(bucket, name, kind, &mut version, Standing::Current)?;
         self.put_rows(name, name.newest(), &mut version)?;
         let version = Arc::new(version);
@@ -259,7 +276,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(version)
     }
 
-    /// Logs the event of a version whose row is about to be written, and notes in it what replication must reach.
+    /// Logs the event for a version whose row is about to be written. If replication must handle the event, stores the
+    /// event's sequence number in the version.
     fn log_write(
         &mut self,
         bucket: &BucketRecord,
@@ -274,7 +292,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Overwrites the row of an existing version. The outcome has that row, without a separate blob list.
+    /// Overwrites the row of an existing version. The outcome contains the record as stored, so a separate blob list is
+    /// not loaded.
     pub(crate) fn rewrite(
         &mut self,
         name: Name<'_>,
@@ -289,6 +308,7 @@ impl<R: Reader> Transaction<'_, R> {
         if is_newest && kind.changes_views() {
             version.undo_s = self.record_undo(name, bucket, newest.as_ref(), kind)?;
         }
+
         let (row, standing) = if is_newest {
             (name.newest(), Standing::Current)
         } else {
@@ -296,6 +316,7 @@ impl<R: Reader> Transaction<'_, R> {
         };
         self.log_write(bucket, name, kind, &mut version, standing)?;
         self.rows.put(row, version.to_row());
+
         let version = Arc::new(version);
         if is_newest {
             announce(name, Some(version.clone()), changes);
@@ -303,7 +324,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Writes and indexes the rows of a new version: its own, that of its alias, and one per blob if it has several.
+    /// Writes and indexes the rows of a new version: its own row, the row of its alias, and one row per blob if it has
+    /// several blobs.
     pub(super) fn put_rows(
         &mut self,
         name: Name<'_>,
@@ -316,6 +338,7 @@ impl<R: Reader> Transaction<'_, R> {
             self.rows
                 .put(name.alias(alias), VersionPointer { version_id }.to_row());
         }
+
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
             self.rows.put(own_row, version.to_row());
@@ -324,6 +347,8 @@ impl<R: Reader> Transaction<'_, R> {
             }
             return Ok(());
         }
+
+        // Store the version without its blobs, and then put them back for the caller.
         let blobs = std::mem::take(&mut version.blobs);
         self.rows.put(own_row, version.to_row());
         for (position, blob) in (0..).zip(&blobs) {
@@ -389,6 +414,7 @@ impl<R: Reader> Transaction<'_, R> {
             self.drop_older(name, version, changes)?;
             newest = read::newest_row(&self.rows, name)?;
         }
+
         announce(name, newest.map(Arc::new), changes);
         Ok(())
     }
@@ -404,6 +430,7 @@ impl<R: Reader> Transaction<'_, R> {
             newer: None,
             ..next
         });
+
         match &next {
             Some(next) => {
                 self.rows.delete(name.version(next.version_id));
@@ -429,10 +456,13 @@ impl<R: Reader> Transaction<'_, R> {
         if version.null_version {
             self.rows.delete(name.null());
         }
+
         let Some(newer_id) = version.newer else {
             return Ok(());
         };
-        // This scans only if the row has no valid link, as in rows of earlier releases.
+
+        // Link the older neighbour to the newer one. This read scans only if the row has no valid link, as in rows of
+        // earlier releases.
         let older = read::next_older_row(&self.rows, name, version)?;
         let older_id = older
             .as_ref()
@@ -448,6 +478,9 @@ impl<R: Reader> Transaction<'_, R> {
                 .to_row(),
             );
         }
+
+        // Link the newer neighbour to the older one. If the newer neighbour is the key's newest version, it has a
+        // different row key.
         for row in [name.version(newer_id), name.newest()] {
             if let Some(newer) = self.record::<VersionRecord>(&row)?
                 && newer.older == Some(version.version_id)
@@ -489,8 +522,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Releases a version's alias, and its blobs unless the history needs them for an undo record of the second `undo_s`.
-    /// `version` must be the record as stored in its row.
+    /// Subtracts a version from the usage, deletes its alias, and releases its blobs. The history retains the blobs
+    /// instead if its undo record of the second `undo_s` needs them. `version` must be the record as stored in its row.
     fn release_blobs(
         &mut self,
         name: Name<'_>,
@@ -502,6 +535,7 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(alias) = version.alias {
             self.rows.delete(name.alias(alias));
         }
+
         let blob_list;
         let blobs = if version.has_blob_list {
             blob_list = read::with_blobs(&self.rows, name, version.clone())?.blobs;
@@ -513,6 +547,7 @@ impl<R: Reader> Transaction<'_, R> {
         } else {
             &version.blobs
         };
+
         if undo_s != 0 && self.retain_blobs(name, version, undo_s, blobs)? {
             return Ok(());
         }
@@ -534,14 +569,17 @@ pub(crate) fn owner_of_blob(name: Name<'_>, version: &VersionRecord, position: u
 }
 
 impl EventKind {
-    /// Whether a change in place alters what a view shows of a version, or what a rewind restores. That is all but its lock.
+    /// Whether an in-place change of this kind affects what a view shows, or what a rewind restores. Every change does,
+    /// except a change of the retention or the legal hold.
     pub(crate) fn changes_views(self) -> bool {
         !matches!(self, Self::PutRetention | Self::PutLegalHold)
     }
 }
 
-/// Returns the Last-Modified time of a version that follows `newest`. Ordinary clock skew never makes it decrease,
-/// which would hide the change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
+/// Returns the Last-Modified time of a version that follows `newest`.
+///
+/// Ordinary clock skew never makes the time decrease, because that would hide the change from If-Modified-Since. If
+/// `newest` is further in the future, its time came from a wrong clock, and the new version does not inherit it.
 pub(crate) fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     const ORDINARY_SKEW_MS: u64 = 60_000;
     let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
@@ -549,6 +587,7 @@ pub(crate) fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
         "time-kept-from-going-back",
         (1..=ORDINARY_SKEW_MS).contains(&lead_ms)
     );
+
     if lead_ms <= ORDINARY_SKEW_MS {
         now_ms + lead_ms
     } else {
@@ -556,9 +595,8 @@ pub(crate) fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     }
 }
 
-/// Adds a key's new current object to the change feed. If the object's blob list is not loaded, the
-/// key is only invalidated. Otherwise each small command could make every node read up to 10,000
-/// rows.
+/// Adds a key's new current object to `changes`, for the cores' caches. If the object's blob list is not loaded, the
+/// key is only invalidated. Loading the list would let each small command make every node read up to 10,000 rows.
 pub(crate) fn announce(
     name: Name<'_>,
     newest: Option<Arc<VersionRecord>>,
@@ -567,6 +605,7 @@ pub(crate) fn announce(
     let current = newest.filter(|version| !version.is_delete_marker());
     let bucket = name.bucket().to_owned();
     let key = name.key().to_owned();
+
     if current
         .as_ref()
         .is_some_and(|version| version.has_blob_list)

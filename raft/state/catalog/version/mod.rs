@@ -1,4 +1,4 @@
-//! The versions of a key.
+//! The versions of a key: their records, their ids, and the list that links them.
 
 pub(crate) mod apply;
 mod id;

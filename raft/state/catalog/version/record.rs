@@ -1,5 +1,5 @@
-//! The records of object versions: the version itself (`v/` row), and the pointer to a version that clients know by another
-//! name than its id (`n/` row).
+//! The records of object versions: the version itself (`v/` row), and a pointer (`n/` row) to a version that clients
+//! know as `null` or by an alias.
 
 use crate::state::record::{
     BlobRecord, BucketRecord, Bytes16, Checksum, ChecksumSpec, ObjectHeaders, ObjectLock, Record,
@@ -78,36 +78,40 @@ pub struct VersionRecord {
     /// The id of the next newer version. `None` for the newest, and in rows written before this field existed.
     #[prost(message, optional, tag = "19")]
     pub newer: Option<Bytes16>,
-    /// The grants of its ACL; see [`crate::state::record::BucketRecord::grants`].
+    /// The grants of the version's ACL; see [`crate::state::record::BucketRecord::grants`].
     #[prost(uint32, tag = "20")]
     pub grants: u32,
     /// The id of the last command that copied the version onto itself in place.
     #[prost(message, optional, tag = "21")]
     pub rewritten_by: Option<Bytes16>,
-    /// The sequence number of its last event that a replica must follow; 0 if it has had none. Set by apply.
+    /// The sequence number of the version's last event that replication must handle; 0 if there has been none. Set by
+    /// apply.
     #[prost(uint64, tag = "22")]
     pub sequence: u64,
-    /// Set if the version is a replica: when it has arrived, milliseconds since 1970. Set by apply.
+    /// If the version is a replica, the time of its arrival, milliseconds since 1970. Set by apply.
     #[prost(uint64, optional, tag = "23")]
     pub arrived_ms: Option<u64>,
-    /// The id by which clients know the version, if they were told one before its commit. Since generation 9, like the rest.
+    /// The version's *alias*: the id by which clients know it, if they were given an id before its commit. This field
+    /// and the following ones exist since generation 9.
     #[prost(message, optional, tag = "24")]
     pub alias: Option<Bytes16>,
-    /// Whether it is a delete marker that a lifecycle rule has added.
+    /// Whether the version is a delete marker that a lifecycle rule added.
     #[prost(bool, tag = "25")]
     pub is_expiry: bool,
-    /// When its tags were last changed, at any site, milliseconds since 1970; 0 if that is not known. Set by apply.
+    /// When the version's tags were last changed, at any site, milliseconds since 1970; 0 if that is not known. Set by
+    /// apply.
     #[prost(uint64, tag = "26")]
     pub tagged_ms: u64,
-    /// The same for its legal hold.
+    /// Like `tagged_ms`, but for the legal hold.
     #[prost(uint64, tag = "27")]
     pub hold_changed_ms: u64,
-    /// The second of its last undo record in its bucket's history; 0 if it has had none. Set by apply.
+    /// The second of the version's last undo record in its bucket's history; 0 if it has had none. Set by apply.
     #[prost(uint64, tag = "28")]
     pub undo_s: u64,
 }
 
-/// Tells a version from all others that its key has ever had. The id alone does not: a deleted replica can arrive again.
+/// Distinguishes a version from all other versions that its key has ever had. The id alone is not enough, because a
+/// deleted replica can arrive again with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionIdentity {
     /// See [`VersionRecord::version_id`].
@@ -117,7 +121,7 @@ pub struct VersionIdentity {
 }
 
 impl VersionRecord {
-    /// Returns what identifies the version in its key's history.
+    /// Returns the identity by which the bucket's history refers to the version.
     pub fn identity(&self) -> VersionIdentity {
         VersionIdentity {
             id: self.version_id,
@@ -130,13 +134,15 @@ impl VersionRecord {
         etag(self.md5, self.part_count)
     }
 
-    /// When the version made its predecessor noncurrent in this cluster, milliseconds since 1970. The time that the sender of
-    /// a replica claims does not count, because it could make lifecycle rules delete the predecessor early.
+    /// When the version made its predecessor noncurrent in this cluster, milliseconds since 1970. For a replica, this
+    /// is the time of its arrival. The time that the sender claims is ignored, because it could make lifecycle rules
+    /// delete the predecessor early.
     pub fn supersedes_ms(&self) -> u64 {
         self.arrived_ms.unwrap_or(self.modified_ms)
     }
 
-    /// When the version became noncurrent, given when its successor superseded it. A replica may arrive after its successor.
+    /// When the version became noncurrent, given the [`Self::supersedes_ms`] of its successor. A replica that arrives
+    /// after its successor is noncurrent only from its arrival.
     pub fn noncurrent_since_ms(&self, superseded_ms: u64) -> u64 {
         superseded_ms.max(self.arrived_ms.unwrap_or(0))
     }
@@ -156,7 +162,8 @@ impl VersionRecord {
         !self.null_version && self.known_id() == id
     }
 
-    /// Identifies the write that the version shows. Concurrent writes compare it to detect a conflict.
+    /// Identifies the write that produced the version, or that last replaced its metadata in place. Concurrent writes
+    /// compare this id to detect a conflict.
     pub fn write_id(&self) -> Bytes16 {
         self.rewritten_by.unwrap_or(self.version_id)
     }
@@ -172,7 +179,8 @@ impl VersionRecord {
     }
 }
 
-/// The fields of a [`VersionRecord`] that a listing of objects shows. Decoding a `v/` row as this skips the others.
+/// The fields of a [`VersionRecord`] that a listing of objects shows. Decoding a `v/` row into this type skips the
+/// other fields.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[allow(missing_docs)]
 pub struct ListedFields {
@@ -209,7 +217,7 @@ impl Record for ListedFields {
     }
 }
 
-/// An `n/` row: the id of the version with an alias, or of the null version if that is not the newest.
+/// An `n/` row. It points to a version that has an alias, or to a null version that is not the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionPointer {
     /// The version's id, which gives the key of the `v/` row.
@@ -231,6 +239,7 @@ impl Record for VersionRecord {
         for blob in &self.blobs {
             blob.check()?;
         }
+
         let bytes = self
             .blobs
             .iter()

@@ -1,10 +1,11 @@
-//! Adds a replica: a copy of another cluster's version that keeps its id.
+//! Adds a *replica*: a version that is replicated from another cluster, and that keeps its original id.
 //!
-//! A replica takes the place that its id gives it among the key's versions. So replicas may arrive in any order and more than
-//! once, and two clusters that exchange their versions end up with the same list.
+//! A replica's id determines its position among the key's versions. Replicas may therefore arrive in any order and more
+//! than once, and two clusters that exchange their versions end up with the same list.
 //!
-//! Apply follows only a few links from the version that the command names as a hint. The proposer finds that version with
-//! [`Metadata::next_newer_version`](crate::Metadata::next_newer_version), because a seek may cross any number of tombstones.
+//! To find the position, apply starts at a version that the command gives as a hint, and follows only a few links.
+//! Apply does not seek, because a seek may cross any number of tombstones. The proposer finds the hint with
+//! [`Metadata::next_newer_version`](crate::Metadata::next_newer_version).
 
 use std::sync::Arc;
 
@@ -18,10 +19,11 @@ use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{Bytes16, Record, VersionPointer, VersionRecord};
 
-/// The clocks of two sites differ by less than this, or their signatures would be refused.
+/// The maximum difference between the clocks of two sites. With a larger difference, each site would refuse the other's
+/// signatures.
 const CLOCK_SKEW_MS_MAX: u64 = 15 * 60 * 1000;
 
-/// A replica, and where it belongs.
+/// A replica, and its position among its key's versions.
 pub(crate) struct ReplicaPlace {
     pub(super) id: Bytes16,
     pub(super) alias: Option<Bytes16>,
@@ -31,7 +33,8 @@ pub(crate) struct ReplicaPlace {
 }
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Finds the place of a replica, or the reason why it has none. The search begins at the import's hint if that is a newer version.
+    /// Finds the position of a replica, or the reason why it cannot be added. The search begins at the import's hint,
+    /// if the hint is a newer version.
     pub(super) fn place_replica(
         &self,
         name: Name<'_>,
@@ -48,6 +51,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(newest) = newest else {
             return Ok(Ok(place));
         };
+
         let is_older = id < newest.version_id;
         if id == newest.version_id || (is_older && self.rows.get(&name.version(id))?.is_some()) {
             return Ok(Err(ReplicaRefusal::Exists));
@@ -56,6 +60,7 @@ impl<R: Reader> Transaction<'_, R> {
         if read::version_row(&self.rows, name, &known_id)?.is_some() {
             return Ok(Err(ReplicaRefusal::Exists));
         }
+
         if place.is_null && (newest.null_version || self.rows.get(&name.null())?.is_some()) {
             return Ok(Err(ReplicaRefusal::OtherNullVersion));
         }
@@ -64,9 +69,12 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(Err(ReplicaRefusal::Misordered));
         }
+
         if !is_older {
             return Ok(Ok(place));
         }
+
+        // Walk down the list until the next older version has a lower id than the replica.
         let mut newer = newest.clone();
         if let Some(Selector::Id(hint)) = import.follows
             && hint > id
@@ -85,22 +93,25 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Err(ReplicaRefusal::TooManyNewerVersions))
     }
 
-    /// Whether an id that is far ahead of its version's time would put that version above a later one. Version 0.3 gave such ids
-    /// to slow copies.
+    /// Whether ordering by id would put an earlier version above a later one, because the earlier version's id is far
+    /// ahead of its Last-Modified time. Hamster 0.3 gave such ids to slow copies.
     fn is_misordered(newest: &VersionRecord, id: Bytes16, modified_ms: u64) -> bool {
         let is_ahead =
             |id: Bytes16, time_ms: u64| id.unix_ms() > time_ms.saturating_add(CLOCK_SKEW_MS_MAX);
+
         if id < newest.version_id {
             return is_ahead(newest.version_id, newest.supersedes_ms())
                 && newest.modified_ms < modified_ms
                 && !newest.is_expiry;
         }
-        // The source itself may have put an imported version, with its old time, above another.
+
+        // Compare only with a version that was written here. The source may itself have put an imported version, with
+        // its old time, above a later version.
         let is_written_here = newest.arrived_ms.is_none() && !newest.is_expiry;
         is_written_here && is_ahead(id, modified_ms) && modified_ms < newest.modified_ms
     }
 
-    /// Writes a version as the next older one of `newer`, and links it to its neighbours.
+    /// Inserts a version directly below `newer`, and links it to its neighbours.
     pub(super) fn insert_older(
         &mut self,
         name: Name<'_>,
@@ -121,6 +132,8 @@ impl<R: Reader> Transaction<'_, R> {
             };
             self.rows.put(row, linked.to_row());
         }
+
+        // Link the newer neighbour. If it has no row as an older version, it is the key's newest version.
         let newer = VersionRecord {
             older: Some(id),
             ..newer
@@ -132,6 +145,7 @@ impl<R: Reader> Transaction<'_, R> {
             self.rows.put(name.newest(), newer.to_row());
             announce(name, Some(Arc::new(newer)), changes);
         }
+
         if version.null_version {
             let record = VersionPointer { version_id: id };
             self.rows.put(name.null(), record.to_row());
