@@ -34,17 +34,17 @@ pub struct KeyRecord {
     /// The key's policy in AWS's JSON; empty if it has none.
     #[prost(string, tag = "5")]
     pub policy: String,
-    /// The buckets that the key may read; `*` stands for all. Since generation 9 also `BUCKET/PREFIX`.
+    /// The buckets that the key may read; `*` stands for all. Since generation 9, an entry may also be `BUCKET/PREFIX`.
     #[prost(string, repeated, tag = "6")]
     pub read: Vec<String>,
     /// The buckets that the key may write.
     #[prost(string, repeated, tag = "7")]
     pub write: Vec<String>,
-    /// The current key pair, followed by the earlier pairs that have a grace period. An IAM user has its access keys
-    /// here instead, oldest first, and may have none.
+    /// The current credentials, followed by earlier credentials that have a grace period. For an IAM user, this lists
+    /// the user's access keys instead, oldest first, and may be empty.
     #[prost(message, repeated, tag = "8")]
     pub pairs: Vec<KeyPair>,
-    /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
+    /// Set if the key is a role. A role's secret is never shown, and is used only to derive the secrets of sessions.
     #[prost(message, optional, tag = "9")]
     pub web_identity: Option<WebIdentity>,
     /// Whether the key may run the admin operations that change nothing. This is independent of
@@ -67,8 +67,8 @@ pub struct KeyRecord {
 }
 
 impl KeyRecord {
-    /// Returns the pairs that work without a time limit of their own: the current pair, or the active access keys of an
-    /// IAM user.
+    /// Returns the credentials that work without a time limit of their own: the current credentials, or the active
+    /// access keys of an IAM user.
     pub fn current_pairs(&self) -> impl Iterator<Item = &KeyPair> {
         let count = match self.iam {
             Some(_) => self.pairs.len(),
@@ -82,13 +82,14 @@ impl KeyRecord {
 /// What the IAM API knows about a user, besides its access keys.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct IamUser {
-    /// A random id. A later user of the same name has another.
+    /// A random id, which distinguishes the user from a later user of the same name.
     #[prost(string, tag = "1")]
     pub user_id: String,
     /// The part of the user's ARN before its name. It begins and ends with a slash.
     #[prost(string, tag = "2")]
     pub path: String,
-    /// The inline policies as they were given, by name. [`KeyRecord::policy`] has the statements of all of them.
+    /// The inline policies as the client sent them, by name. [`KeyRecord::policy`] combines the statements of all of
+    /// them.
     #[prost(btree_map = "string, string", tag = "3")]
     pub policies: BTreeMap<String, String>,
 }
@@ -102,17 +103,19 @@ pub struct KeyPair {
     /// The secret, encrypted with a key that is derived from the root credential.
     #[prost(bytes = "vec", tag = "2")]
     pub encrypted_secret: Vec<u8>,
-    /// The end of its grace period, milliseconds since 1970.
+    /// The end of the grace period of these credentials, milliseconds since 1970.
     #[prost(uint64, optional, tag = "3")]
     pub until_ms: Option<u64>,
     /// Random bytes that are hidden from the key's holder, so that the holder cannot forge session
     /// tokens.
     #[prost(bytes = "vec", tag = "4")]
     pub session_salt: Vec<u8>,
-    /// Whether this access key of an IAM user is refused, with its sessions. Since generation 10.
+    /// Whether this access key of an IAM user is inactive, so that it and its sessions are refused. Since generation
+    /// 10.
     #[prost(bool, tag = "5")]
     pub is_inactive: bool,
-    /// When this access key of an IAM user was created, milliseconds since 1970; 0 for other pairs. Since generation 10.
+    /// When this access key of an IAM user was created, milliseconds since 1970; 0 for other credentials. Since
+    /// generation 10.
     #[prost(uint64, tag = "6")]
     pub created_ms: u64,
 }
@@ -127,19 +130,20 @@ pub struct WebIdentity {
     /// The required `aud` claim.
     #[prost(string, tag = "2")]
     pub audience: String,
-    /// Patterns, of which the `sub` claim must match one. Empty if `claims` alone decide.
+    /// The `sub` claim must match one of these patterns. The list is empty if only `claims` are checked.
     #[prost(string, repeated, tag = "3")]
     pub subjects: Vec<String>,
     /// The issuer's public keys, as a JSON Web Key Set.
     #[prost(string, tag = "4")]
     pub jwks: String,
-    /// An operator has supplied `jwks`, so they are not fetched.
+    /// Whether an operator supplied `jwks`. If so, the keys are not fetched from the issuer.
     #[prost(bool, tag = "5")]
     pub is_static: bool,
-    /// The CA certificates for the issuer's HTTPS, PEM; empty for those of the system.
+    /// The CA certificates for HTTPS connections to the issuer, in PEM; empty to use the system's certificates.
     #[prost(string, tag = "6")]
     pub ca: String,
-    /// Further claims. For each name that is listed, a token must match one of its patterns. Since generation 8.
+    /// Conditions on other claims. For each claim name in the list, a token must match one of the patterns with that
+    /// name. Since generation 8.
     #[prost(message, repeated, tag = "7")]
     pub claims: Vec<ClaimRule>,
 }
@@ -160,7 +164,7 @@ pub struct ClaimRule {
     /// The claim's name, such as `groups`, or its path, such as `realm_access.roles`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The pattern that the claim, or one item of its list, must match.
+    /// The pattern that the claim must match. If the claim is a list, one of its items must match.
     #[prost(string, tag = "2")]
     pub pattern: String,
 }
@@ -181,8 +185,8 @@ impl Record for KeyRecord {
     }
 }
 
-/// The last use of a key. It has a row of its own, because a change of the [`KeyRecord`] makes every core parse its policies
-/// again. Since generation 8.
+/// The last use of a key. This is a separate row, because every change of a [`KeyRecord`] makes all cores parse the
+/// key's policies again. Since generation 8.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct KeyUseRecord {
     /// The cluster's time when the use was recorded, milliseconds since 1970.
@@ -234,14 +238,14 @@ pub struct ChangeKey {
     /// The key's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The expected record; `None` if the name must be unused. A delete ignores this field, unless it is the record of an
-    /// IAM user.
+    /// The record that the key must currently have; `None` if the name must be unused. A delete compares this record
+    /// only if it belongs to an IAM user.
     #[prost(message, optional, tag = "2")]
     pub old: Option<KeyRecord>,
     /// The new record; `None` to delete the key.
     #[prost(message, optional, tag = "3")]
     pub new: Option<KeyRecord>,
-    /// The credentials that the change ends, at most [`KEY_PAIRS_MAX`]. Since generation 10.
+    /// The fingerprints of the credentials that the change revokes, at most [`KEY_PAIRS_MAX`]. Since generation 10.
     #[prost(message, repeated, tag = "4")]
     pub revoked: Vec<RevokedPair>,
 }
@@ -276,7 +280,7 @@ impl ChangeKey {
 /// Records that keys were used just now.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RecordKeyUse {
-    /// The names of the keys, at most [`RecordKeyUse::NAMES_MAX`]. Those that no key has are ignored.
+    /// The names of the keys, at most [`RecordKeyUse::NAMES_MAX`]. Unknown names are ignored.
     #[prost(string, repeated, tag = "1")]
     pub names: Vec<String>,
 }
@@ -286,7 +290,7 @@ impl RecordKeyUse {
     pub const NAMES_MAX: usize = 256;
 }
 
-/// What apply needs to know of all keys.
+/// An in-memory index of all access keys, with the fields that apply checks.
 pub(crate) struct KeyIndex {
     /// The access key ids in use.
     ids: BTreeSet<String>,
@@ -337,6 +341,7 @@ impl<R: Reader> Transaction<'_, R> {
         if command.names.len() > RecordKeyUse::NAMES_MAX {
             return Ok(Outcome::InvalidRecord);
         }
+
         let record = KeyUseRecord {
             used_ms: self.now_ms,
         };
@@ -365,11 +370,13 @@ impl<R: Reader> Transaction<'_, R> {
         if name.len() > 128 || is_invalid || revoked.len() > KEY_PAIRS_MAX {
             return Ok(Outcome::InvalidRecord);
         }
+
         let row = key::credential(&name);
         let stored = self.record::<KeyRecord>(&row)?;
         if let Some(new) = &mut new {
             new.access_version = self.new_access_version();
         }
+
         let index = self.key_index()?;
         let old_ids = ids(&stored);
         let new_ids = ids(&new);
@@ -391,6 +398,8 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(refusal) = refusal {
             return Ok(Outcome::KeyRefused(refusal));
         }
+
+        // Update the cached index together with the rows.
         for id in &old_ids {
             index.ids.remove(id);
         }
@@ -401,7 +410,8 @@ impl<R: Reader> Transaction<'_, R> {
         } else {
             index.versions.remove(&name);
             self.rows.delete(row);
-            // Before generation 8 there is no such row, and all members must write the same.
+            // Delete the row only if it exists. Nodes before generation 8 do not know it, and all members must write
+            // the same batch.
             let use_row = key::key_use(&name);
             if self.record::<KeyUseRecord>(&use_row)?.is_some() {
                 self.rows.delete(use_row);

@@ -1,11 +1,12 @@
-//! The authority under which a client's write or an operator's change takes effect: the versions of the records that allowed it.
+//! The *authority* of a client's write or an operator's change: the versions of the records that permitted it.
 //!
-//! A node authorises a request when it arrives, but the write takes effect later, at its place in the log. Apply refuses the write
-//! if one of those records has changed in between, and the node then authorises it again.
+//! A node authorises a request when it arrives, but the write takes effect later, at its position in the Raft log. If
+//! one of the records has changed in between, apply returns [`Outcome::Stale`], and the node authorises the write
+//! again.
 //!
-//! The *access version* of a key or a bucket is the id of the command that last changed what it
-//! allows. Ids are never reused, so a record that is deleted and created again has another version.
-//! A record has no access version until it changes in generation 8 or later.
+//! The *access version* of a key or a bucket is the id of the command that last changed its permissions. Ids are never
+//! reused, so a record that is deleted and created again has a different version. A record has no access version until
+//! it changes in generation 8 or later.
 
 use crate::limits::FREE_WORK_BYTES;
 use crate::state::apply::{Change, Transaction};
@@ -62,26 +63,27 @@ impl Authorised {
 /// The records on which the authorisation of a write depended.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Authority {
-    /// The caller's access key; for a session, the assumed key and the key that assumed it. The root credential has no record.
+    /// The caller's access key. For a session, the list has both the assumed key and the key that assumed it. The root
+    /// credentials have no record, so they are not listed.
     #[prost(message, repeated, tag = "1")]
     pub keys: Vec<AccessVersion>,
     /// The access version of the write's bucket.
     #[prost(message, optional, tag = "2")]
     pub bucket: Option<Bytes16>,
-    /// The bucket from which a copy has read.
+    /// The source bucket of a CopyObject or an UploadPartCopy.
     #[prost(message, optional, tag = "3")]
     pub source: Option<AccessVersion>,
     /// When the caller's credentials expire, milliseconds since 1970.
     #[prost(uint64, optional, tag = "4")]
     pub expires_ms: Option<u64>,
-    /// The request, for the event of the write. It is given only if the bucket logs changes.
+    /// The request, which apply records in the write's event. It is set only if the bucket logs changes.
     #[prost(message, optional, boxed, tag = "5")]
     pub requester: Option<Box<Requester>>,
-    /// The public key of the other member that has asked for an admin operation. Since generation 9.
+    /// If another member requested this admin operation, that member's public key. Since generation 9.
     #[prost(bytes = "vec", optional, tag = "6")]
     pub member_key: Option<Vec<u8>>,
-    /// Who makes the change. It is given only if the bucket keeps a history, the write changes one of its settings, or the
-    /// client is anonymous. Since generation 10.
+    /// The caller that makes the change. It is set only if the bucket keeps a history, the write changes one of the
+    /// bucket's settings, or the client is anonymous. Since generation 10.
     #[prost(message, optional, boxed, tag = "7")]
     pub caller: Option<Box<Caller>>,
     /// Whether a session policy limits the rights of the keys. Only the proposer reads this.
@@ -89,7 +91,7 @@ pub struct Authority {
     pub has_session_policy: bool,
 }
 
-/// An access key or a bucket, as a node saw it.
+/// The access version of an access key or a bucket at the time when a node authorised the request.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct AccessVersion {
     /// The record's name.
@@ -101,7 +103,7 @@ pub struct AccessVersion {
 }
 
 impl CommandKind {
-    /// Wraps a write in its authority. The write must not have one already.
+    /// Wraps a write in an [`Authorised`] command with this authority. The write must not be wrapped already.
     pub fn under(self, authority: Authority) -> CommandKind {
         assert!(
             !matches!(self, CommandKind::Authorised(_)),
@@ -136,7 +138,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Err(Error::later_version());
         };
 
-        // Jobs and operators pace their own commands.
+        // Only S3 writes are charged for their work. Background jobs and operators pace their own commands.
         let is_charged = kind.is_s3_write();
         let caller_kind = authority.caller.as_deref().map(Caller::kind);
         let outcome = self.execute_if_current(&mut authority, kind, changes);
@@ -166,7 +168,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::Stale(Box::new(kind)));
         }
 
-        // As for a retention, a quorum of clocks must have passed the expiry.
+        // Like a retention, credentials expire only once a quorum of clocks has passed their expiry.
         if authority
             .expires_ms
             .is_some_and(|expires_ms| expires_ms <= self.passed_ms)
@@ -189,24 +191,28 @@ impl<R: Reader> Transaction<'_, R> {
         (!is_legacy(self.applier.derived.generation)).then_some(self.command_id)
     }
 
+    /// Whether all records that permitted the write are unchanged.
     fn is_current(&mut self, authority: &Authority, write: &CommandKind) -> Result<bool> {
         for key in &authority.keys {
             if !self.key_index()?.has(key) {
                 return Ok(false);
             }
         }
+
         if let Some(key) = &authority.member_key {
             let members = read::members(&self.rows)?;
             if !members.iter().any(|member| member.record.admits(key)) {
                 return Ok(false);
             }
         }
+
         if let Some(source) = &authority.source
             && self.has_changed(&source.name, source.version)?
         {
             return Ok(false);
         }
-        // No policy of a bucket applies to an admin operation, or to the writes of a rewind.
+
+        // A bucket's policy applies neither to admin operations nor to the writes of a rewind.
         if !write.is_s3_write() || authority.caller.as_deref().is_some_and(Caller::is_rewind) {
             return Ok(true);
         }

@@ -1,15 +1,15 @@
-//! Who has made a change, as a bucket's history and its settings record it.
+//! Identifies who made a change. A bucket records this in its history, and for each of its settings.
 
 use std::fmt;
 
-/// The name of the root credential, which no access key may have.
+/// The name of the root credentials, which no access key may have.
 pub const ROOT_NAME: &str = "root";
 
-/// What kind of caller has made a change. Numbers are frozen.
+/// The kind of caller that made a change. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum CallerKind {
-    /// The change was made before generation 10, or while the cluster reached it.
+    /// The change was made before generation 10, or during the upgrade to it.
     Unknown = 0,
     /// A client with an access key, a role or the root credential.
     Key = 1,
@@ -19,7 +19,7 @@ pub enum CallerKind {
     Node = 3,
     /// A lifecycle rule.
     Lifecycle = 4,
-    /// Another site, which replicates to this one with a key.
+    /// Another site, which uses an access key to replicate to this site.
     Replication = 5,
     /// A rewind that was started with an access key.
     RewindByKey = 6,
@@ -30,13 +30,13 @@ pub enum CallerKind {
 /// The caller of a change.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Message)]
 pub struct Caller {
-    /// Read it with `kind()`.
+    /// The stored [`CallerKind`]; read it with `kind()`.
     #[prost(enumeration = "CallerKind", tag = "1")]
     pub kind: i32,
     /// The name of the key or the role, or the id of the lifecycle rule; empty for other kinds.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// For temporary credentials: the person who has signed on, or else the key that has assumed the role.
+    /// For temporary credentials: the person who signed on, or else the key that assumed the role.
     #[prost(string, tag = "3")]
     pub person: String,
 }
@@ -59,13 +59,14 @@ impl Caller {
         )
     }
 
-    /// Whether the caller is a client, or may be one. A rewind never undoes what a client has changed since its preview.
+    /// Whether the caller is a client, or is unknown and so may be a client. A rewind never undoes a change that a
+    /// client made after the rewind's preview.
     pub fn is_client(&self) -> bool {
         self.kind() != CallerKind::Lifecycle && !self.is_rewind()
     }
 }
 
-/// Clients choose the names of rules and persons, so those are quoted and escaped.
+/// Clients choose the names of rules and persons, so these names are quoted and escaped.
 impl fmt::Display for Caller {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;

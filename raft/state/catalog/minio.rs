@@ -1,7 +1,8 @@
-//! The named policies of `mc admin` (one row), and what a key remembers of them. Since generation 9.
+//! The named policies of `mc admin` (one row), and the fields with which an access key refers to them. Since generation
+//! 9.
 //!
-//! No request of S3 is authorised by these policies. A node translates them into the permissions of each key that has
-//! them.
+//! These policies never authorise an S3 request directly. Instead, a node translates them into the permissions of each
+//! key to which they are attached.
 
 use std::collections::BTreeMap;
 
@@ -37,29 +38,31 @@ pub struct MinioAccount {
     /// The policy that limits a service account, in MinIO's JSON.
     #[prost(string, optional, tag = "3")]
     pub limit: Option<String>,
-    /// For a service account, the name of its user's key; empty if that user is root. An access key id can change hands.
+    /// For a service account, the name of its user's key; empty if that user is root. The name is stored because an
+    /// access key id can later belong to another key.
     #[prost(string, tag = "4")]
     pub parent_key: String,
-    /// When that key was created, milliseconds since 1970. A later key of the same name is another user.
+    /// When the user's key was created, milliseconds since 1970. A later key of the same name is a different user.
     #[prost(uint64, tag = "5")]
     pub parent_created_ms: u64,
-    /// For a user, its name at MinIO, which `${aws:username}` stands for: its access key id before any rotation.
+    /// For a user, its name at MinIO, which is its access key id before any rotation. `${aws:username}` stands for this
+    /// name.
     #[prost(string, tag = "6")]
     pub user: String,
-    /// For a service account, the key that has created it, and then the keys with which that one would be revoked. This
-    /// field and the following ones exist since generation 10.
+    /// For a service account, the key that created it, followed by the keys whose revocation would also revoke that
+    /// creator. This field and the following ones exist since generation 10.
     #[prost(message, repeated, tag = "7")]
     pub creators: Vec<KeyReference>,
-    /// The same for the keys that have set a secret of the account which may still work.
+    /// Like `creators`, but for the keys that set one of the account's secrets that may still be valid.
     #[prost(message, repeated, tag = "8")]
     pub secret_setters: Vec<KeyReference>,
-    /// Whether a user who is not an administrator has made this service account for itself.
+    /// Whether a user who is not an administrator created this service account for their own use.
     #[prost(bool, tag = "9")]
     pub is_self_made: bool,
     /// Why the key is disabled, if it is. Read it with `lockout()`.
     #[prost(enumeration = "Lockout", tag = "10")]
     pub lockout: i32,
-    /// What a user's policies let it do with its own service accounts. Read it with `self_service()`.
+    /// The actions that a user's policies allow on the user's own service accounts. Read it with `self_service()`.
     #[prost(enumeration = "SelfService", repeated, tag = "11")]
     pub self_service: Vec<i32>,
     /// The name that `mc admin` shows for a service account.
@@ -68,15 +71,15 @@ pub struct MinioAccount {
     /// The description of a service account.
     #[prost(string, tag = "13")]
     pub description: String,
-    /// A hash of the policies of MinIO that the key's policy was last derived from; 0 if an earlier version did that.
+    /// A hash of the MinIO policies from which the key's policy was last derived; 0 if an earlier release derived it.
     #[prost(fixed64, tag = "14")]
     pub sources_hash: u64,
-    /// Whether those policies could not be translated, so that the key has an earlier translation, or no rights.
+    /// Whether those policies could not be translated. The key then has an earlier translation, or no permissions.
     #[prost(bool, tag = "15")]
     pub is_untranslated: bool,
 }
 
-/// Names a key, and no later key of the same name.
+/// Identifies an access key, and distinguishes it from any later key of the same name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
 pub struct KeyReference {
     /// The key's name.
@@ -107,27 +110,27 @@ impl MinioAccount {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum Lockout {
-    /// `hamster key`, `hamster apply` or the console has disabled it.
+    /// `hamster key`, `hamster apply` or the console disabled the key.
     Operator = 0,
-    /// An administrator has disabled it with `mc admin`.
+    /// An administrator disabled the key with `mc admin`.
     Administrator = 1,
-    /// The user of a service account has disabled it.
+    /// The key is a service account, and its user disabled it.
     Owner = 2,
-    /// The user of a service account is disabled.
+    /// The key is a service account, and its user is disabled.
     WithUser = 3,
 }
 
-/// Something that a user does with its own service accounts.
+/// An action of a user on the user's own service accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum SelfService {
-    /// It lists and shows them.
+    /// Listing and showing service accounts.
     List = 0,
-    /// It creates one.
+    /// Creating a service account.
     Create = 1,
-    /// It edits, disables or enables one.
+    /// Editing, disabling or enabling a service account.
     Update = 2,
-    /// It removes one.
+    /// Removing a service account.
     Remove = 3,
 }
 
@@ -156,9 +159,11 @@ impl<R: Reader> Transaction<'_, R> {
             Some(document) => policies.documents.insert(command.name, document),
             None => policies.documents.remove(&command.name),
         };
+
         if prost::Message::encoded_len(&policies) > MINIO_POLICIES_BYTES_MAX {
             return Ok(Outcome::KeyRefused(KeyRefusal::TooMany));
         }
+
         self.rows
             .put(key::MINIO_POLICIES.to_vec(), policies.to_row());
         Ok(Outcome::Done)

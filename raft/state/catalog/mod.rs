@@ -1,7 +1,8 @@
-//! What clients store: buckets, objects, uploads, and who may access them.
+//! The catalogue of everything that clients store: buckets, objects, uploads, and the permissions to access them.
 //!
-//! Each topic holds its stored records, its commands and their execution: in one file, or if it is large in `record.rs`,
-//! `command.rs` and `apply.rs`. Other crates import them from [`record`](super::record) and [`command`](super::command).
+//! Each topic has a module with its stored records, its commands and the code that applies them. A small topic is one
+//! file, and a large topic is divided into `record.rs`, `command.rs` and `apply.rs`. Other crates import the types from
+//! [`record`](super::record) and [`command`](super::command).
 
 pub(crate) mod access_key;
 pub(crate) mod authority;

@@ -39,6 +39,7 @@ impl<R: Reader> Transaction<'_, R> {
         if self.has_generation(HISTORY_GENERATION) && split_name(&command.name).is_some() {
             return Ok(Outcome::HistoryRefused(HistoryRefusal::NameOfView));
         }
+
         let CreateBucket {
             name,
             owner,
@@ -106,6 +107,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(old) = self.bucket(&command.name)? else {
             return Ok(Outcome::NoSuchBucket);
         };
+
         let mut bucket = BucketRecord::clone(&old);
         let has_plain_settings = self.has_plain_settings();
         let kind = setting.kind();
@@ -197,8 +199,8 @@ impl<R: Reader> Transaction<'_, R> {
         self.replace_bucket(&old, bucket, changes)
     }
 
-    /// Whether the quota of a bucket's tenant has room for a setting. Only the settings that can be large are checked. A
-    /// policy is not among them, so that a restriction is never refused.
+    /// Whether the quota of a bucket's tenant has room for a setting. Only the settings that can be large are checked.
+    /// Policies are exempt, so that a quota never prevents a client from restricting access.
     fn setting_fits_quota(&self, old: &BucketRecord, setting: &Setting) -> bool {
         let mut new = old.clone();
         match setting.clone() {
@@ -219,17 +221,20 @@ impl<R: Reader> Transaction<'_, R> {
             }
             _ => return true,
         }
+
         self.bucket_fits_quota(Some(old), &new)
     }
 
-    /// Stores the changed record of a bucket, with a new access version if it needs one.
+    /// Stores the changed record of a bucket. The bucket gets a new access version if the change affects the
+    /// authorisation of writes.
     pub(crate) fn replace_bucket(
         &mut self,
         old: &BucketRecord,
         mut new: BucketRecord,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        // A write that was authorised before the history began does not name its caller, so it must be proposed again.
+        // A write that was authorised before the history began does not include its caller. A new access version forces
+        // the proposer to propose that write again.
         let needs_callers =
             new.keeps_history() && !old.keeps_history() && self.has_generation(CALLER_GENERATION);
         if needs_callers || !new.has_same_access(old) {
@@ -318,6 +323,9 @@ impl<R: Reader> Transaction<'_, R> {
         if self.history(name).is_some() {
             return Ok(Outcome::HistoryRefused(HistoryRefusal::HasHistory));
         }
+
+        // The proposer has found the bucket empty. If the fence is unchanged, no version or upload has been added
+        // since. A command of an earlier release has no fence, so apply scans the bucket itself.
         let uploads: BTreeSet<Vec<u8>> = match command.fence {
             Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::FenceCleared),
             Some(_) => {
@@ -331,6 +339,9 @@ impl<R: Reader> Transaction<'_, R> {
             None if self.has_versions(name)? => return Ok(Outcome::BucketNotEmpty),
             None => [key::in_bucket(key::TAG_UPLOAD, name)].into(),
         };
+
+        // Collect the rows of the uploads before changing anything, because the command is refused if there are too
+        // many.
         let mut rows = Vec::new();
         let mut blobs = Vec::new();
         let mut ended = Vec::new();
@@ -368,12 +379,14 @@ impl<R: Reader> Transaction<'_, R> {
             self.release(|| owner, &blob, changes)?;
         }
         changes.append(&mut ended);
+
         self.rows.delete(row);
         self.totals().buckets = self.totals().buckets.saturating_sub(1);
         self.cache_bucket(name, None);
         self.end_usage(name);
         self.count_in_tenant(name, -Usage::of_bucket(&bucket));
         self.end_readers(&bucket)?;
+
         changes.push(Change::Bucket {
             name: name.to_owned(),
             record: None,

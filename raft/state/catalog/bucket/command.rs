@@ -26,10 +26,11 @@ pub struct CreateBucket {
     /// The bucket's object ownership; `None` for the cluster's default.
     #[prost(enumeration = "Ownership", optional, tag = "5")]
     pub ownership: Option<i32>,
-    /// The grants of its ACL.
+    /// The grants of the bucket's ACL.
     #[prost(uint32, tag = "6")]
     pub grants: u32,
-    /// The window of its history, seconds; 0 for none, and `None` for the cluster's default. Since generation 10.
+    /// The window of the bucket's history, seconds; 0 for no history, and `None` for the cluster's default. Since
+    /// generation 10.
     #[prost(uint64, optional, tag = "7")]
     pub history_window_s: Option<u64>,
 }
@@ -53,8 +54,8 @@ pub struct DeleteBucket {
     /// The bucket's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The bucket's delete fence when the proposer found the bucket empty. `None` only in log entries of earlier
-    /// releases, for which apply scans the bucket.
+    /// The [delete fence](Setting::DeleteFence) that the bucket had when the proposer found it empty. This is `None`
+    /// only in log entries of earlier releases, for which apply scans the bucket.
     #[prost(message, optional, tag = "2")]
     pub fence: Option<Bytes16>,
     /// The uploads that the proposer found, which are aborted with the bucket.
@@ -120,7 +121,8 @@ pub enum Setting {
     /// The legacy form of [`PlainSetting::EncryptionConfigured`].
     #[prost(bool, tag = "5")]
     LegacyEncryption(bool),
-    /// The delete fence, a unique id. Ignored if the bucket already has a fence.
+    /// The delete fence: a unique id that is set before the bucket is checked for emptiness, and that any new version
+    /// or upload clears. Ignored if the bucket already has a fence.
     #[prost(message, tag = "6")]
     DeleteFence(Bytes16),
     /// The bucket's policy; empty to delete it.
@@ -135,13 +137,13 @@ pub enum Setting {
     /// The bucket's public access block.
     #[prost(message, tag = "10")]
     PublicAccessBlock(PublicAccessBlock),
-    /// Deletes its public access block (the value is ignored).
+    /// Deletes the bucket's public access block (the value is ignored).
     #[prost(bool, tag = "11")]
     NoPublicAccessBlock(bool),
     /// The bucket's object ownership. ACLs can be disabled only while the bucket's ACL is private.
     #[prost(enumeration = "Ownership", tag = "12")]
     Ownership(i32),
-    /// The grants of its ACL.
+    /// The grants of the bucket's ACL.
     #[prost(uint32, tag = "13")]
     Grants(u32),
     /// A setting that apply does not interpret. Create it from a `PlainSetting`, with `into`.
@@ -153,8 +155,8 @@ pub enum Setting {
     /// The bucket's replication rules; none to delete the configuration. Rules require versioning.
     #[prost(message, tag = "16")]
     Replication(Replication),
-    /// Some of the bucket's tags. Apply merges them with the others, so that concurrent edits all take effect. Since
-    /// generation 10.
+    /// A change of some of the bucket's tags. Apply merges it with the other tags, so that concurrent edits all take
+    /// effect. Since generation 10.
     #[prost(message, tag = "17")]
     TagEdit(TagEdit),
     /// Like [`Setting::Versioning`], from a client that also disables MFA delete. Since generation 10.
@@ -163,7 +165,7 @@ pub enum Setting {
 }
 
 impl Setting {
-    /// Returns which setting this is; `None` for the delete fence, which is no client's choice.
+    /// Returns the kind of the setting; `None` for the delete fence, which is internal.
     pub(super) fn kind(&self) -> Option<SettingKind> {
         Some(match self {
             Setting::DeleteFence(_) => return None,

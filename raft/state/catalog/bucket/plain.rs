@@ -1,8 +1,8 @@
 //! Plain bucket settings: the settings that apply stores without interpreting them.
 //!
-//! They share one command (`Setting::Plain`) and one field of the bucket record, so a new one
-//! changes only this file and `SettingKind`. A setting that decides who may access the bucket is not plain, because
-//! a change of it must also change [`BucketRecord::access_version`].
+//! Plain settings share one command (`Setting::Plain`) and one field of the bucket record, so adding one changes only
+//! this file and `SettingKind`. A setting that decides who may access the bucket is not plain, because changing it must
+//! also change [`BucketRecord::access_version`].
 //!
 //! Before generation 8, tags, CORS rules and the encryption flag each had their own
 //! command and field. Old log entries and records still have that legacy form. A record is
@@ -27,18 +27,19 @@ pub enum PlainSetting {
     /// The bucket's website configuration.
     #[prost(message, boxed, tag = "4")]
     Website(Box<Website>),
-    /// The name of the storage class of new objects whose requests name none; empty for STANDARD.
+    /// The name of the storage class for new objects whose requests specify no class; empty for STANDARD.
     #[prost(string, tag = "5")]
     DefaultStorageClass(String),
     /// Like `EncryptionConfigured(true)`, with the rule that the client has sent. Either setting replaces the other.
     #[prost(message, tag = "6")]
     EncryptionRule(EncryptionRule),
-    /// Whether a client has suspended transfer acceleration, which is never on.
+    /// Whether a client has explicitly suspended transfer acceleration. Hamster never enables it.
     #[prost(bool, tag = "7")]
     AccelerationSuspended(bool),
 }
 
-/// How a client's rule for default encryption differs from the usual one. No difference has an effect.
+/// The ways in which a client's rule for default encryption differs from the usual rule. They are stored only so that
+/// the client can read them back, and have no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct EncryptionRule {
     /// The value of `BucketKeyEnabled`, which concerns only SSE-KMS.
@@ -55,7 +56,7 @@ pub struct EncryptionRule {
 /// The form of a [`PlainSetting`] in a command and in the bucket record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct StoredSetting {
-    /// The setting; `None` if only a later version knows it.
+    /// The setting; `None` if only a later release knows it.
     #[prost(oneof = "PlainSetting", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub setting: Option<PlainSetting>,
 }
@@ -74,7 +75,7 @@ impl PlainSetting {
         PlainSetting::DefaultStorageClass(class.to_stored().unwrap_or_default())
     }
 
-    /// The first generation that knows this setting as a [`StoredSetting`].
+    /// The first generation that supports this setting as a [`StoredSetting`].
     pub(super) fn generation(&self) -> u32 {
         match self {
             PlainSetting::Tags(_)
@@ -88,7 +89,7 @@ impl PlainSetting {
         }
     }
 
-    /// Returns which setting this is.
+    /// Returns the kind of the setting.
     pub(super) fn kind(&self) -> SettingKind {
         match self {
             PlainSetting::Tags(_) => SettingKind::Tags,
@@ -174,7 +175,7 @@ impl BucketRecord {
         None
     }
 
-    /// Returns the storage class of new objects whose requests name none.
+    /// Returns the storage class for new objects whose requests specify no class.
     pub fn default_storage_class(&self) -> StorageClass {
         for setting in self.plain_settings() {
             if let PlainSetting::DefaultStorageClass(name) = setting {

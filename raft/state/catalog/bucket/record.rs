@@ -23,13 +23,13 @@ pub struct BucketRecord {
     /// The bucket's name, as in the row's key.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// When it was created, milliseconds since 1970.
+    /// When the bucket was created, milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub created_ms: u64,
     /// The owner's id.
     #[prost(string, tag = "3")]
     pub owner: String,
-    /// Read it with `versioning()`.
+    /// The stored [`Versioning`] state; read it with `versioning()`.
     #[prost(enumeration = "Versioning", tag = "4")]
     pub versioning: i32,
     /// The bucket's Object Lock configuration. Once enabled, Object Lock cannot be disabled.
@@ -56,15 +56,16 @@ pub struct BucketRecord {
     /// The bucket's public access block.
     #[prost(message, optional, tag = "12")]
     pub public_access_block: Option<PublicAccessBlock>,
-    /// Read it with `ownership()`.
+    /// The stored [`Ownership`]; read it with `ownership()`.
     #[prost(enumeration = "Ownership", tag = "13")]
     pub ownership: i32,
-    /// The grants of its ACL to groups, as a bit set that the S3 front end defines; 0 if it is private.
+    /// The grants of the bucket's ACL to groups, as a bit set that the S3 front end defines; 0 if the bucket is
+    /// private.
     #[prost(uint32, tag = "14")]
     pub grants: u32,
-    /// The id of the command that created it, or last changed its policy, public access block, ownership or ACL, or
-    /// whether it logs changes or keeps a history. See
-    /// [`Authority`](crate::state::command::Authority).
+    /// The id of the command that created the bucket, or that last changed how its writes are authorised. Such a
+    /// command changes the policy, the public access block, the ownership or the ACL, turns the logging of changes on
+    /// or off, or starts a history. See [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "15")]
     pub access_version: Option<Bytes16>,
     /// The settings that apply does not interpret, at most one of each kind.
@@ -76,7 +77,7 @@ pub struct BucketRecord {
     /// The bucket's replication rules, if it has any.
     #[prost(message, optional, tag = "18")]
     pub replication: Option<Replication>,
-    /// Whether its change log has a [`Watch`](crate::state::record::Watch).
+    /// Whether the bucket's change log has a [`Watch`](crate::state::record::Watch).
     #[prost(bool, tag = "19")]
     pub is_watched: bool,
     /// How long the bucket's history is kept, seconds; 0 if it keeps none. Since generation 9.
@@ -88,13 +89,14 @@ pub struct BucketRecord {
     /// The spans of the history that an operator has dropped, in ascending order. Since generation 10.
     #[prost(message, repeated, tag = "22")]
     pub dropped_spans: Vec<DroppedSpan>,
-    /// Whether a client has disabled MFA delete, which is never on. Since generation 10.
+    /// Whether a client has explicitly disabled MFA delete. Hamster never enables it. Since generation 10.
     #[prost(bool, tag = "23")]
     pub is_mfa_delete_disabled: bool,
 }
 
 impl BucketRecord {
-    /// Returns about how much memory the record takes, bytes. Many short rules take ten times as much as their encoding.
+    /// Estimates the memory that the record takes, bytes. A list of many short rules takes ten times as much memory as
+    /// its encoding.
     pub fn memory_bytes(&self) -> usize {
         let mut bytes = size_of::<BucketRecord>() + prost::Message::encoded_len(self);
 
@@ -114,7 +116,7 @@ impl BucketRecord {
         self.history_window_s > 0
     }
 
-    /// Returns the dropped span that has taken the view of a second.
+    /// Returns the dropped span that contains `second`, if there is one. Such a second has no view.
     pub fn dropped_span(&self, second: u64) -> Option<DroppedSpan> {
         let mut spans = self.dropped_spans.iter().copied();
         spans.find(|span| span.contains(second))
@@ -133,8 +135,8 @@ impl BucketRecord {
                 .is_none_or(|block| !block.block_acls)
     }
 
-    /// Whether it allows exactly the same requests as `other`, and needs the same [`Authority`](crate::state::command::Authority)
-    /// from them.
+    /// Whether the bucket allows exactly the same requests as `other`, and requires the same
+    /// [`Authority`](crate::state::command::Authority) from them.
     pub(crate) fn has_same_access(&self, other: &BucketRecord) -> bool {
         self.policy == other.policy
             && self.public_access_block == other.public_access_block

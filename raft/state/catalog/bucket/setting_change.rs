@@ -1,4 +1,4 @@
-//! Records when each of a bucket's settings has last changed, and by whom. A rewind's preview lists those changes.
+//! Records when each of a bucket's settings was last changed, and by whom. The preview of a rewind lists these changes.
 
 use crate::state::record::{BucketRecord, Caller};
 
@@ -52,13 +52,13 @@ impl SettingKind {
 /// The last change of one setting.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SettingChange {
-    /// Read it with `setting()`.
+    /// The stored [`SettingKind`]; read it with `setting()`.
     #[prost(enumeration = "SettingKind", tag = "1")]
     pub setting: i32,
-    /// When it was made, milliseconds since 1970. Each change of a bucket has a later time than the one before.
+    /// When the change was made, milliseconds since 1970. Within a bucket, these times strictly increase.
     #[prost(uint64, tag = "2")]
     pub changed_ms: u64,
-    /// Who has made it.
+    /// Who made the change.
     #[prost(message, required, tag = "3")]
     pub caller: Caller,
 }

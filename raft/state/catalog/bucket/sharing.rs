@@ -34,7 +34,7 @@ pub struct PublicAccessBlock {
 /// A bucket's CORS configuration.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Cors {
-    /// Its rules; the first that matches a request applies.
+    /// The rules. The first rule that matches a request applies.
     #[prost(message, repeated, tag = "1")]
     pub rules: Vec<CorsRule>,
 }
@@ -42,7 +42,7 @@ pub struct Cors {
 /// A CORS rule (AWS, "Elements of a CORS configuration").
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct CorsRule {
-    /// Its id.
+    /// The rule's id.
     #[prost(string, optional, tag = "1")]
     pub id: Option<String>,
     /// The allowed origins, each with at most one `*`.

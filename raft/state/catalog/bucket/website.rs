@@ -1,6 +1,7 @@
 //! A bucket's website configuration (AWS, "Hosting a static website using Amazon S3"). Field numbers are frozen.
 
-/// How the website port serves a bucket. It has either `redirect_all` or an `index_suffix`; with neither, it is deleted.
+/// How the website port serves a bucket. A configuration has either `redirect_all` or an `index_suffix`. Setting one
+/// that has neither deletes the bucket's configuration.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Website {
     /// The name that is appended to a path which ends with a slash, such as `index.html`.
@@ -9,7 +10,7 @@ pub struct Website {
     /// The key of the page that is sent with a 4xx error.
     #[prost(string, optional, tag = "2")]
     pub error_key: Option<String>,
-    /// Where every request is sent instead. It has only a host and a protocol.
+    /// If set, every request is redirected to this target, which has only a host and a protocol.
     #[prost(message, optional, tag = "3")]
     pub redirect_all: Option<Redirect>,
     /// The routing rules. The first that matches a request applies.
@@ -20,10 +21,10 @@ pub struct Website {
 /// A rule that redirects the requests which meet all of its conditions.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct RoutingRule {
-    /// The start of the requested key.
+    /// The prefix that the requested key must have.
     #[prost(string, optional, tag = "1")]
     pub prefix: Option<String>,
-    /// The HTTP status with which the request would fail.
+    /// The HTTP status with which the request would fail without this rule.
     #[prost(uint32, optional, tag = "2")]
     pub error_status: Option<u32>,
     /// Where the request is sent.
@@ -31,7 +32,7 @@ pub struct RoutingRule {
     pub redirect: Redirect,
 }
 
-/// The target of a redirect. Each part that is absent stays as in the request.
+/// The target of a redirect. Any part that is absent is taken from the request.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Serialize)]
 pub struct Redirect {
     /// The host name.

@@ -12,12 +12,13 @@ use crate::state::key::{self, Name};
 use crate::state::kv::Reader;
 use crate::state::record::{BucketRecord, Caller, HistoryRecord, Record, VersionRecord};
 
-/// A delete marker that hides an object is refused only at this multiple of the limit of a prefix's history. Without any
-/// limit, a client could fill the disk by adding and removing the same marker.
+/// A delete marker that hides an object is refused only once a prefix's history has reached this multiple of its limit.
+/// Some limit is needed, because a client could otherwise fill the disk by adding and removing the same marker.
 const HISTORY_MULTIPLE_FOR_DELETES: u64 = 2;
 /// The size of an event with the longest key, bytes.
 const EVENT_BYTES: u64 = 2 << 10;
-/// Listeners get this many events under any quota. That is enough for one DeleteObjects.
+/// A change log keeps at least this many events for its watchers, however small the quota is. That is enough for one
+/// DeleteObjects request.
 const LISTENED_EVENTS_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
 
 /// A usage record in memory.
@@ -65,13 +66,13 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Whether a bucket's usage is tracked, but not loaded.
+    /// Whether a bucket's usage is tracked, but has not been loaded yet.
     fn lacks_usage(&self, bucket: &str) -> bool {
         // Log entries from before generation 6 count no usage.
         self.has_generation(6) && !self.applier.usages.by_bucket.contains_key(bucket)
     }
 
-    /// Starts the record of a new bucket.
+    /// Creates the usage record of a new bucket.
     pub(crate) fn start_usage(&mut self, bucket: &str) -> Result<()> {
         self.load_usage(bucket)?;
 
@@ -89,6 +90,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(cached) = self.applier.usages.by_bucket.remove(bucket) else {
             return;
         };
+
         let quota = cached.record.quota;
         self.rows.delete(key::lifecycle(bucket));
         if quota != Quota::default() && !is_legacy(self.applier.derived.generation) {
@@ -128,7 +130,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.applier.prefixes.count_in_tenant(bucket, change);
     }
 
-    /// Returns the part of a change that all members track.
+    /// Returns the counts in `change` that all members track at the cluster's generation.
     fn tracked(&self, change: Usage) -> Usage {
         if self.has_generation(QUOTA_GENERATION) {
             change
@@ -160,7 +162,7 @@ impl<R: Reader> Transaction<'_, R> {
         };
         let change = self.tracked(change);
 
-        // The preview of a rewind checks the same, and so no quota can stop a rewind halfway.
+        // The preview of a rewind makes the same check, so that no quota can stop a rewind halfway.
         let fits = if self.is_rewinding() {
             record.allows_rewind(change.objects, change.object_bytes)
         } else {
@@ -171,7 +173,7 @@ impl<R: Reader> Transaction<'_, R> {
         fits
     }
 
-    /// Returns the refusal of a new version or delete marker that the quotas do not allow.
+    /// Returns a refusal if the quotas do not allow a new version or delete marker.
     #[inline]
     pub(crate) fn refuse_version_over_quota(
         &self,
@@ -184,13 +186,14 @@ impl<R: Reader> Transaction<'_, R> {
             return None;
         }
 
-        // Deleting an object must stay possible. There is at most one such marker for each object.
+        // Deleting an object must remain possible above a quota. This adds at most one marker for each object.
         if version.is_delete_marker() && state.hides_object() {
             return self.refuse_history_beyond(name, bucket, HISTORY_MULTIPLE_FOR_DELETES);
         }
 
-        // Above a quota, an object over a delete marker needs room of its own, even if it replaces a null version. Otherwise a
-        // client could hide the same key again and again, and earn a marker each time.
+        // A write is normally credited with the version that it replaces. Above a quota, however, an object that is
+        // written over a delete marker gets no credit, even if it replaces a null version. Otherwise a client could
+        // write and delete the same key repeatedly, and add a marker beyond the quota each time.
         let mut change = Usage::of_version(name, version);
         let uncovers_key = !version.is_delete_marker() && state.target().is_none();
         if !uncovers_key
@@ -212,7 +215,8 @@ impl<R: Reader> Transaction<'_, R> {
             || prefixes.any(|prefix| is_above(prefix.quota, prefix.usage))
     }
 
-    /// Returns the refusal of a write whose `change` of the usage, or whose history, does not fit the quotas.
+    /// Returns a refusal if a write does not fit the quotas, either because of its `change` to the usage or because of
+    /// the history that it adds.
     pub(crate) fn refuse_write_over_quota(
         &self,
         name: Name<'_>,
@@ -225,7 +229,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.refuse_history_over_quota(name, bucket)
     }
 
-    /// Returns a refusal if a key's tenant or folder has no room for what the bucket records of a further write.
+    /// Returns a refusal if the history of a key's tenant or folder has reached its limit.
     pub(crate) fn refuse_history_over_quota(
         &self,
         name: Name<'_>,
@@ -258,8 +262,8 @@ impl<R: Reader> Transaction<'_, R> {
         tenant.quota.allows(tenant.usage, change)
     }
 
-    /// Returns how many events a bucket's log may keep for listeners when this key is written; `None` if no quota limits its
-    /// bytes. The buckets of a tenant share its limit equally.
+    /// Returns how many events a bucket's change log may keep for watchers when this key is written; `None` if no quota
+    /// limits the bytes. The buckets of a tenant share the tenant's limit equally.
     pub(crate) fn listened_events_max(&self, name: Name<'_>) -> Option<u64> {
         let cached = self.applier.usages.by_bucket.get(name.bucket());
         let own_bytes = cached.map(|cached| cached.record.quota.bytes);
@@ -274,7 +278,8 @@ impl<R: Reader> Transaction<'_, R> {
         Some((limit_bytes / EVENT_BYTES).max(LISTENED_EVENTS_MIN))
     }
 
-    /// Whether any quota can apply to a key. Most writes have none, and need not compute their charge twice.
+    /// Whether any quota can apply to a key. Most writes have no quota, and this check avoids computing their charge
+    /// twice.
     fn may_have_quota(&self, name: Name<'_>) -> bool {
         let cached = self.applier.usages.by_bucket.get(name.bucket());
         !self.applier.prefixes.is_empty()
@@ -289,6 +294,7 @@ impl<R: Reader> Transaction<'_, R> {
         if self.bucket(&command.bucket)?.is_none() {
             return self.change_quota_of_name(command);
         }
+
         self.applier.usages.change(&command.bucket, |record| {
             record.quota.bytes = command.quota_bytes.unwrap_or(record.quota.bytes);
             record.quota.objects = command.quota_objects.unwrap_or(record.quota.objects);
@@ -308,7 +314,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Changes the quota of a name that has no bucket. The next bucket of that name gets it.
+    /// Changes the quota for a bucket name that is not in use. The next bucket of that name gets the quota.
     fn change_quota_of_name(&mut self, command: &ChangeUsage) -> Result<Outcome> {
         if is_legacy(self.applier.derived.generation)
             || command.initial.is_some()
@@ -316,6 +322,7 @@ impl<R: Reader> Transaction<'_, R> {
         {
             return Ok(Outcome::NoSuchBucket);
         }
+
         let row = key::usage(&command.bucket);
         let old_quota = self.record::<UsageRecord>(&row)?.unwrap_or_default().quota;
         let quota = Quota {
@@ -323,6 +330,7 @@ impl<R: Reader> Transaction<'_, R> {
             objects: command.quota_objects.unwrap_or(old_quota.objects),
             ..old_quota
         };
+
         if quota != Quota::default() {
             self.rows.put(
                 row,
@@ -351,6 +359,7 @@ impl<R: Reader> Transaction<'_, R> {
                 *is_changed = false;
             }
         }
+
         if by_bucket.len() > CACHED_BUCKETS {
             debug_assert!(
                 by_bucket.values().all(|cached| !cached.is_changed),

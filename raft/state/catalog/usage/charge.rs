@@ -1,8 +1,8 @@
-//! What each kind of row counts towards a [`Usage`].
+//! Defines the *charge* of each kind of row: the amounts that the row adds to a [`Usage`].
 //!
-//! A charge depends only on what the client has chosen: the name, the headers, the tags and the number of parts. Repair, key
-//! rotation and the links between versions change a row, but never its charge. The charges are frozen, because the stored
-//! sums would no longer match their rows.
+//! A charge depends only on what the client has chosen: the name, the headers, the tags and the number of parts.
+//! Repair, key rotation and the links between versions change a row, but never its charge. The formulas must never
+//! change, because the stored sums would no longer match their rows.
 
 use prost::Message;
 
@@ -13,9 +13,10 @@ use crate::state::record::{
     BucketRecord, PartRecord, Record, RetainedBlob, UploadRecord, VersionRecord,
 };
 
-/// The fields of a row that no client chooses, such as ids, times and digests, bytes.
+/// The charge for the fields of a row that no client chooses, such as ids, times and digests, bytes.
 const ROW_BYTES: u64 = 128;
-/// The least charge for a bucket, bytes. Ordinary settings fit into it, so a tenant can change them above its quota.
+/// The minimum charge for a bucket, bytes. Ordinary settings fit within it, so a tenant that is above its quota can
+/// still change them.
 const BUCKET_BYTES_MIN: u64 = 32 << 10;
 
 impl Usage {
@@ -63,7 +64,7 @@ impl Usage {
         }
     }
 
-    /// Returns what a bucket and its settings count towards its tenant.
+    /// Returns the charge for a bucket and its settings, which counts towards the bucket's tenant.
     pub fn of_bucket(bucket: &BucketRecord) -> Usage {
         Usage {
             buckets: 1,
@@ -80,10 +81,8 @@ impl Usage {
         }
     }
 
-    /// Returns the charge for a stored row. It is 0 for the rows that another one pays for, such as those of the index.
-    ///
-    /// # Errors
-    /// The row is corrupt.
+    /// Returns the charge for a stored row. It is 0 for rows that are included in another row's charge, such as the
+    /// rows of the placement index.
     pub fn of_row(row: &[u8], value: &[u8]) -> Result<Usage> {
         Ok(match key::decode(row)? {
             RowKey::Bucket(_) => Usage::of_bucket(&BucketRecord::from_row(value)?),
@@ -99,12 +98,13 @@ impl Usage {
     }
 }
 
-/// Returns what an undo record counts towards the size of its history.
+/// Returns the number of bytes that an undo record adds to the size of its history.
 pub(crate) fn undo_record_bytes(row: &[u8], value: &[u8]) -> u64 {
     (row.len() + value.len()) as u64
 }
 
-/// Returns the charge for the record of a blob and its row in the placement index. Each of them repeats the name.
+/// Returns the charge for a blob's record and for its row in the placement index. Both contain the bucket's name and
+/// the key.
 fn blob_bytes(name: Name<'_>) -> u64 {
     ROW_BYTES + 2 * name_bytes(name)
 }

@@ -1,12 +1,16 @@
-//! Usage and quotas: what each bucket, tenant and folder stores, and how much it may store.
+//! Usage and quotas: how much each bucket, tenant and folder stores, and how much it may store. A *tenant* is the set
+//! of buckets whose names have a given prefix, and a *folder* is the set of a bucket's keys under a given prefix.
 //!
 //! Apply changes the usage in the same batch as the rows that it counts, and refuses a write that would exceed a quota.
-//! A bucket's record is a `s/usage` row. [`prefix`] has the records of tenants and folders, and [`charge`] says what each
-//! kind of row counts.
+//! A bucket's record is a `s/usage` row. [`prefix`] has the records of tenants and folders, and [`charge`] defines how
+//! much each kind of row counts.
+//!
+//! A record that is newer than some of its rows starts as a difference. It is *counted* once a background job has added
+//! the usage of those older rows.
 //!
 //! Invariants:
 //! - Once a record is counted, its usage equals the sum of the charges of its rows.
-//! - A write that adds nothing is allowed even above a quota, and so is the deletion of an object.
+//! - A write that adds nothing is allowed even above a quota. Deleting an object is allowed too.
 
 mod apply;
 pub(crate) mod charge;
@@ -19,10 +23,12 @@ pub(crate) use apply::Usages;
 use crate::state::generation::{OLDEST_GENERATION, QUOTA_GENERATION};
 use crate::state::record::{HistoryRecord, Record};
 
-/// This much metadata does not count towards a quota, bytes. So a small quota still holds objects of exactly its size.
+/// This many bytes of metadata do not count towards a quota, so that a small quota can still hold objects of exactly
+/// its size.
 pub const FREE_METADATA_BYTES: u64 = 1 << 20;
 
-/// The contents of a bucket, a tenant or a folder. Sums wrap around, so that a difference is a `Usage` too.
+/// The contents of a bucket, a tenant or a folder. Arithmetic wraps around, so that a `Usage` can also hold a negative
+/// difference.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Usage {
     /// Object versions, without delete markers.
@@ -34,13 +40,14 @@ pub struct Usage {
     /// The size of the parts of uploads in progress, bytes.
     #[prost(uint64, tag = "3")]
     pub part_bytes: u64,
-    /// Delete markers. Since generation 10, like the rest.
+    /// Delete markers. This field and the following ones exist since generation 10.
     #[prost(uint64, tag = "4")]
     pub delete_markers: u64,
     /// Uploads in progress.
     #[prost(uint64, tag = "5")]
     pub uploads: u64,
-    /// The charge for the rows of versions, delete markers, uploads and parts, and for a tenant also of its buckets, bytes.
+    /// The charge for the rows of versions, delete markers, uploads and parts, bytes. For a tenant, it also includes
+    /// the rows of the buckets.
     #[prost(uint64, tag = "6")]
     pub metadata_bytes: u64,
     /// The size of the history, bytes. It is 0 in a bucket's record, which has a
@@ -131,10 +138,10 @@ pub struct Quota {
     /// The limit of [`Usage::charged_objects`]; 0 for none.
     #[prost(uint64, tag = "2")]
     pub objects: u64,
-    /// A tenant's limit of [`Usage::buckets`]; 0 for none. Since generation 10, like the rest.
+    /// A tenant's limit of [`Usage::buckets`]; 0 for none. This field and the next exist since generation 10.
     #[prost(uint64, tag = "3")]
     pub buckets: u64,
-    /// A tenant's or a folder's limit of [`Usage::history_bytes`]; 0 if it equals `bytes`.
+    /// A tenant's or a folder's limit of [`Usage::history_bytes`]; 0 to use `bytes` as that limit.
     #[prost(uint64, tag = "4")]
     pub history_bytes: u64,
 }
@@ -164,7 +171,7 @@ impl Quota {
         }
     }
 
-    /// Returns the used fraction of the limit that is nearest; `None` if there is no limit.
+    /// Returns the highest fraction that is used of any limit; `None` if there is no limit.
     pub fn used_ratio(&self, usage: Usage) -> Option<f64> {
         let usage = usage.at_least_zero();
         let counts = [
@@ -183,7 +190,8 @@ impl Quota {
 /// A bucket's usage and quota.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct UsageRecord {
-    /// The usage. The counts that no job has completed yet hold only their change since the cluster began to track them.
+    /// The usage. Until a job has counted the bucket's older rows, a count holds only its change since the cluster
+    /// began to track it.
     #[prost(message, required, tag = "1")]
     pub usage: Usage,
     /// Whether [`Usage::data_only`] is complete. Unset for a bucket from generation 5, until a job has counted its contents.
@@ -195,7 +203,8 @@ pub struct UsageRecord {
     /// The state of the bucket's history, which does not count towards the quota. Since generation 9.
     #[prost(message, optional, tag = "4")]
     pub history: Option<HistoryRecord>,
-    /// Whether the other counts are complete. Unset for a bucket from before generation 10, until a job has counted its rows.
+    /// Whether the counts outside [`Usage::data_only`] are complete. Unset for a bucket from before generation 10,
+    /// until a job has counted its rows.
     #[prost(bool, tag = "5")]
     pub is_metadata_counted: bool,
 }
@@ -234,10 +243,11 @@ pub struct ChangeUsage {
     /// The bucket's quota in objects; 0 for none.
     #[prost(uint64, optional, tag = "3")]
     pub quota_objects: Option<u64>,
-    /// The bucket's usage when the cluster began to track usage. The counts that are complete already are ignored.
+    /// The bucket's usage when the cluster began to track usage. Apply ignores it for the counts that are already
+    /// complete.
     #[prost(message, optional, boxed, tag = "4")]
     pub initial: Option<Box<Usage>>,
-    /// Whether `initial` has more than [`Usage::data_only`]. Since generation 10.
+    /// Whether `initial` also includes the counts outside [`Usage::data_only`]. Since generation 10.
     #[prost(bool, tag = "5")]
     pub has_metadata: bool,
 }

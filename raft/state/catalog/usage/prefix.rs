@@ -1,8 +1,8 @@
 //! The usage and the quotas of prefixes (`s/prefix` rows): a tenant, such as `alice-*`, or a folder, such as `home/alice/`.
 //!
-//! Rows sort by bucket and key, so a prefix is one range of each kind of row. No tenant contains another tenant, and no
-//! folder another folder. A write therefore changes at most three records: those of its bucket, its tenant and its folder.
-//! A record does not depend on any bucket, so deleting a bucket does not shed it.
+//! Rows sort by bucket and key, so a prefix covers one contiguous range of each kind of row. Tenants cannot be nested,
+//! and neither can folders. A write therefore changes at most three records: those of its bucket, its tenant and its
+//! folder. A prefix's record exists independently of any bucket, so deleting a bucket does not remove the quota.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +33,8 @@ pub enum QuotaPrefix {
 }
 
 impl QuotaPrefix {
-    /// Parses `PREFIX*` or `BUCKET/FOLDER/`. Returns `None` for any other text, and for one that no row key can contain.
+    /// Parses `PREFIX*` or `BUCKET/FOLDER/`. Returns `None` for any other text, and for a prefix that cannot be part of
+    /// a row key.
     pub fn parse(text: &str) -> Option<QuotaPrefix> {
         let Some((bucket, folder)) = text.split_once('/') else {
             let prefix = text.strip_suffix('*')?;
@@ -48,8 +49,8 @@ impl QuotaPrefix {
         })
     }
 
-    /// Returns the key of the prefix's record. It ends with a byte that is greater than all of UTF-8. So the first row at
-    /// or after any name within the prefix is this one, and one seek finds it.
+    /// Returns the row key of the prefix's record. The key ends with 0xff, which is greater than any byte of UTF-8. A
+    /// seek to any name within the prefix therefore finds this row first.
     pub fn row(&self) -> Vec<u8> {
         let mut row = self.seek_key();
         row.push(0xff);
@@ -107,10 +108,11 @@ pub struct PrefixRecord {
     /// The [`QuotaPrefix`], as text.
     #[prost(string, tag = "1")]
     pub prefix: String,
-    /// The id of the command that has created the record. It tells the record from an earlier one of the same prefix.
+    /// The id of the command that created the record. It distinguishes the record from an earlier record of the same
+    /// prefix.
     #[prost(message, required, tag = "2")]
     pub id: Bytes16,
-    /// The usage. Until `is_counted` is set, only its change since the record was created.
+    /// The usage. Until `is_counted` is set, this holds only the change since the record was created.
     #[prost(message, required, tag = "3")]
     pub usage: Usage,
     /// Whether the rows that are older than the record have been counted.
@@ -123,9 +125,6 @@ pub struct PrefixRecord {
 
 impl PrefixRecord {
     /// Returns the prefix that the record covers.
-    ///
-    /// # Errors
-    /// The record is corrupt.
     pub fn quota_prefix(&self) -> Result<QuotaPrefix> {
         QuotaPrefix::parse(&self.prefix).ok_or(corrupt(Self::NAME, "its prefix is malformed"))
     }
@@ -141,7 +140,7 @@ impl Record for PrefixRecord {
     const NAME: &'static str = "prefix record";
 }
 
-/// Creates or deletes the record of a prefix, or changes the given limits. A limit of 0 is removed.
+/// Creates or deletes the record of a prefix, or changes the given limits. A value of 0 removes the limit.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangePrefix {
     /// The [`QuotaPrefix`], as text.
@@ -159,7 +158,7 @@ pub struct ChangePrefix {
     /// See [`Quota::history_bytes`].
     #[prost(uint64, optional, tag = "5")]
     pub history_bytes: Option<u64>,
-    /// Deletes the record.
+    /// Whether the command deletes the record.
     #[prost(bool, tag = "6")]
     pub removes: bool,
 }
@@ -171,13 +170,14 @@ impl ChangePrefix {
     }
 }
 
-/// Completes the usage of a prefix.
+/// Adds the usage of the rows that existed before a prefix's record was created, which completes the record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CountPrefix {
     /// The [`QuotaPrefix`], as text.
     #[prost(string, tag = "1")]
     pub prefix: String,
-    /// See [`PrefixRecord::id`]. The count of another record is refused.
+    /// The [`PrefixRecord::id`] of the record that was counted. The command is refused if the prefix now has a
+    /// different record.
     #[prost(message, required, tag = "2")]
     pub id: Bytes16,
     /// The usage when the record was created.
@@ -188,16 +188,13 @@ pub struct CountPrefix {
 /// Why a prefix cannot get a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PrefixRefusal {
-    /// This other prefix contains it, or lies within it.
+    /// The prefix contains this other prefix, or lies within it.
     Overlaps(String),
-    /// The cluster has [`QUOTA_PREFIXES_MAX`] records.
+    /// The cluster already has [`QUOTA_PREFIXES_MAX`] records.
     TooMany,
 }
 
-/// Returns the records of the tenant and of the folder that contain a key. It costs two seeks.
-///
-/// # Errors
-/// The store fails, or a row is corrupt.
+/// Returns the records of the tenant and of the folder that contain a key. This takes two seeks.
 pub(crate) fn containing(rows: &impl Reader, name: Name<'_>) -> Result<Vec<PrefixRecord>> {
     let mut records = Vec::new();
     for start in [
@@ -237,10 +234,11 @@ struct CachedPrefix {
     is_changed: bool,
 }
 
-/// Prefixes of which none contains another, by their text.
+/// The tenants, or the folders of one bucket, by their text. None of them contains another.
 type Siblings = BTreeMap<String, CachedPrefix>;
 
-/// The records of all prefixes, which apply keeps in memory so that a write need not look for its own.
+/// The records of all prefixes. Apply keeps them in memory, so that a write need not search the store for its tenant
+/// and folder.
 #[derive(Default)]
 pub(crate) struct Prefixes {
     /// The folders by their bucket, and the tenants under the empty name.
@@ -302,7 +300,8 @@ impl Prefixes {
         rows
     }
 
-    /// No sibling contains another, so only the last one up to `name` can contain it.
+    /// Returns the record of the prefix that contains `name`. Siblings are never nested, so the only candidate is the
+    /// last prefix that sorts at or before `name`.
     fn find(&self, bucket: &str, name: &str) -> Option<&PrefixRecord> {
         let mut candidates = self.by_bucket.get(bucket)?.range::<str, _>(up_to(name));
         let (text, cached) = candidates.next_back()?;
@@ -342,7 +341,7 @@ impl Prefixes {
         }
     }
 
-    /// Adds or replaces a record that equals its row.
+    /// Adds or replaces a cached record. The record must equal its stored row.
     fn insert(&mut self, prefix: &QuotaPrefix, record: PrefixRecord) {
         let (bucket, text) = prefix.parts();
         let cached = CachedPrefix {
@@ -381,6 +380,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(prefix) = QuotaPrefix::parse(&command.prefix) else {
             return Outcome::InvalidKey;
         };
+
         let prefixes = &mut self.applier.prefixes;
         if command.removes {
             prefixes.remove(&prefix);
