@@ -55,14 +55,14 @@ pub struct WatchBucket {
     pub is_resumable: bool,
 }
 
-/// Deletes the oldest events of a log, at most [`TRIM_EVENTS`](crate::limits::TRIM_EVENTS). Also removes a lease that has ended,
-/// the consumers that are done, and at last the log itself.
+/// Deletes at most [`TRIM_EVENTS`](crate::limits::TRIM_EVENTS) of a log's oldest events. Also removes an expired lease
+/// and the consumers that have finished, and removes the log itself once it is empty and has no readers.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct TrimLog {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The last event that no watcher needs. Apply keeps the events that a consumer needs.
+    /// No watcher needs the events up to this sequence number. Apply still keeps any of them that a consumer needs.
     #[prost(uint64, tag = "2")]
     pub through: u64,
 }
@@ -81,7 +81,8 @@ pub struct ClaimConsumer {
     pub owner: Owner,
 }
 
-/// Saves a consumer's progress, with at most [`DEFERRED_PER_SAVE`](crate::limits::DEFERRED_PER_SAVE) versions.
+/// Saves a consumer's progress. `deferred` and `resolved` together have at most
+/// [`DEFERRED_PER_SAVE`](crate::limits::DEFERRED_PER_SAVE) entries.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveConsumer {
     /// The consumer's id.
@@ -93,10 +94,11 @@ pub struct SaveConsumer {
     /// The new progress.
     #[prost(message, required, tag = "3")]
     pub progress: ConsumerProgress,
-    /// The versions that are set aside.
+    /// The versions or notifications that the consumer defers.
     #[prost(message, repeated, tag = "4")]
     pub deferred: Vec<DeferredRecord>,
-    /// The versions that were set aside earlier, and are done. Apply handles them first.
+    /// The versions or notifications that were deferred earlier, and are now done. Apply handles them before
+    /// `deferred`.
     #[prost(message, repeated, tag = "5")]
     pub resolved: Vec<DeferredRecord>,
 }
@@ -117,17 +119,18 @@ impl SaveConsumer {
     }
 }
 
-/// What an operator can do to a consumer. Numbers are frozen.
+/// An operator's action on a consumer. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Steering {
-    /// Ends the report of missed events, and of a recovery.
+    /// Acknowledges missed events, a recovery of the cluster, or a loss at the replica.
     Acknowledge = 0,
-    /// Gives up the notifications that were not delivered.
+    /// Discards the notifications that have not been delivered.
     Discard = 1,
-    /// Starts to compare the bucket with its replica, or makes the comparison in progress cover the changes so far.
+    /// Starts to compare the bucket with its replica. If a comparison is in progress, extends it to cover all changes
+    /// so far.
     Verify = 2,
-    /// Ends that comparison.
+    /// Cancels the comparison in progress.
     CancelVerification = 3,
 }
 
@@ -137,7 +140,7 @@ pub struct SteerConsumer {
     /// The consumer's id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Read it with `steering()`.
+    /// The stored [`Steering`]; read it with `steering()`.
     #[prost(enumeration = "Steering", tag = "2")]
     pub steering: i32,
 }

@@ -1,8 +1,12 @@
-//! The records of consumers, and of the versions and notifications that they have set aside (`r/` rows). Field numbers are frozen.
+//! The records of consumers, and of the versions and notifications that they have deferred (`r/` rows). Field numbers
+//! are frozen.
+//!
+//! A consumer *defers* an event that it cannot finish now. It stores the event's version or notification in a row of
+//! its own, and advances its cursor past the event.
 
 use crate::state::record::{Bytes16, EventRecord, Record, ReplicationRule, VersionSummary};
 
-/// A reader of one bucket's change log: all notifications for one target, or one replication rule.
+/// A reader of one bucket's change log. It handles either all notifications for one target, or one replication rule.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ConsumerRecord {
     /// The consumer's id, which is never reused.
@@ -17,10 +21,10 @@ pub struct ConsumerRecord {
     /// The replication rule; `None` for notifications.
     #[prost(message, optional, tag = "4")]
     pub rule: Option<ReplicationRule>,
-    /// Set once the consumer's rule or bucket is gone: the last event that it must handle.
+    /// The last event that the consumer must handle. It is set once the consumer's rule or bucket has been deleted.
     #[prost(uint64, optional, tag = "5")]
     pub end: Option<u64>,
-    /// The node that works on it.
+    /// The node that has claimed the consumer.
     #[prost(message, optional, tag = "6")]
     pub owner: Option<Owner>,
     /// Increases with each claim and each save, so that other nodes see whether the owner is alive.
@@ -29,16 +33,16 @@ pub struct ConsumerRecord {
     /// The state that the owner saves.
     #[prost(message, required, tag = "8")]
     pub progress: ConsumerProgress,
-    /// The number of its `r/` rows in the state [`DeferredState::Waiting`].
+    /// The number of the consumer's `r/` rows in the state [`DeferredState::Waiting`].
     #[prost(uint64, tag = "9")]
     pub waiting: u64,
-    /// The number of its `r/` rows in the state [`DeferredState::Failed`].
+    /// The number of the consumer's `r/` rows in the state [`DeferredState::Failed`].
     #[prost(uint64, tag = "10")]
     pub failed: u64,
     /// The cluster's epoch when the consumer was created, or when an operator last acknowledged its gaps.
     #[prost(uint32, tag = "11")]
     pub epoch: u32,
-    /// An operator has given up the notifications up to this sequence number, so the owner deletes their rows.
+    /// An operator has discarded the notifications up to this sequence number, so the owner deletes their rows.
     #[prost(uint64, tag = "12")]
     pub discarded: u64,
 }
@@ -54,12 +58,14 @@ impl ConsumerRecord {
         self.end.is_some_and(|end| self.progress.cursor >= end)
     }
 
-    /// Returns the number of notifications that were refused, or wait for a refused one of their key.
+    /// Returns the number of notifications that the target has rejected, or that wait behind a rejected notification
+    /// for the same key.
     pub fn held(&self) -> u64 {
         if self.rule.is_none() { self.failed } else { 0 }
     }
 
-    /// Whether it has ended, and nothing is left to clean up or to report in this `epoch` of the cluster.
+    /// Whether the consumer has ended, and has nothing left to clean up or to report. `epoch` is the cluster's current
+    /// epoch.
     pub fn is_removable(&self, epoch: u32) -> bool {
         let has_gap = self.progress.missed > 0 || self.epoch != epoch;
         let has_rows = self.waiting > 0 || self.failed > 0;
@@ -82,51 +88,52 @@ pub struct Owner {
     pub claim: u64,
 }
 
-/// How far a consumer has come. Times are milliseconds since 1970.
+/// The progress of a consumer. Times are milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ConsumerProgress {
-    /// All events up to this sequence number were handled, set aside, or counted as missed.
+    /// All events up to this sequence number were handled, deferred, or counted as missed.
     #[prost(uint64, tag = "1")]
     pub cursor: u64,
-    /// The events that were trimmed before the consumer had read them, and that nothing makes up for.
+    /// The number of events that were trimmed before the consumer had read them, and that no scan can make up for.
     #[prost(uint64, tag = "2")]
     pub missed: u64,
-    /// The notifications that were delivered, or the versions that were copied or updated.
+    /// The number of notifications that were delivered, or of versions that were copied or updated.
     #[prost(uint64, tag = "3")]
     pub done: u64,
-    /// Set while the target fails.
+    /// Set while requests to the target are failing.
     #[prost(message, optional, tag = "4")]
     pub outage: Option<TargetOutage>,
-    /// Set while replication lists the bucket for versions that the change log does not announce.
+    /// Set while replication lists the bucket to find versions that have no event in the change log.
     #[prost(message, optional, tag = "5")]
     pub scan: Option<Scan>,
     /// The running or the last verification.
     #[prost(message, optional, tag = "6")]
     pub verification: Option<Verification>,
-    /// No version that is set aside has changed before this time.
+    /// The earliest time since which any deferred version may have been waiting.
     #[prost(uint64, optional, tag = "7")]
     pub deferred_since_ms: Option<u64>,
-    /// Identifies the replica. If another one responds at its address, all versions are copied again.
+    /// The identity of the replica. If a different replica responds at the same address, all versions are copied again.
     #[prost(message, optional, tag = "8")]
     pub replica: Option<Bytes16>,
-    /// The identities of the replica and of all buckets that it replicates to, by which loops are found.
+    /// The identities of the replica and of all buckets that it replicates to. They are used to detect replication
+    /// loops.
     #[prost(message, repeated, tag = "9")]
     pub downstream: Vec<Bytes16>,
-    /// Set while a spot check finds that the replica lacks what was copied there. Since generation 9.
+    /// Set while spot checks find that the replica is missing objects that were copied to it. Since generation 9.
     #[prost(message, optional, tag = "20")]
     pub loss: Option<ReplicaLoss>,
-    /// How far `scan` has come, once its versions are counted.
+    /// The progress of `scan`. It is set once the scan's versions have been counted.
     #[prost(message, optional, tag = "30")]
     pub estimate: Option<ScanEstimate>,
 }
 
-/// How far a [`Scan`] has come.
+/// The progress of a [`Scan`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ScanEstimate {
     /// The versions that were copied, were found at the replica, or have failed.
     #[prost(message, required, tag = "1")]
     pub done: VersionCount,
-    /// All versions of the scan, when they were counted.
+    /// All versions that the scan covers, as of the time when they were counted.
     #[prost(message, required, tag = "2")]
     pub total: VersionCount,
     /// When the scan is expected to end, milliseconds since 1970; `None` while its pace is unknown.
@@ -170,21 +177,21 @@ impl std::ops::Sub for VersionCount {
 /// The finding that a replica has lost objects.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReplicaLoss {
-    /// The key of one of them.
+    /// The key of one lost object.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// Whether most objects of the sample were gone.
+    /// Whether most objects of the sample were missing.
     #[prost(bool, tag = "2")]
     pub is_widespread: bool,
-    /// When an operator has accepted it, milliseconds since 1970.
+    /// When an operator acknowledged the loss, milliseconds since 1970.
     #[prost(uint64, optional, tag = "3")]
     pub acknowledged_ms: Option<u64>,
 }
 
-/// A time in which every attempt to use a target has failed.
+/// A period in which every attempt to use a target has failed.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct TargetOutage {
-    /// When it began.
+    /// When the outage began, milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub since_ms: u64,
     /// The last error.
@@ -192,19 +199,19 @@ pub struct TargetOutage {
     pub error: String,
 }
 
-/// A listing of the versions whose last change has a sequence number in a range.
+/// A listing of a bucket that finds the versions whose last change has a sequence number in a given range.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Scan {
     /// The keys up to this one are done.
     #[prost(string, tag = "1")]
     pub after_key: String,
-    /// The range begins after this number; `None` if it has all earlier versions.
+    /// The range begins after this sequence number; `None` if the range has no lower bound.
     #[prost(uint64, optional, tag = "2")]
     pub from: Option<u64>,
     /// The last number of the range.
     #[prost(uint64, tag = "3")]
     pub until: u64,
-    /// Since when the versions have been waiting.
+    /// The time since which these versions have been waiting, milliseconds since 1970.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
 }
@@ -224,63 +231,64 @@ impl Scan {
 pub enum VerificationPhase {
     /// The listings of both buckets are compared, and the replica is repaired.
     Source = 0,
-    /// In version 0.3, each object of the replica was looked up at the source. Now the same as the first phase.
+    /// In version 0.3, this phase looked up each object of the replica at the source. It is now treated like `Source`.
     Replica = 1,
-    /// The changes up to the verification's `until` are awaited, and the versions that were set aside are tried.
+    /// The verification waits until the changes up to its `until` are replicated, and retries the deferred versions.
     Backlog = 2,
-    /// It has ended.
+    /// The verification has finished.
     Done = 3,
 }
 
 /// A comparison of a bucket with its replica.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Verification {
-    /// Read it with `phase()`.
+    /// The stored [`VerificationPhase`]; read it with `phase()`.
     #[prost(enumeration = "VerificationPhase", tag = "1")]
     pub phase: i32,
     /// In this phase, the keys up to this one are done.
     #[prost(string, tag = "2")]
     pub after_key: String,
-    /// When it began.
+    /// When the verification began, milliseconds since 1970.
     #[prost(uint64, tag = "3")]
     pub started_ms: u64,
-    /// The end of the log when it was last asked for, or when its first phase ended. Later changes are left to replication.
+    /// The log's last sequence number when the verification was last requested, or when its first phase ended. Later
+    /// changes are left to ordinary replication.
     #[prost(uint64, tag = "4")]
     pub until: u64,
-    /// The versions that were compared.
+    /// The number of versions that were compared.
     #[prost(uint64, tag = "5")]
     pub compared: u64,
-    /// Those of them that were copied or updated.
+    /// The number of compared versions that were copied or updated.
     #[prost(uint64, tag = "6")]
     pub repaired: u64,
-    /// The versions that could not be compared or repaired.
+    /// The number of versions that could not be compared or repaired.
     #[prost(uint64, tag = "7")]
     pub failed: u64,
-    /// The keys that have a current object only at the replica. They are left as they are.
+    /// The number of keys that have a current object only at the replica. These keys are left unchanged.
     #[prost(uint64, tag = "8")]
     pub surplus: u64,
-    /// The first of those keys.
+    /// The first few keys that `surplus` counts.
     #[prost(string, repeated, tag = "9")]
     pub surplus_keys: Vec<String>,
-    /// The keys whose current object is not current at the replica.
+    /// The number of keys whose current object is not current at the replica.
     #[prost(uint64, tag = "10")]
     pub differing: u64,
-    /// The first of those keys.
+    /// The first few keys that `differing` counts.
     #[prost(string, repeated, tag = "11")]
     pub differing_keys: Vec<String>,
 }
 
-/// Why replication has set a version aside. The numbers are part of row keys.
+/// Why replication has deferred a version. The numbers are part of row keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum DeferredState {
-    /// Its copy would hold up other versions.
+    /// Copying the version now would hold up other versions.
     Waiting = 0,
-    /// Its copy has failed, and is retried from time to time.
+    /// Copying the version has failed, and is retried periodically.
     Failed = 1,
 }
 
-/// A version or a notification that a consumer has set aside, so that the cursor can pass it.
+/// A version or a notification that a consumer has deferred, so that the cursor can advance past its event.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DeferredRecord {
     /// The version's key.
@@ -289,22 +297,22 @@ pub struct DeferredRecord {
     /// The version.
     #[prost(message, required, tag = "2")]
     pub version: VersionSummary,
-    /// Read it with `state()`.
+    /// The stored [`DeferredState`]; read it with `state()`.
     #[prost(enumeration = "DeferredState", tag = "3")]
     pub state: i32,
-    /// The sequence number of its last change.
+    /// The sequence number of the version's last change.
     #[prost(uint64, tag = "4")]
     pub sequence: u64,
-    /// Since when it has been waiting, milliseconds since 1970.
+    /// The time since which the version has been waiting, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub since_ms: u64,
-    /// Whether a client has deleted it, and the replica must follow.
+    /// Whether a client has deleted the version, so that it must be deleted at the replica too.
     #[prost(bool, tag = "6")]
     pub is_deleted: bool,
-    /// Why it has failed; empty for a notification that waits for an earlier one.
+    /// The cause of the failure; empty for a notification that waits for an earlier notification.
     #[prost(string, tag = "7")]
     pub error: String,
-    /// The event of a notification, which the log may no longer have; `None` for replication.
+    /// The event of a notification, which may have been trimmed from the log; `None` for replication.
     #[prost(message, optional, boxed, tag = "8")]
     pub event: Option<Box<EventRecord>>,
 }

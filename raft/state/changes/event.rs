@@ -8,35 +8,35 @@ use crate::state::record::{Bytes16, Record, VersionRecord, public_id};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum EventKind {
-    /// Nothing: the event only uses up a sequence number.
+    /// No change. The event only uses up a sequence number.
     Blank = 0,
-    /// A PUT has created it.
+    /// A PUT created the version.
     Put = 1,
-    /// A form has created it.
+    /// An HTML form upload (POST) created the version.
     Post = 2,
-    /// A copy has created it, or has replaced its metadata.
+    /// A CopyObject created the version, or replaced its metadata.
     Copy = 3,
-    /// A multipart upload has created it.
+    /// A multipart upload created the version.
     CompleteUpload = 4,
-    /// A client has deleted it.
+    /// A client deleted the version.
     Delete = 5,
-    /// A client has created it as a delete marker.
+    /// A client added a delete marker.
     DeleteMarker = 6,
-    /// A lifecycle rule has deleted it.
+    /// A lifecycle rule deleted the version.
     Expire = 7,
-    /// A lifecycle rule has created it as a delete marker.
+    /// A lifecycle rule added a delete marker.
     ExpireMarker = 8,
-    /// Its tags were set.
+    /// The version's tags were set.
     PutTags = 9,
-    /// Its tags were removed.
+    /// The version's tags were removed.
     DeleteTags = 10,
-    /// Its ACL was set.
+    /// The version's ACL was set.
     PutAcl = 11,
-    /// Its retention was set or removed.
+    /// The version's retention was set or removed.
     PutRetention = 12,
-    /// Its legal hold was set or released.
+    /// The version's legal hold was set or released.
     PutLegalHold = 13,
-    /// A lifecycle rule has changed its storage class. Since generation 9.
+    /// A lifecycle rule changed the version's storage class. Since generation 9.
     Transition = 14,
 }
 
@@ -74,24 +74,24 @@ pub struct VersionSummary {
     /// Whether clients know the version as `null`.
     #[prost(bool, tag = "2")]
     pub null_version: bool,
-    /// Whether it is a delete marker.
+    /// Whether the version is a delete marker.
     #[prost(bool, tag = "3")]
     pub is_delete_marker: bool,
-    /// Its size, bytes.
+    /// The version's size, bytes.
     #[prost(uint64, tag = "4")]
     pub size: u64,
-    /// The digest in its ETag.
+    /// The digest in the version's ETag.
     #[prost(message, required, tag = "5")]
     pub md5: Bytes16,
-    /// The number of its parts; 0 for a PUT.
+    /// The number of the version's parts; 0 for a PUT.
     #[prost(uint32, tag = "6")]
     pub part_count: u32,
-    /// Whether a client has set its legal hold to OFF, and not just never set it.
+    /// Whether a client has explicitly set the legal hold to OFF. This is false if the hold was never set.
     #[prost(bool, tag = "7")]
     pub is_hold_off: bool,
     #[prost(message, optional, tag = "8")]
     pub alias: Option<Bytes16>,
-    /// When its legal hold was last changed, milliseconds since 1970; 0 if that is not known.
+    /// When the legal hold was last changed, milliseconds since 1970; 0 if that is not known.
     #[prost(uint64, tag = "9")]
     pub hold_changed_ms: u64,
 }
@@ -138,7 +138,8 @@ pub struct Requester {
     /// The request's `x-amz-request-id`.
     #[prost(string, tag = "3")]
     pub request_id: String,
-    /// [`EventKind::Post`] or [`EventKind::Copy`] for such a request, whose command is that of a PUT.
+    /// [`EventKind::Post`] or [`EventKind::Copy`] if the request was a form upload or a CopyObject. These requests use
+    /// the same command as a PUT, so apply cannot otherwise distinguish them.
     #[prost(enumeration = "EventKind", tag = "4")]
     pub creation: i32,
 }
@@ -157,7 +158,7 @@ pub struct Recipient {
 /// One committed change of a version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct EventRecord {
-    /// Read it with `kind()`.
+    /// The stored [`EventKind`]; read it with `kind()`.
     #[prost(enumeration = "EventKind", tag = "1")]
     pub kind: i32,
     /// The cluster's time of the change, milliseconds since 1970.
@@ -172,7 +173,7 @@ pub struct EventRecord {
     /// Whether the key has a newer version.
     #[prost(bool, tag = "5")]
     pub is_noncurrent: bool,
-    /// The version that has become the key's newest, because the newest was deleted.
+    /// If the event deleted the key's newest version, the version that has become the newest.
     #[prost(message, optional, tag = "6")]
     pub uncovered: Option<VersionSummary>,
     /// The request; `None` for a change by a lifecycle rule.
@@ -201,7 +202,8 @@ impl Record for EventRecord {
     }
 }
 
-/// A place in a bucket's history. Its text has 24 hexadecimal digits, and sorts in commit order.
+/// The position of an event among all changes of its bucket. The text form has 24 hexadecimal digits, and sorts in
+/// commit order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sequencer {
     /// The cluster's [epoch](crate::state::record::SettingsRecord::epoch).

@@ -1,4 +1,5 @@
-//! Appends events to a bucket's change log, trims it, and keeps it for watchers. Field numbers are frozen.
+//! Appends events to a bucket's change log, trims the log, and manages the lease of its watchers. Field numbers are
+//! frozen.
 
 use crate::Result;
 use crate::limits::TRIM_EVENTS;
@@ -15,7 +16,7 @@ use crate::state::record::{
 /// The extent of a bucket's change log, and its readers.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeLog {
-    /// The events up to this sequence number are gone.
+    /// The events up to this sequence number have been deleted.
     #[prost(uint64, tag = "1")]
     pub trimmed: u64,
     /// The sequence number of the last event; `trimmed` if the log is empty.
@@ -41,7 +42,7 @@ impl Record for ChangeLog {
 }
 
 impl ChangeLog {
-    /// Whether the log has every change after this sequence number, and will get the next one.
+    /// Whether the log contains every change after this sequence number, and will also record the next change.
     pub fn is_complete_after(&self, sequence: u64) -> bool {
         let Some(watch) = self.watch else {
             return false;
@@ -59,7 +60,7 @@ pub struct Watch {
     /// When the lease ends.
     #[prost(uint64, tag = "2")]
     pub until_ms: u64,
-    /// Until then a watcher may return with a cursor, so events are kept for long.
+    /// Until this time, a watcher may reconnect with a cursor, so events are kept for longer.
     #[prost(uint64, tag = "3")]
     pub resumable_until_ms: u64,
 }
@@ -67,7 +68,7 @@ pub struct Watch {
 /// The counters that all change logs share.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeCounters {
-    /// The last number that was given to a consumer, or to a revision of a target.
+    /// The last number that was assigned as a consumer's id or as a target's revision.
     #[prost(uint64, tag = "1")]
     pub last_id: u64,
     /// The highest sequence number of any deleted log. A new log begins after it.
@@ -92,16 +93,17 @@ impl Record for ChangeCounters {
     const NAME: &'static str = "counters of the change logs";
 }
 
-/// A version's place in its key's list, at the time of an event.
+/// A version's position among its key's versions, at the time of an event.
 pub(crate) enum Standing<'a> {
     Current,
     Noncurrent,
-    /// It was the newest version, and its removal has made this one the newest.
+    /// The version was the newest, and its removal has made the given version the newest.
     Uncovers(&'a VersionRecord),
 }
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Appends an event, if the bucket has a reader for it. Returns its sequence number if a replica must follow it.
+    /// Appends an event, if a consumer or a watcher of the bucket needs it. Returns the event's sequence number if
+    /// replication must handle the event.
     pub(crate) fn log_event(
         &mut self,
         bucket: &BucketRecord,
@@ -113,17 +115,21 @@ impl<R: Reader> Transaction<'_, R> {
         if !bucket.logs_changes() {
             return Ok(None);
         }
+
+        // A form upload or a CopyObject uses the same command as a PUT, so take the kind of event from the request.
         let requester = self.requester.take();
         let kind = match requester.as_ref().map(Requester::creation) {
             Some(creation) if kind == EventKind::Put && creation.creates_object() => creation,
             _ => kind,
         };
+
         let mut recipients = bucket.followers(kind, name.key(), version);
         let is_followed = !recipients.is_empty();
         recipients.append(&mut bucket.notified(kind, name.key()));
         if recipients.is_empty() && !bucket.is_watched {
             return Ok(None);
         }
+
         let event = EventRecord {
             kind: kind.into(),
             at_ms: self.now_ms,
@@ -137,6 +143,7 @@ impl<R: Reader> Transaction<'_, R> {
             requester,
             recipients,
         };
+
         let limit = self.events_max(name)?;
         let sequence = self.append(&bucket.name, &event, limit)?;
         Ok(is_followed.then_some(sequence))
@@ -147,7 +154,8 @@ impl<R: Reader> Transaction<'_, R> {
         let log = self.change_log(bucket)?;
         log.last += 1;
         let sequence = log.last;
-        // Dropping two events for each new one lets the log follow a lowered limit.
+
+        // Dropping up to two events for each new event lets the log shrink after its limit has been lowered.
         let excess = (log.last - log.trimmed).saturating_sub(limit).min(2);
         engine::reach!("change-log-overflows", excess > 0);
         self.rows.put(key::event(bucket, sequence), event.to_row());
@@ -155,8 +163,10 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(sequence)
     }
 
-    /// Returns the most events that a bucket's log keeps. Any key that may read can listen, so a log that only listeners need
-    /// stays within the size of the quotas of the key that is written. No write is refused because of them.
+    /// Returns the maximum number of events that a bucket's log keeps.
+    ///
+    /// Any access key that may read the bucket can watch it. A log that has no consumers and no resumable watchers is
+    /// therefore also limited by the quotas that apply to `name`. The events never cause a write to be refused.
     fn events_max(&mut self, name: Name<'_>) -> Result<u64> {
         let bucket = name.bucket();
         let limit = self.applier.derived.change_log_limit;
@@ -176,11 +186,13 @@ impl<R: Reader> Transaction<'_, R> {
         if count == 0 {
             return Ok(());
         }
+
         let log = self.change_log(bucket)?;
         debug_assert!(
             count <= log.last - log.trimmed,
             "only logged events are dropped"
         );
+
         let first = log.trimmed + 1;
         log.trimmed += count;
         for sequence in first..first + count {
@@ -189,7 +201,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Returns a bucket's log for a change, and creates it if there is none. [`Transaction::finish`] writes it.
+    /// Returns a bucket's log for modification, and creates the log if there is none. [`Transaction::finish`] writes
+    /// it.
     pub(super) fn change_log(&mut self, bucket: &str) -> Result<&mut ChangeLog> {
         if !self.change_logs.contains_key(bucket) {
             let start = self.change_counters()?.last_sequence;
@@ -210,7 +223,8 @@ impl<R: Reader> Transaction<'_, R> {
             || self.rows.get(&key::change_log(bucket))?.is_some())
     }
 
-    /// Writes the logs that this transaction has changed, and notes them for those who wait for events.
+    /// Writes the logs that this transaction has changed, and records their buckets so that waiting readers can be
+    /// woken.
     pub(crate) fn write_change_logs(&mut self) {
         self.applier.changed_logs.clear();
         for (bucket, log) in std::mem::take(&mut self.change_logs) {
@@ -238,10 +252,12 @@ impl<R: Reader> Transaction<'_, R> {
         if self.bucket_record(bucket)?.is_none() {
             return Ok(Outcome::NoSuchBucket);
         }
+
         let mut watch = match self.change_log(bucket)?.watch {
             Some(watch) => watch,
             None => {
-                // Changes may have gone unlogged since an earlier lease, so its last cursor must not fit this one.
+                // Changes since an earlier lease may not have been logged. Use up a sequence number, so that the last
+                // cursor of that lease is not valid for the new lease.
                 let blank = EventRecord {
                     at_ms: self.now_ms,
                     ..EventRecord::default()
@@ -252,6 +268,7 @@ impl<R: Reader> Transaction<'_, R> {
                 }
             }
         };
+
         let until_ms = self.now_ms.saturating_add(command.lease_ms);
         watch.until_ms = watch.until_ms.max(until_ms);
         if command.is_resumable {
@@ -261,7 +278,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Stores the watchers' lease in the log, and whether there is one in the bucket's record.
+    /// Stores the watchers' lease in the log, and updates `is_watched` in the bucket's record.
     fn set_watch(
         &mut self,
         bucket: &str,
@@ -290,6 +307,7 @@ impl<R: Reader> Transaction<'_, R> {
         if key::check_bucket(bucket).is_err() || !self.has_change_log(bucket)? {
             return Ok(Outcome::NoSuchBucket);
         }
+
         let log = self.change_log(bucket)?.clone();
         if log
             .watch
@@ -297,6 +315,8 @@ impl<R: Reader> Transaction<'_, R> {
         {
             self.set_watch(bucket, None, changes)?;
         }
+
+        // Remove the consumers that have finished, and keep the events that the others still need.
         let epoch = read::settings(&self.rows)?.epoch;
         let mut through = command.through.min(log.last);
         for id in log.consumers {
@@ -307,6 +327,7 @@ impl<R: Reader> Transaction<'_, R> {
                 through = through.min(consumer.progress.cursor);
             }
         }
+
         let count = through.saturating_sub(log.trimmed).min(TRIM_EVENTS);
         self.drop_oldest(bucket, count)?;
         self.remove_log_if_unused(bucket)?;

@@ -12,7 +12,7 @@ use crate::state::record::{
 };
 
 impl ConsumerRecord {
-    /// Ends the owner's claim, so that it cannot overwrite a change of the progress.
+    /// Cancels the owner's claim, so that the owner's next save cannot overwrite a change to the progress.
     pub(super) fn release(&mut self) {
         self.owner = None;
         self.revision += 1;
@@ -45,6 +45,7 @@ impl<R: Reader> Transaction<'_, R> {
             engine::reach!("save-of-a-former-owner");
             return Ok(Outcome::RecordChanged);
         };
+
         let mut versions = command.deferred.iter().chain(&command.resolved);
         let is_valid = command.deferred.len() + command.resolved.len() <= DEFERRED_PER_SAVE
             && versions.all(|version| version.check().is_ok())
@@ -52,12 +53,14 @@ impl<R: Reader> Transaction<'_, R> {
         if !is_valid {
             return Ok(Outcome::InvalidRecord);
         }
+
         for resolved in &command.resolved {
             self.resolve_deferred(&mut consumer, resolved)?;
         }
         for deferred in command.deferred {
             self.defer(&mut consumer, deferred)?;
         }
+
         consumer.progress = command.progress;
         consumer.revision += 1;
         self.put_consumer(&consumer);
@@ -80,7 +83,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Writes the row of a deferred version. An existing row keeps its time, and a later change.
+    /// Writes the row of a deferred version. If the row exists, it keeps the earlier `since_ms`. It is left unchanged
+    /// if it describes a later change.
     fn defer(&mut self, consumer: &mut ConsumerRecord, mut new: DeferredRecord) -> Result<()> {
         let row = key::deferred(consumer.id, &new);
         match self.record::<DeferredRecord>(&row)? {
@@ -98,6 +102,7 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(mut consumer) = self.record::<ConsumerRecord>(&key::consumer(command.id))? else {
             return Ok(Outcome::RecordChanged);
         };
+
         let last = self.change_log(&consumer.bucket)?.last;
         let is_replicating = consumer.rule.is_some() && consumer.end.is_none();
         let progress = &mut consumer.progress;
@@ -105,6 +110,7 @@ impl<R: Reader> Transaction<'_, R> {
             .verification
             .as_ref()
             .is_some_and(|verification| verification.phase() != VerificationPhase::Done);
+
         match steering {
             Steering::Acknowledge => {
                 progress.missed = 0;
@@ -137,6 +143,7 @@ impl<R: Reader> Transaction<'_, R> {
             Steering::CancelVerification => return Ok(Outcome::Done),
             Steering::Discard | Steering::Verify => return Ok(Outcome::RecordChanged),
         }
+
         consumer.release();
         self.put_consumer(&consumer);
         Ok(Outcome::Done)

@@ -15,14 +15,14 @@ use crate::state::record::{
 /// Bounds the work of [`newest_covered`].
 pub const MARKERS_PASSED_MAX: usize = 10_000;
 
-/// The value of `x-amz-replication-status` at the source. With several replicas, the greatest one counts.
+/// The value of `x-amz-replication-status` at the source. With several replicas, the greatest status is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicationStatus {
     /// The replica has the version, with its last change.
     Completed,
     /// The version or its last change has yet to be copied.
     Pending,
-    /// The copy has failed, and is retried.
+    /// Copying the version has failed, and is retried.
     Failed,
 }
 
@@ -47,13 +47,13 @@ pub fn consumer(reader: &impl Reader, id: u64) -> Result<Option<ConsumerRecord>>
     record(reader, &key::consumer(id))
 }
 
-/// Reads an event that its log has.
+/// Reads an event, which must still be in the log.
 pub fn event(reader: &impl Reader, bucket: &str, sequence: u64) -> Result<EventRecord> {
     record(reader, &key::event(bucket, sequence))?
         .ok_or(corrupt("change log record", "an event is missing"))
 }
 
-/// Reads the events that follow the sequence number `after`, up to `through`. The log must have them all.
+/// Reads the events that follow the sequence number `after`, up to `through`. They must all still be in the log.
 pub fn events(
     reader: &impl Reader,
     bucket: &str,
@@ -64,6 +64,7 @@ pub fn events(
     if after >= through {
         return Ok(events);
     }
+
     let mut sequence = after;
     let start = key::event(bucket, after + 1);
     let end = key::event(bucket, through + 1);
@@ -72,6 +73,7 @@ pub fn events(
         events.push((sequence, EventRecord::from_row(value)?));
         Ok(ControlFlow::Continue(()))
     })?;
+
     if sequence != through {
         return Err(corrupt("change log record", "an event is missing"));
     }
@@ -89,7 +91,7 @@ pub fn last_event_before(reader: &impl Reader, bucket: &str, time_ms: u64) -> Re
     let mut low = log.trimmed;
     let mut high = log.last;
     while low < high {
-        // Most calls find that even the first event is too young, so it is tested first.
+        // In most calls even the first event is too recent, so test that event first.
         let middle = if low == log.trimmed {
             low + 1
         } else {
@@ -107,7 +109,8 @@ pub fn last_event_before(reader: &impl Reader, bucket: &str, time_ms: u64) -> Re
 /// Rows that were decoded, and the row at which their scan continues.
 pub type Chunk<T> = (Vec<T>, Option<Vec<u8>>);
 
-/// Reads at most `max` of a consumer's deferred versions in one state, by key and id. `start` continues an earlier chunk.
+/// Reads at most `max` of a consumer's deferred versions in one state, ordered by key and id. To continue after an
+/// earlier chunk, pass the row key that it returned as `start`.
 pub fn deferred(
     reader: &impl Reader,
     consumer: u64,
@@ -117,6 +120,7 @@ pub fn deferred(
 ) -> Result<Chunk<DeferredRecord>> {
     let prefix = key::deferred_in(consumer, state);
     let end = key::prefix_end(&prefix);
+
     let mut versions = Vec::new();
     let mut next = None;
     let paused =
@@ -131,7 +135,8 @@ pub fn deferred(
     Ok((versions, next.or(paused)))
 }
 
-/// Reads the first notifications of a key that a consumer has set aside: at most `max`, which is not 0.
+/// Reads the oldest notifications that a consumer has deferred for a key. Returns at most `max` of them; `max` must not
+/// be 0.
 pub fn deferred_events(
     reader: &impl Reader,
     consumer: u64,
@@ -163,7 +168,8 @@ pub fn version_by_id(
     }
 }
 
-/// Reads the row of a key's newest version that a rule covers. It passes at most [`MARKERS_PASSED_MAX`] delete markers.
+/// Reads the row of a key's newest version that a rule covers. The search skips at most [`MARKERS_PASSED_MAX`] delete
+/// markers.
 pub fn newest_covered(
     reader: &impl Reader,
     name: Name<'_>,
@@ -199,7 +205,8 @@ pub fn replication_status(
     Ok(worst)
 }
 
-/// Returns a sequence number up to which all versions have reached all replicas of a bucket, if that is simple to tell.
+/// Returns a sequence number up to which all versions have reached all replicas of a bucket. Returns `None` if the
+/// cursors alone do not show this, because a consumer is missing, is scanning, or has deferred versions.
 pub fn replicated_through(reader: &impl Reader, bucket: &BucketRecord) -> Result<Option<u64>> {
     let mut through = u64::MAX;
     for rule in bucket
@@ -231,6 +238,7 @@ fn status_at(
     if consumer.failed > 0 && has_row(DeferredState::Failed)? {
         return Ok(ReplicationStatus::Failed);
     }
+
     let progress = &consumer.progress;
     let awaits_scan = progress
         .scan

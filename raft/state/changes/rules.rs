@@ -1,4 +1,5 @@
-//! A bucket's rules for notifications and for replication, which its record holds. Field numbers are frozen.
+//! A bucket's rules for notifications and for replication, which are stored in the bucket's record. Field numbers are
+//! frozen.
 
 use crate::state::generation::{
     FILTER_READINGS_GENERATION, OLDEST_GENERATION, READ_BACK_GENERATION,
@@ -13,7 +14,7 @@ pub struct Notifications {
     pub rules: Vec<NotificationRule>,
 }
 
-/// The element in which a client has given a rule. All have the same effect.
+/// The XML element in which a client sent a rule. All elements have the same effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum RuleElement {
@@ -34,7 +35,7 @@ pub struct NotificationRule {
     /// The target's name.
     #[prost(string, tag = "2")]
     pub target: String,
-    /// The set of [`EventKind::bit`]s.
+    /// The kinds of events that the rule sends, as a set of [`EventKind::bit`]s.
     #[prost(uint32, tag = "3")]
     pub kinds: u32,
     /// The prefix, as the client has written it. Read it with `prefixes()`.
@@ -49,16 +50,17 @@ pub struct NotificationRule {
     /// The names of the events, as the client has written them.
     #[prost(string, repeated, tag = "7")]
     pub events: Vec<String>,
-    /// Read it with `element()`.
+    /// The stored [`RuleElement`]; read it with `element()`.
     #[prost(enumeration = "RuleElement", tag = "8")]
     pub element: i32,
     /// The consumer that delivers the bucket's events to the target. Set by apply.
     #[prost(uint64, tag = "9")]
     pub consumer: u64,
-    /// What the prefix may mean; empty if it means only itself.
+    /// The possible meanings of `prefix`, which AWS treats as URL-encoded and MinIO does not. The list is empty if the
+    /// prefix can only mean itself.
     #[prost(string, repeated, tag = "10")]
     pub prefix_readings: Vec<String>,
-    /// The same for the suffix.
+    /// Like `prefix_readings`, but for the suffix.
     #[prost(string, repeated, tag = "11")]
     pub suffix_readings: Vec<String>,
 }
@@ -84,12 +86,12 @@ impl Notifications {
 }
 
 impl NotificationRule {
-    /// Keys must begin with one of these.
+    /// Returns the prefixes, one of which a key must have to match the rule.
     pub fn prefixes(&self) -> &[String] {
         readings_or(&self.prefix_readings, &self.prefix)
     }
 
-    /// Keys must end with one of these.
+    /// Returns the suffixes, one of which a key must have to match the rule.
     pub fn suffixes(&self) -> &[String] {
         readings_or(&self.suffix_readings, &self.suffix)
     }
@@ -140,7 +142,7 @@ pub struct ReplicationRule {
     /// Whether the rule is in effect.
     #[prost(bool, tag = "2")]
     pub is_enabled: bool,
-    /// Keys must begin with this.
+    /// The prefix of the keys that the rule covers.
     #[prost(string, tag = "3")]
     pub prefix: String,
     /// The target's name.
@@ -169,7 +171,8 @@ pub struct ReplicationRule {
     pub wording: Option<RuleWording>,
 }
 
-/// The optional elements that a client has written in a replication rule. They are kept only to be read back.
+/// The optional elements that a client has written in a replication rule. They are stored only so that the client can
+/// read them back.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct RuleWording {
     /// Whether the rule or its filter has a `Prefix`.
@@ -199,8 +202,8 @@ pub struct RuleWording {
 }
 
 impl ReplicationRule {
-    /// Whether the replica should have this version. The markers of lifecycle rules stay at their site, as at AWS: a site that
-    /// has been cut off would judge by outdated tags and rules.
+    /// Whether the replica should have this version. As at AWS, the delete markers of lifecycle rules are not
+    /// replicated, because a site that has been cut off would expire objects according to outdated tags and rules.
     pub fn covers(&self, key: &str, version: &VersionRecord) -> bool {
         self.is_enabled
             && key.starts_with(&self.prefix)
@@ -208,18 +211,20 @@ impl ReplicationRule {
             && (self.copies_markers || !version.is_delete_marker())
     }
 
-    /// Whether the replica follows the removal of versions or of delete markers, which no listing can make up for.
+    /// Whether the rule replicates the removal of versions or of delete markers. If such an event is missed, a later
+    /// listing of the bucket cannot make up for it.
     pub fn follows_removals(&self) -> bool {
         self.deletes_versions || self.copies_markers
     }
 
-    /// Whether the replica must follow an event. The deletes of lifecycle rules never reach it, as at AWS.
+    /// Whether an event must be replicated. As at AWS, deletes by lifecycle rules never are.
     fn follows(&self, kind: EventKind, key: &str, version: &VersionRecord) -> bool {
         let is_followed = match kind {
             EventKind::Blank | EventKind::Expire | EventKind::PutAcl | EventKind::Transition => {
                 false
             }
-            // The replica must restore the object too, which its own rules may have expired.
+            // Removing a lifecycle rule's marker restores the object. The replica must restore it too, because the
+            // replica's own rules may have expired it.
             EventKind::Delete if version.is_expiry => {
                 return self.is_enabled && key.starts_with(&self.prefix);
             }
@@ -239,7 +244,8 @@ impl ReplicationRule {
         is_followed && self.covers(key, version)
     }
 
-    /// Whether both rules want the same versions in the same place, so that one can continue the work of the other.
+    /// Whether both rules copy the same versions to the same bucket, so that one rule can continue the work of the
+    /// other.
     pub(super) fn has_same_replica(&self, other: &ReplicationRule) -> bool {
         self.target == other.target
             && self.bucket == other.bucket
@@ -285,7 +291,7 @@ impl BucketRecord {
         recipients
     }
 
-    /// Returns the consumers whose replicas must follow an event.
+    /// Returns the consumers that must replicate an event.
     pub(super) fn followers(
         &self,
         kind: EventKind,

@@ -1,4 +1,4 @@
-//! Creates and ends a bucket's consumers when its rules change.
+//! Creates and stops a bucket's consumers when the bucket's rules change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,8 @@ use crate::state::record::{
 };
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Gives a bucket new notification rules, with one consumer for each target. After a refusal nothing has changed.
+    /// Sets a bucket's notification rules, with one consumer for each target. If this returns a refusal, nothing has
+    /// changed.
     pub(crate) fn set_notifications(
         &mut self,
         bucket: &mut BucketRecord,
@@ -28,6 +29,7 @@ impl<R: Reader> Transaction<'_, R> {
                 existing.insert(consumer.target.clone(), consumer);
             }
         }
+
         let wanted: BTreeSet<String> = notifications
             .rules
             .iter()
@@ -41,6 +43,8 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(refusal) = self.refuse_consumers(&bucket.name, &added, false)? {
             return Ok(Some(refusal));
         }
+
+        // Reuse or create a consumer for each wanted target, and stop the remaining consumers.
         let mut ids = BTreeMap::new();
         for target in wanted {
             let id = match existing.remove(&target) {
@@ -52,6 +56,7 @@ impl<R: Reader> Transaction<'_, R> {
         for consumer in existing.into_values() {
             self.end_consumer(consumer)?;
         }
+
         for rule in &mut notifications.rules {
             rule.consumer = ids[&rule.target];
         }
@@ -59,12 +64,14 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(None)
     }
 
-    /// Gives a bucket new replication rules, with one consumer for each enabled rule. After a refusal nothing has changed.
+    /// Sets a bucket's replication rules, with one consumer for each enabled rule. If this returns a refusal, nothing
+    /// has changed.
     pub(crate) fn set_replication(
         &mut self,
         bucket: &mut BucketRecord,
         mut replication: Replication,
     ) -> Result<Option<TargetRefusal>> {
+        // A new rule inherits the consumer of an old rule that has the same replica.
         let mut unmatched: Vec<&ReplicationRule> = bucket
             .replication_rules()
             .iter()
@@ -81,10 +88,13 @@ impl<R: Reader> Transaction<'_, R> {
                 None => added.push(rule.target.as_str()),
             }
         }
+
         if let Some(refusal) = self.refuse_consumers(&bucket.name, &added, true)? {
             return Ok(Some(refusal));
         }
-        // A rule that takes over a replica scans the bucket, which does not find the deletions that its predecessor still owes.
+
+        // Stop the consumers of the unmatched old rules. A new rule for the same replica bucket scans the source, but a
+        // scan cannot find the deletions that the old rule had not yet replicated. Carry them over as missed events.
         let mut owed: BTreeMap<(String, String), u64> = BTreeMap::new();
         for old in unmatched {
             let consumer = self.consumer_of_log(old.consumer)?;
@@ -101,6 +111,8 @@ impl<R: Reader> Transaction<'_, R> {
                 .or_default() += count;
             self.end_consumer(consumer)?;
         }
+
+        // Create the missing consumers, and store each rule in its consumer.
         for rule in replication.rules.iter_mut().filter(|rule| rule.is_enabled) {
             if rule.consumer == 0 {
                 rule.consumer = self.add_consumer(&bucket.name, &rule.target, Some(rule))?;
@@ -113,11 +125,12 @@ impl<R: Reader> Transaction<'_, R> {
             }
             self.put_consumer(&consumer);
         }
+
         bucket.replication = (!replication.rules.is_empty()).then_some(replication);
         Ok(None)
     }
 
-    /// Ends the consumers and the watch of a bucket that is deleted.
+    /// Stops the consumers of a deleted bucket, and cancels its watchers' lease.
     pub(crate) fn end_readers(&mut self, bucket: &BucketRecord) -> Result<()> {
         if !self.has_change_log(&bucket.name)? {
             return Ok(());
@@ -125,6 +138,7 @@ impl<R: Reader> Transaction<'_, R> {
         for consumer in self.consumers_of(&bucket.name)? {
             self.end_consumer(consumer)?;
         }
+
         // The next bucket of this name may belong to someone else.
         self.change_log(&bucket.name)?.watch = None;
         Ok(())
@@ -138,7 +152,7 @@ impl<R: Reader> Transaction<'_, R> {
         ids.into_iter().map(|id| self.consumer_of_log(id)).collect()
     }
 
-    /// Reads a consumer that a log or a rule names.
+    /// Reads a consumer that a log or a rule refers to, and that must therefore exist.
     pub(super) fn consumer_of_log(&self, id: u64) -> Result<ConsumerRecord> {
         self.record(&key::consumer(id))?
             .ok_or(corrupt("change log record", "its consumer is missing"))
@@ -148,7 +162,7 @@ impl<R: Reader> Transaction<'_, R> {
         self.rows.put(key::consumer(consumer.id), consumer.to_row());
     }
 
-    /// Returns the reason why a bucket cannot get a new consumer for each of these targets.
+    /// Returns a refusal if a bucket cannot get a new consumer for each of these targets.
     fn refuse_consumers(
         &mut self,
         bucket: &str,
@@ -160,6 +174,7 @@ impl<R: Reader> Transaction<'_, R> {
         if of_bucket > CONSUMERS_PER_BUCKET_MAX || of_cluster > CONSUMERS_MAX {
             return Ok(Some(TargetRefusal::TooManyConsumers));
         }
+
         for name in targets {
             if !is_valid_target_name(name) {
                 return Ok(Some(TargetRefusal::NotFound));
@@ -187,6 +202,7 @@ impl<R: Reader> Transaction<'_, R> {
         counters.consumers += 1;
         self.put_change_counters(counters);
         self.count_consumer(target, u32::saturating_add)?;
+
         let log = self.change_log(bucket)?;
         log.consumers.push(id);
         let cursor = log.last;
@@ -195,6 +211,7 @@ impl<R: Reader> Transaction<'_, R> {
             since_ms: self.now_ms,
             ..Scan::default()
         };
+
         self.put_consumer(&ConsumerRecord {
             id,
             bucket: bucket.to_owned(),
@@ -211,10 +228,10 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(id)
     }
 
-    /// Lets a consumer of notifications go on, although its rules may have been removed before. Returns its id.
+    /// Lets a consumer of notifications continue, even if its rules had been removed. Returns the consumer's id.
     fn revive_consumer(&mut self, mut consumer: ConsumerRecord) -> Result<u64> {
         if consumer.has_ended() {
-            // The log was trimmed without regard to it.
+            // Trimming ignored the consumer after it had ended, so restart it at the end of the log.
             consumer.progress.cursor = self.change_log(&consumer.bucket)?.last;
             consumer.release();
         }
@@ -223,11 +240,13 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(consumer.id)
     }
 
-    /// Lets a consumer of notifications deliver the events so far. Replication stops at once, because it may be harmful.
+    /// Stops a consumer. A consumer of notifications first delivers the events logged so far. Replication stops
+    /// immediately, because continuing may be harmful.
     fn end_consumer(&mut self, mut consumer: ConsumerRecord) -> Result<()> {
         if consumer.end.is_some() {
             return Ok(());
         }
+
         if consumer.rule.is_some() {
             consumer.end = Some(0);
             consumer.progress = ConsumerProgress::default();
@@ -244,6 +263,7 @@ impl<R: Reader> Transaction<'_, R> {
         counters.consumers = counters.consumers.saturating_sub(1);
         self.put_change_counters(counters);
         self.count_consumer(&consumer.target, u32::saturating_sub)?;
+
         let log = self.change_log(&consumer.bucket)?;
         log.consumers.retain(|id| *id != consumer.id);
         self.rows.delete(key::consumer(consumer.id));

@@ -14,16 +14,17 @@ pub struct TargetRecord {
     /// The target's name, as in the row's key.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The server; `None` if only a later version knows its kind.
+    /// The server; `None` if only a later release knows its kind.
     #[prost(oneof = "TargetServer", tags = "2, 3, 4")]
     pub server: Option<TargetServer>,
-    /// The CA certificates for the server's TLS, PEM; empty for those of the system.
+    /// The CA certificates for TLS connections to the server, in PEM; empty to use the system's certificates.
     #[prost(string, tag = "5")]
     pub ca: String,
     /// The secrets, encrypted with a key that is derived from the root credential.
     #[prost(bytes = "vec", tag = "6")]
     pub encrypted_secrets: Vec<u8>,
-    /// The buckets whose notifications may be sent here by non-admin callers; `*` stands for all.
+    /// The buckets for which callers who are not administrators may send notifications to this target; `*` stands for
+    /// all.
     #[prost(string, repeated, tag = "7")]
     pub open_to: Vec<String>,
     /// Increases with each change of the other fields. Set by apply.
@@ -51,7 +52,7 @@ pub enum TargetServer {
 /// A receiver of HTTP requests.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct WebhookServer {
-    /// The scheme, host and port of its URL. The whole URL is a secret.
+    /// The scheme, host and port of the webhook's URL. The whole URL is a secret.
     #[prost(string, tag = "1")]
     pub origin: String,
     /// The maximum number of events in a request.
@@ -85,7 +86,7 @@ pub struct KafkaServer {
     /// Whether the brokers use TLS.
     #[prost(bool, tag = "3")]
     pub has_tls: bool,
-    /// Read it with `sasl()`.
+    /// The stored [`SaslMechanism`]; read it with `sasl()`.
     #[prost(enumeration = "SaslMechanism", tag = "4")]
     pub sasl: i32,
     /// The user for SASL.
@@ -97,17 +98,17 @@ pub struct KafkaServer {
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct S3Server {
-    /// Its URL, without a path.
+    /// The server's URL, without a path.
     #[prost(string, tag = "1")]
     pub endpoint: String,
     #[prost(string, tag = "2")]
     pub region: String,
     #[prost(string, tag = "3")]
     pub access_key_id: String,
-    /// The bytes per second that the cluster sends to it at most; 0 for no limit.
+    /// The maximum rate at which the cluster sends to the server, bytes per second; 0 for no limit.
     #[prost(uint64, tag = "4")]
     pub bandwidth: u64,
-    /// Whether the copies of encrypted objects may be stored there in plain text. Since generation 9.
+    /// Whether the server may store the replicas of encrypted objects unencrypted. Since generation 9.
     #[prost(bool, tag = "5")]
     pub allows_unencrypted: bool,
 }
@@ -146,11 +147,13 @@ impl<R: Reader> Transaction<'_, R> {
         if !is_valid {
             return Ok(Outcome::InvalidRecord);
         }
+
         let row = key::target(&command.name);
         let old = self.record::<TargetRecord>(&row)?;
         if old.as_ref().map(|old| old.revision) != command.revision {
             return Ok(Outcome::TargetRefused(TargetRefusal::Changed));
         }
+
         let mut counters = self.change_counters()?;
         let consumers = old.as_ref().map_or(0, |old| old.consumers);
         match (old, command.new) {
@@ -178,6 +181,7 @@ impl<R: Reader> Transaction<'_, R> {
                 self.rows.put(row, record.to_row());
             }
         }
+
         self.put_change_counters(counters);
         Ok(Outcome::Done)
     }
