@@ -1,25 +1,28 @@
 //! Applies committed commands, in log order, to the metadata store.
 //!
 //! Apply is deterministic: an [`Applier`] reads only the store and the command, never a clock or random numbers. Every
-//! command of a known kind yields an [`Outcome`], whatever it contains. An `Err` means that the store failed or is
-//! corrupt, or that the kind is unknown; the node must then stop.
+//! command of a known kind yields an [`Outcome`], whatever it contains. A command that may not take effect is
+//! *refused*, which is an ordinary outcome. An `Err` means that the store failed or is corrupt, or that the kind of
+//! command is unknown; the node must then stop.
 //!
 //! Every command preserves these invariants (see [`key`] for the row tags):
-//! - A key with any versions has a row for its newest version. Its `n/` row points to the null version unless that is
-//!   the newest.
+//! - A key with any versions has a row for its newest version. If the key has a null version that is not the newest,
+//!   its `n/` row points to that version.
 //! - A version has one `w/` row per blob if it has several blobs, and otherwise none.
-//! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
-//! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
-//! - Each blob (the bytes of one PUT or part) is in exactly one of three states: the owners that its `p/` row lists reference it,
-//!   a `g/` row queues it for reclaim, or it has been deleted. The blobs of a refused command are queued for reclaim.
-//!   The blobs of a stale command stay with its proposer.
-//! - The version ids of a key increase in log order, whatever the clocks do, and no id is used twice. Only a replica brings its
-//!   own id, and may be inserted below newer versions. A version's alias has an `n/` row.
+//! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by placement group.
+//! - In a bucket that never had versioning, a key has at most one version. It is the null version, and never a delete
+//!   marker.
+//! - Each blob (the bytes of one PUT or part) is in exactly one of three states: it is referenced by the owners that
+//!   its `p/` row lists, it is queued for reclaim in a `g/` row, or it has been deleted. The blobs of a refused command
+//!   are queued for reclaim. After [`Outcome::Stale`], the proposer remains responsible for the command's blobs.
+//! - The version ids of a key increase in log order, whatever the clocks do, and no id is used twice. Only a replica
+//!   from another site keeps its own id, and may be inserted below newer versions. A version's alias has an `n/` row.
 //! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.
 //! - Commands that a removed member proposed are not executed.
 //!
-//! Assertions cover only apply's own bookkeeping. A damaged store or a hostile command must not stop the process, so
-//! whether the rows agree with each other is left to the [recount](super::cluster::recount), and counts wrap around.
+//! Assertions cover only apply's own bookkeeping, because a damaged store or a hostile command must not stop the
+//! process. For the same reason, counts wrap around on overflow. The [recount](super::cluster::recount) checks whether
+//! the rows agree with each other.
 //!
 //! This module only builds a batch. The state machine adds the applied state to the batch and writes it.
 
@@ -51,7 +54,8 @@ use crate::{Error, Result};
 /// Maximum number of cached buckets. A full cache is cleared, so a cluster with more active buckets pays one extra read
 /// per command.
 pub(super) const CACHED_BUCKETS: usize = 4096;
-/// The cache is also cleared once its buckets take this much memory, bytes. The settings of one can take hundreds of KiB.
+/// The cache is also cleared once its buckets take this many bytes of memory. One bucket's settings can take hundreds
+/// of KiB.
 const CACHED_BUCKET_BYTES: usize = 16 << 20;
 
 /// A change that a command made, sent to the cores to update their caches.
@@ -73,7 +77,8 @@ pub enum Change {
         /// newest).
         current: Option<Arc<VersionRecord>>,
     },
-    /// A key's current object must be read again: one of its blob records changed, or it has too many blobs to be sent along.
+    /// The cores must read a key's current object again. Either one of its blob records changed, or the object has too
+    /// many blobs to include in a [`Change::Key`].
     Blobs { bucket: String, key: String },
     /// An access key was created, changed, or (`None`) revoked.
     AccessKey {
@@ -100,13 +105,13 @@ pub enum Change {
     Audited(Arc<AuditRecord>),
 }
 
-/// The work of a batch, in the unit of [`Overlay::work_bytes`].
+/// The work that a batch has caused, in the unit of [`Overlay::work_bytes`].
 #[derive(Debug, Default)]
 pub struct Work {
     /// The work of all commands.
     pub total_bytes: u64,
-    /// For each S3 write that took more than [`FREE_WORK_BYTES`](crate::limits::FREE_WORK_BYTES): the name of its access key, if
-    /// it has one, and the rest of its work.
+    /// One entry for each S3 write whose work exceeded [`FREE_WORK_BYTES`](crate::limits::FREE_WORK_BYTES): the name of
+    /// the caller's access key (`None` if the caller is anonymous), and the work above that allowance.
     pub excess_bytes: Vec<(Option<String>, u64)>,
 }
 
@@ -122,12 +127,12 @@ pub struct Applier {
     pub(super) members: Option<Vec<u32>>,
     /// The cluster's encryption settings; `None` until loaded.
     pub(super) encryption: Option<Option<EncryptionRecord>>,
-    /// `None` until loaded.
+    /// The ids and versions of all access keys; `None` until loaded.
     pub(super) keys: Option<KeyIndex>,
-    /// `None` until the audit log is full.
+    /// The accounts of the audit log; `None` until that log is full.
     pub(super) audit_accounts: Option<AccountIndex>,
     pub(super) usages: Usages,
-    /// Loaded together with `derived`.
+    /// The usage records of tenants and folders. They are loaded together with `derived`.
     pub(super) prefixes: Prefixes,
     pub(super) derived: Derived,
     /// The buckets whose change logs or consumers the last batch has changed.
@@ -177,9 +182,9 @@ impl Applier {
 pub struct Transaction<'a, R> {
     pub(super) applier: &'a mut Applier,
     pub(super) rows: Overlay<'a, R>,
-    /// The id of the command that is executed.
+    /// The id of the current command.
     pub(super) command_id: Bytes16,
-    /// The time of the entry whose commands are executed, milliseconds since 1970.
+    /// The time of the current log entry, milliseconds since 1970.
     pub(crate) now_ms: u64,
     /// A time that a quorum of clocks had passed when the entry was proposed, milliseconds since 1970.
     pub(super) passed_ms: u64,
@@ -191,13 +196,15 @@ pub struct Transaction<'a, R> {
     pub(super) unowned: BTreeMap<Bytes16, BlobRecord>,
     /// The nodes whose incarnation records changed.
     pub(super) dirty_incarnations: Vec<u16>,
-    /// The request that has made the command, if its bucket logs changes.
+    /// The request that caused the current command. It is set only if the command's bucket logs changes.
     pub(super) requester: Option<Requester>,
-    /// Who has made the command, if that may have to be recorded.
+    /// The caller of the current command. It is set only if apply may have to record the caller.
     pub(super) caller: Option<Box<Caller>>,
-    /// The work of this transaction before the current command. All that follows is charged, also the loading of its bucket.
+    /// The work of this transaction before the current command began. All later work is charged to the command,
+    /// including the loading of its bucket.
     pub(super) work_bytes_before_command: u64,
-    /// Whether a command has asked for a check of the rows, so that the batch must end with its entry.
+    /// Whether a command has requested a consistency check of the rows. If so, the batch must end with that command's
+    /// entry.
     pub(crate) begins_check: bool,
     /// See [`CheckRows::is_urgent`](crate::state::command::CheckRows::is_urgent).
     pub(crate) is_check_urgent: bool,
@@ -217,11 +224,13 @@ impl<R: Reader> Transaction<'_, R> {
         if !self.admit(command.command_id)? {
             return Ok(None);
         }
+
         self.load_derived()?;
         self.command_id = command.command_id;
         self.requester = None;
         self.caller = None;
         self.work_bytes_before_command = self.rows.work_bytes();
+
         let kind = command.kind.ok_or_else(Error::later_version)?;
         let outcome = match command.audit {
             Some(record) if kind.is_audited() => self.execute_audited(kind, *record, changes)?,
@@ -263,12 +272,14 @@ impl<R: Reader> Transaction<'_, R> {
         if let Some(record) = self.applier.buckets.get(name) {
             return Ok(Some(record.clone()));
         }
+
         let Ok(row) = key::bucket(name) else {
             return Ok(None);
         };
         let Some(value) = self.rows.get(&row)? else {
             return Ok(None);
         };
+
         let record = Arc::new(BucketRecord::from_row(&value)?);
         self.cache_bucket(name, Some(record.clone()));
         Ok(Some(record))
@@ -291,7 +302,7 @@ impl<R: Reader> Transaction<'_, R> {
         applier.buckets.insert(name.to_owned(), record);
     }
 
-    /// Whether the cluster has reached a generation at the current entry.
+    /// Whether the cluster has reached `generation` as of the current entry.
     pub(super) fn has_generation(&self, generation: u32) -> bool {
         self.applier.derived.generation >= generation
     }

@@ -1,6 +1,6 @@
 //! A write buffer over the store, so that the commands of a batch can read each other's unwritten changes.
 //!
-//! It also measures the work of the batch, by the rows that are read and written.
+//! The buffer also measures the work of the batch, by counting the rows that are read and written.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -43,8 +43,9 @@ impl<'a, R: Reader> Overlay<'a, R> {
         self.changes.insert(key.into(), None);
     }
 
-    /// Returns the work so far: the bytes of all rows that were read or written, and [`ROW_WORK_BYTES`] for each. Tombstones
-    /// count too, so replicas differ in this number, and no outcome or row may depend on it.
+    /// Returns the work so far: the size of all rows that were read or written, plus [`ROW_WORK_BYTES`] for each row.
+    ///
+    /// Tombstones count too, so the result differs from node to node. No outcome or row may depend on it.
     pub fn work_bytes(&self) -> u64 {
         self.work_bytes.get()
     }
@@ -76,6 +77,7 @@ impl<R: Reader> Reader for Overlay<'_, R> {
         if start >= end {
             return Ok(());
         }
+
         let range = (Bound::Included(start), Bound::Excluded(end));
         scan_with_changes(
             self.base,

@@ -3,10 +3,10 @@
 //! Apart from the store, a command's execution depends only on the command and its log entry, which supply the time and
 //! all ids. A command is a protobuf message with frozen field numbers and kind tags, wrapped in a
 //! [`Proposal`](crate::consensus::proposal::Proposal). A node stops at a command of an unknown kind, because skipping
-//! it would make the replicas diverge.
+//! the command would make its metadata diverge from that of the other nodes.
 //!
-//! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
-//! once.
+//! A command may be proposed several times, for example if the leader failed before it responded. Apply executes the
+//! command only once.
 //!
 //! Each kind is defined in the module of its topic, and has a row in `table.rs`.
 
@@ -73,7 +73,7 @@ pub struct Stamp {
     /// The member that proposed the commands; 0 if unknown.
     #[prost(uint32, tag = "3")]
     pub proposer: u32,
-    /// The leader's hash of the entries that it had applied.
+    /// The leader's running hash of the entries that it had applied.
     #[prost(message, optional, tag = "4")]
     pub digest: Option<DigestRecord>,
 }
@@ -89,16 +89,17 @@ impl Stamp {
     }
 }
 
-/// What a command changes. It decides which core proposes the command, and which cores must have
+/// The records that a command changes. The scope decides which core proposes the command, and which cores must have
 /// seen the change before the caller is answered.
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'a> {
-    /// The versions or uploads of one key, which only the key's home core caches. The records of a shared blob may change in
-    /// other keys too, but no client can see that, so the caller does not wait for their cores.
+    /// The versions or uploads of one key, which only the key's home core caches. The command may also change the
+    /// records of a shared blob under other keys. No client can see that change, so the caller does not wait for the
+    /// cores of those keys.
     Key { bucket: &'a str, key: &'a str },
     /// A bucket's record, which every core caches.
     Bucket(&'a str),
-    /// Another record that every core caches and that decides how a request is served.
+    /// Any other record that every core caches and that affects how requests are served.
     AllCores,
     /// Anything else.
     Cluster,

@@ -1,22 +1,22 @@
-//! The one table of Raft commands. A row has these columns, none of which has a default:
+//! The table of all Raft commands. Each row has the following columns, none of which has a default:
 //!
 //! | Column | Values |
 //! |---|---|
-//! | variant | Its name in [`CommandKind`], and its protobuf message. |
-//! | tag | Its protobuf tag, which is never changed or reused. |
-//! | generation | The [generation](crate::state::generation) that a member must support to execute it, or `varies` if its method `generation` decides. |
-//! | scope | Its [`Scope`]. `Key` takes a struct with the fields `bucket` and `key`, and `Bucket` takes a name. |
-//! | origin | `S3` if S3 requests make it, so that its [`Authority`] includes its bucket; otherwise `Internal`. |
-//! | values | `checked` if its method `is_known` looks for enumeration values from a later release; otherwise `known`. |
-//! | blob | `blob` if its methods `new_blob` and `new_blob_mut` return a blob that was written for it; otherwise `no_blob`. |
-//! | description | `audited` for a change of a key, a bucket or the cluster: its method `describe` says what was asked for, and it has [`Details`] for the [audit log](crate::state::audit). `described` for a write of an object, which has only `describe`. `undescribed` for the cluster's own housekeeping. |
-//! | apply | The call that executes it. |
+//! | variant | The command's name in [`CommandKind`], and its protobuf message. |
+//! | tag | The protobuf tag, which is never changed or reused. |
+//! | generation | The [generation](crate::state::generation) that a member must support to execute the command, or `varies` if the message's method `generation` decides. |
+//! | scope | The command's [`Scope`]. `Key` takes a struct with the fields `bucket` and `key`, and `Bucket` takes a name. |
+//! | origin | `S3` if S3 requests propose the command, so that its [`Authority`] includes its bucket; otherwise `Internal`. |
+//! | values | `checked` if the message's method `is_known` looks for enumeration values from a later release; otherwise `known`. |
+//! | blob | `blob` if the message's methods `new_blob` and `new_blob_mut` return a blob that was written for the command; otherwise `no_blob`. |
+//! | description | `audited` for a change of an access key, a bucket or the cluster: the method `describe` says what was requested, and the message has [`Details`] for the [audit log](crate::state::audit). `described` for a write of an object, which has only `describe`. `undescribed` for the cluster's own housekeeping. |
+//! | apply | The call that executes the command. |
 //!
 //! To add a command:
 //! 1. Define its message and its method of `Transaction` in the module of its topic, and re-export the message in `mod.rs`.
 //! 2. Add a row with the next free tag, and add that tag to the frozen ones in `tests.rs`.
 //!    An audited command must succeed with one of the outcomes in `Outcome::is_change`.
-//! 3. Say in `s3/pipeline/write_checks.rs` what an S3 request that makes the command must be permitted to do.
+//! 3. Declare in `s3/pipeline/write_checks.rs` which permissions an S3 request needs to propose the command.
 //! 4. Add the variant to `tests/fuzz/fuzz_targets/command.rs`.
 
 use super::*;
@@ -55,7 +55,7 @@ macro_rules! cell {
     (describe described, $command:ident) => { $command.describe() };
     (describe undescribed, $command:ident) => { None };
 
-    // Only the write of an object may be asked for without being audited.
+    // Every command that a client or an operator can request must be audited, except the write of an object.
     (is_audited audited $scope:ident) => { true };
     (is_audited described Key) => { false };
     (is_audited described $scope:ident) => { compile_error!("a command that changes more than an object must be `audited`") };
@@ -65,8 +65,8 @@ macro_rules! cell {
     (details $description:ident, $command:ident) => { None };
 }
 
-/// Defines [`CommandKind`] and the two messages that hold one. [`Authorised`] has no row, because it takes its
-/// properties from the command that it wraps, and must not wrap itself.
+/// Defines [`CommandKind`], and the two messages that contain it: [`Command`] and [`Authorised`]. `Authorised` has no
+/// row in the table, because it takes its properties from the command that it wraps, and must not wrap itself.
 macro_rules! commands {
     (
         |$command:ident, $transaction:ident, $changes:ident|
@@ -86,7 +86,8 @@ macro_rules! commands {
             #[prost(uint64, tag = "2")]
             pub at_ms: u64,
             // Tag 3 is reserved: it marked a command that had been proposed before.
-            /// The record that apply stores if the command takes effect. Only an audited kind has one. Since generation 10.
+            /// The audit record that apply stores if the command takes effect. Only audited kinds have one. Since
+            /// generation 10.
             #[prost(message, optional, boxed, tag = "4")]
             pub audit: Option<Box<AuditRecord>>,
             /// The operation; `None` if the decoder does not know the kind.
@@ -97,15 +98,16 @@ macro_rules! commands {
         /// A write, and the authority under which a client makes it.
         #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
         pub struct Authorised {
-            /// What allowed the write.
+            /// The records that permitted the write.
             #[prost(message, required, tag = "1")]
             pub authority: Authority,
-            /// The write: any command but another of this kind. `None` if the decoder does not know its kind.
+            /// The write, which may be any command except another `Authorised`; `None` if the decoder does not know its
+            /// kind.
             #[prost(oneof = "CommandKind", tags($($tag),+))]
             pub kind: Option<CommandKind>,
         }
 
-        /// The operation of a command, with its outcome on success.
+        /// The operation of a command. The description of each variant ends with its outcome on success.
         #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
         pub enum CommandKind {
             $(
@@ -113,7 +115,8 @@ macro_rules! commands {
                 #[prost(message, tag($tag))]
                 $name($message),
             )+
-            /// Executes a client's write if the records that allowed it are unchanged: the outcome of that write.
+            /// Executes a client's write if the records that permitted it are unchanged, and yields the outcome of that
+            /// write.
             #[prost(message, tag(43))]
             Authorised(Box<Authorised>),
         }
@@ -128,8 +131,8 @@ macro_rules! commands {
                 }
             }
 
-            /// Says what a client or an operator has asked for, as in "delete the bucket photos". Returns `None` for the
-            /// cluster's own housekeeping.
+            /// Describes what a client or an operator has requested, as in "delete the bucket photos". Returns `None`
+            /// for the cluster's own housekeeping.
             pub fn describe(&self) -> Option<String> {
                 match self {
                     $(Self::$name($command) => cell!(describe $description, $command),)+
@@ -137,7 +140,8 @@ macro_rules! commands {
                 }
             }
 
-            /// Whether commands of this kind enter the audit log, except those that have no description.
+            /// Whether commands of this kind are recorded in the audit log. A command whose `describe` returns `None`
+            /// is not recorded even then.
             pub fn is_audited(&self) -> bool {
                 match self.operation() {
                     $(Self::$name(_) => cell!(is_audited $description $scope),)+
@@ -161,7 +165,7 @@ macro_rules! commands {
                 }
             }
 
-            /// Whether S3 requests make this command, so that the [`Authority`] for it includes its bucket.
+            /// Whether S3 requests propose this command, so that its [`Authority`] includes its bucket.
             pub(crate) fn is_s3_write(&self) -> bool {
                 match self {
                     $(Self::$name(_) => cell!(is_s3_write $origin),)+
@@ -194,7 +198,7 @@ macro_rules! commands {
                 }
             }
 
-            /// Executes the command, and appends what the cores must learn to `changes`.
+            /// Executes the command, and appends to `changes` the updates that the cores' caches need.
             pub(crate) fn apply<R: Reader>(
                 self,
                 $transaction: &mut Transaction<'_, R>,
@@ -230,7 +234,7 @@ commands! {
     /// Adds or replaces a part: [`Outcome::Done`].
     PutPart(Box<PutPart>) = 21, since 8, Key(command), S3, known, blob, described
         => transaction.put_part(*command, changes);
-    /// Ends an upload and releases its parts: [`Outcome::Done`].
+    /// Aborts an upload and releases its parts: [`Outcome::Done`].
     AbortUpload(AbortUpload) = 22, since 8, Key(command), S3, known, no_blob, described
         => transaction.abort_upload(&command, changes);
     /// Assembles an object from an upload's parts: [`Outcome::Written`].
@@ -254,7 +258,7 @@ commands! {
     /// Changes a setting of a bucket: [`Outcome::Done`].
     ChangeBucket(ChangeBucket) = 29, since varies, Bucket(command.name), S3, checked, no_blob, audited
         => transaction.change_bucket(command, changes);
-    /// Changes a version's retention, legal hold or tags: [`Outcome::Written`].
+    /// Changes a version's retention, legal hold, tags, ACL or metadata: [`Outcome::Written`].
     ChangeVersion(Box<ChangeVersion>) = 30, since varies, Key(command), S3, checked, no_blob, described
         => transaction.change_version(*command, changes);
     /// Uses up the id of a command that its proposer has withdrawn: [`Outcome::Cancelled`].
@@ -306,7 +310,7 @@ commands! {
     /// Extends the lease of a bucket's watchers: [`Outcome::Done`].
     WatchBucket(WatchBucket) = 47, since 8, Cluster, Internal, known, no_blob, undescribed
         => transaction.watch_bucket(&command, changes);
-    /// Deletes events that nobody needs: [`Outcome::Done`].
+    /// Deletes the events of a change log that no reader needs: [`Outcome::Done`].
     TrimLog(TrimLog) = 48, since 8, Cluster, Internal, known, no_blob, undescribed
         => transaction.trim_log(&command, changes);
     /// Makes a node the owner of a consumer: [`Outcome::Done`].
@@ -318,7 +322,7 @@ commands! {
     /// Changes a consumer's progress for an operator: [`Outcome::Done`].
     SteerConsumer(SteerConsumer) = 51, since 8, Cluster, Internal, checked, no_blob, audited
         => transaction.steer_consumer(&command);
-    /// Begins a consistency check of the replicas, or reports its result: [`Outcome::Done`].
+    /// Begins a consistency check of the nodes' metadata, or reports its result: [`Outcome::Done`].
     CheckRows(CheckRows) = 52, since CHECK_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => Ok(transaction.check_rows(&command));
     /// Creates, replaces or deletes a named policy of `mc admin`: [`Outcome::Done`].
@@ -345,7 +349,7 @@ commands! {
     /// Starts a rewind, or saves its progress: [`Outcome::Done`].
     SaveRewind(Box<SaveRewind>) = 60, since varies, Cluster, Internal, checked, no_blob, audited
         => transaction.save_rewind(*command);
-    /// Adds a version that shares the blobs of another: [`Outcome::Written`].
+    /// Adds a version that shares the blobs of another version: [`Outcome::Written`].
     CopyVersion(Box<CopyVersion>) = 61, since SHARING_GENERATION, Key(command), S3, known, no_blob, described
         => transaction.copy_version(*command, changes);
     /// Adds or replaces a part that shares a blob of a version: [`Outcome::Done`].
@@ -374,5 +378,5 @@ commands! {
         => Ok(Outcome::Done);
 }
 
-// A PUT moves its command about thirty times, so box the large variants.
+// A PUT's command is moved in memory about thirty times, so box the large variants.
 const _: () = assert!(size_of::<CommandKind>() <= 112);

@@ -12,15 +12,15 @@
 //! | alias of a version | `n` bucket NUL key NUL alias (16) |
 //! | upload | `u` bucket NUL key NUL upload id (16) |
 //! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
-//! | undo record in a key's history | `h` bucket NUL key NUL second (8, big-endian) |
-//! | blob that a history retains | `x` bucket NUL key NUL id, arrival (8, big-endian), position (2, big-endian) |
+//! | undo record | `h` bucket NUL key NUL second (8, big-endian) |
+//! | blob that a bucket's history retains | `x` bucket NUL key NUL id, arrival (8, big-endian), position (2, big-endian) |
 //! | placement index | `p` placement group, data id (16) |
 //! | census | `c` number (4, big-endian) |
 //! | access key or role | `k` name |
 //! | blobs to reclaim | `g` data id of the first (16) |
 //! | event of a change log | `l` bucket NUL sequence number (8, big-endian) |
-//! | version that replication has set aside | `r` consumer (8, big-endian), state (1), key NUL id (16) |
-//! | notification that was set aside | the same, with its sequence number (16, big-endian) as the id |
+//! | deferred version of replication | `r` consumer (8, big-endian), state (1), key NUL id (16) |
+//! | deferred notification | as for a deferred version, with the event's sequence number (16, big-endian) as the id |
 //! | audit record | `a` `r` id (8, big-endian) |
 //! | account of the audit log | `a` `c` account |
 //! | entry that lists an audit record under its account | `a` `e` account NUL id (8, big-endian) |
@@ -58,7 +58,7 @@ pub const TAG_INDEX: u8 = b'p';
 pub const TAG_CENSUS: u8 = b'c';
 /// Tag of rows that hold one of several blobs of a version.
 pub const TAG_VERSION_PART: u8 = b'w';
-/// Tag of rows that point to a null version, or to one with an alias.
+/// Tag of rows that point to a null version, or to a version with an alias.
 pub const TAG_NULL: u8 = b'n';
 /// Tag of upload and part rows.
 pub const TAG_UPLOAD: u8 = b'u';
@@ -68,7 +68,7 @@ pub const TAG_CREDENTIAL: u8 = b'k';
 pub const TAG_RECLAIM: u8 = b'g';
 /// Tag of the events of change logs.
 pub const TAG_EVENT: u8 = b'l';
-/// Tag of the rows of versions that replication has set aside.
+/// Tag of the rows of deferred versions and notifications.
 pub const TAG_DEFERRED: u8 = b'r';
 /// Tag of the undo records in a bucket's history.
 pub const TAG_UNDO_RECORD: u8 = b'h';
@@ -92,7 +92,7 @@ pub const MINIO_POLICIES: &[u8] = b"sminio-policies";
 /// The row of the fingerprints of revoked credentials.
 pub const REVOKED_PAIRS: &[u8] = b"srevoked";
 
-/// Refuses a bucket name that can't be part of a row key.
+/// Refuses a bucket name that cannot be part of a row key.
 pub fn check_bucket(bucket: &str) -> Result<()> {
     match bucket.len() {
         0 => Err(Error::InvalidName("the bucket name is empty")),
@@ -195,7 +195,7 @@ impl<'a> Name<'a> {
         self.prefix(TAG_UNDO_RECORD, 8)
     }
 
-    /// The `h/` row of a second.
+    /// The `h/` row of the key's undo record for this second.
     pub fn undo_record(self, second: u64) -> Vec<u8> {
         let mut row = self.undo_records();
         row.extend_from_slice(&second.to_be_bytes());
@@ -233,7 +233,7 @@ impl<'a> Name<'a> {
     }
 }
 
-/// The `b/` row.
+/// The `b/` row of a bucket.
 pub fn bucket(name: &str) -> Result<Vec<u8>> {
     check_bucket(name)?;
     Ok(in_bucket(TAG_BUCKET, name))
@@ -248,7 +248,7 @@ pub(crate) fn in_bucket(tag: u8, bucket: &str) -> Vec<u8> {
     row
 }
 
-/// The `g/` row.
+/// The `g/` row of the blobs to reclaim, the first of which has this data id.
 pub fn reclaim(data_id: Bytes16) -> Vec<u8> {
     let mut row = Vec::with_capacity(17);
     row.push(TAG_RECLAIM);
@@ -374,7 +374,7 @@ pub fn deferred_version(consumer: u64, state: DeferredState, key: &str, id: Byte
     [&deferred_of_key(consumer, state, key)[..], &id.to_bytes()].concat()
 }
 
-/// The `r/` row that holds a record.
+/// The `r/` row in which a consumer stores this record.
 pub fn deferred(consumer: u64, record: &DeferredRecord) -> Vec<u8> {
     let id = match record.event {
         Some(_) => u128::from(record.sequence).to_be_bytes().into(),
@@ -457,7 +457,7 @@ fn parse_index(row: &[u8]) -> Option<(Group, Bytes16)> {
     Some((group, Bytes16::from_slice(rest)?))
 }
 
-/// The `k/` row.
+/// The `k/` row of an access key or a role.
 pub fn credential(name: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(1 + name.len());
     row.push(TAG_CREDENTIAL);
@@ -484,7 +484,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 /// A decoded row key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowKey<'a> {
-    /// `s/`: its name.
+    /// `s/`: a row of the cluster's state, with its name.
     Cluster(&'a [u8]),
     /// `a/`: a row of the audit log, with the rest of its key.
     Audit(&'a [u8]),
@@ -514,11 +514,11 @@ pub enum RowKey<'a> {
     Reclaim(Bytes16),
     /// `l/`: an event, with its bucket and its sequence number.
     Event(&'a str, u64),
-    /// `r/`: a version that a consumer has set aside, with its key and its id.
+    /// `r/`: a deferred version or notification, with its consumer, state, key and id.
     Deferred(u64, DeferredState, &'a str, Bytes16),
-    /// `h/`: the state of a key at the start of a second.
+    /// `h/`: an undo record, which holds the state of a key at the start of a second.
     UndoRecord(Name<'a>, u64),
-    /// `x/`: the blob at a position in a version that has ended.
+    /// `x/`: the blob at a position in a version that was replaced or deleted.
     RetainedBlob(Name<'a>, VersionIdentity, u16),
 }
 
@@ -540,7 +540,7 @@ impl<'a> RowKey<'a> {
     }
 }
 
-/// Returns the bucket and key of the object that a row with a blob belongs to.
+/// Returns the bucket and key of the object to which a row belongs; `None` if that kind of row cannot hold a blob.
 pub fn object_name(row: &[u8]) -> Option<Name<'_>> {
     match parse(row)? {
         RowKey::Newest(name)
@@ -597,6 +597,8 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
             let (bucket, tail) = component(rest)?;
             let (key, tail) = component(tail)?;
             let name = Name::new(bucket, key).ok()?;
+
+            // The length of the rest of the row key distinguishes the kinds of rows that share a tag.
             match (tag, tail.len()) {
                 (TAG_NULL, 0) => Some(RowKey::Null(name)),
                 (TAG_NULL, 16) => Some(RowKey::Alias(name, Bytes16::from_slice(tail)?)),

@@ -4,8 +4,8 @@ use std::fmt;
 
 /// Sixteen bytes that are copied, compared and stored without an allocation: an id or an MD5.
 ///
-/// Stored as a message of two fixed64 halves, the first bytes first, so that its length can't be wrong. It sorts as
-/// its bytes do.
+/// The value is stored as a message of two fixed64 halves, the high half first, so that its length cannot be wrong.
+/// Values sort in the order of their bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
 #[prost(skip_debug)]
 pub struct Bytes16 {
@@ -73,13 +73,17 @@ impl Bytes16 {
     }
 }
 
-/// Converts eight digits at once, each in one byte of a 64-bit integer.
+/// Converts 32 bits to eight hexadecimal digits in parallel, with one digit in each byte of a 64-bit integer.
 fn hex_digits_of(value: u32) -> [u8; 8] {
     const ONES: u64 = u64::from_be_bytes([1; 8]);
+
+    // Spread the eight nibbles over eight bytes.
     let mut nibbles = u64::from(value);
     nibbles = (nibbles | nibbles << 16) & 0x0000_ffff_0000_ffff;
     nibbles = (nibbles | nibbles << 8) & 0x00ff_00ff_00ff_00ff;
     nibbles = (nibbles | nibbles << 4) & 0x0f0f_0f0f_0f0f_0f0f;
+
+    // Adding 6 carries into the fifth bit exactly if a nibble is 10 or more, and so needs a letter.
     let is_letter = ((nibbles + 6 * ONES) >> 4) & ONES;
     let digits = nibbles + u64::from(b'0') * ONES + u64::from(b'a' - b'0' - 10) * is_letter;
     digits.to_be_bytes()

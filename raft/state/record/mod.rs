@@ -103,6 +103,7 @@ pub trait Record: prost::Message + Default {
                 "written by a later version of this program",
             ));
         }
+
         let mut record = Self::default();
         record
             .merge(message)
