@@ -295,13 +295,13 @@ impl<R: Reader> Transaction<'_, R> {
             }
         }
 
-        let has_room = self.have_fewer_owners(&blobs, OWNERS_FOR_COPIES_MAX)?;
+        let has_room = self.can_add_owner(&blobs, OWNERS_FOR_COPIES_MAX)?;
         Ok(has_room.then_some(blobs))
     }
 
     /// Whether each entry of `blobs` can get one more owner. No blob may end up with more than `owners_max` owners, and
     /// the owner names that the command writes must stay within [`NAME_BYTES_PER_OWNER_MAX`].
-    pub(crate) fn have_fewer_owners(&self, blobs: &[OwnedBlob], owners_max: usize) -> Result<bool> {
+    pub(crate) fn can_add_owner(&self, blobs: &[OwnedBlob], owners_max: usize) -> Result<bool> {
         let mut shared: Vec<&BlobRecord> = blobs.iter().map(|owned| &owned.blob).collect();
         shared.retain(|blob| blob.is_shared);
         shared.sort_unstable_by_key(|blob| blob.data_id);

@@ -486,7 +486,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(refusal);
         }
 
-        self.act_for(due.map(|(_, rule)| rule));
+        self.set_lifecycle_caller(due.map(|(_, rule)| rule));
         if bucket.versioning() == Versioning::Unversioned {
             self.remove_unversioned(name, &bucket, &version, EventKind::Expire, changes)?;
         } else if command.was_current && !version.is_delete_marker() {
@@ -539,7 +539,7 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::ExpiryUnconfirmed);
         }
 
-        self.act_for(rules.enabled().find(|rule| {
+        self.set_lifecycle_caller(rules.enabled().find(|rule| {
             command.key.starts_with(rule.key_prefix())
                 && rule.matches(&version)
                 && rule.transitions.iter().any(|it| it.target() == target)
@@ -551,7 +551,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     /// Makes a lifecycle rule the caller that the bucket's history records for this command.
-    fn act_for(&mut self, rule: Option<&LifecycleRule>) {
+    fn set_lifecycle_caller(&mut self, rule: Option<&LifecycleRule>) {
         let id = rule.map_or("", |rule| &rule.id);
         self.caller = Some(Box::new(Caller::new(CallerKind::Lifecycle, id)));
     }

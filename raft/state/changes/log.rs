@@ -178,8 +178,8 @@ impl<R: Reader> Transaction<'_, R> {
         }
 
         self.load_usage(bucket)?;
-        let for_listeners = self.listened_events_max(name);
-        Ok(for_listeners.map_or(limit, |events| events.min(limit)))
+        let for_watchers = self.watcher_events_max(name);
+        Ok(for_watchers.map_or(limit, |events| events.min(limit)))
     }
 
     fn drop_oldest(&mut self, bucket: &str, count: u64) -> Result<()> {

@@ -95,7 +95,7 @@ impl<R: Reader> Transaction<'_, R> {
 
         // Stop the consumers of the unmatched old rules. A new rule for the same replica bucket scans the source, but a
         // scan cannot find the deletions that the old rule had not yet replicated. Carry them over as missed events.
-        let mut owed: BTreeMap<(String, String), u64> = BTreeMap::new();
+        let mut missed_by_replica: BTreeMap<(String, String), u64> = BTreeMap::new();
         for old in unmatched {
             let consumer = self.consumer_of_log(old.consumer)?;
             let mut count = consumer.progress.missed;
@@ -106,7 +106,7 @@ impl<R: Reader> Transaction<'_, R> {
                     .saturating_sub(consumer.progress.cursor);
                 count += backlog + consumer.waiting + consumer.failed;
             }
-            *owed
+            *missed_by_replica
                 .entry((old.target.clone(), old.bucket.clone()))
                 .or_default() += count;
             self.end_consumer(consumer)?;
@@ -119,7 +119,9 @@ impl<R: Reader> Transaction<'_, R> {
             }
             let mut consumer = self.consumer_of_log(rule.consumer)?;
             consumer.rule = Some(rule.clone());
-            if let Some(count @ 1..) = owed.remove(&(rule.target.clone(), rule.bucket.clone())) {
+            if let Some(count @ 1..) =
+                missed_by_replica.remove(&(rule.target.clone(), rule.bucket.clone()))
+            {
                 consumer.progress.missed += count;
                 consumer.release();
             }

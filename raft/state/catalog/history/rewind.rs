@@ -278,7 +278,7 @@ impl<R: Reader> Transaction<'_, R> {
         if size_of_blobs(&source) != earlier.size {
             return Ok(Outcome::InvalidRecord);
         }
-        if !self.have_fewer_owners(&source, owners_max)? {
+        if !self.can_add_owner(&source, owners_max)? {
             return Ok(Outcome::CannotShare);
         }
         for OwnedBlob { blob, .. } in &source {

@@ -64,7 +64,7 @@ impl<R: Reader> Transaction<'_, R> {
             match key::decode(row) {
                 Ok(RowKey::UndoRecord(name, second)) if name.bucket() == bucket.name => {
                     if let Some(value) = self.rows.get(row)?
-                        && self.serves_only(span, name, second, &value)?
+                        && self.is_needed_only_in(span, name, second, &value)?
                     {
                         self.count_history(
                             name,
@@ -93,7 +93,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     /// Whether a key's undo record of this second is needed only by the views in `span`.
-    fn serves_only(
+    fn is_needed_only_in(
         &self,
         span: DroppedSpan,
         name: Name<'_>,

@@ -19,7 +19,7 @@ const HISTORY_MULTIPLE_FOR_DELETES: u64 = 2;
 const EVENT_BYTES: u64 = 2 << 10;
 /// A change log keeps at least this many events for its watchers, however small the quota is. That is enough for one
 /// DeleteObjects request.
-const LISTENED_EVENTS_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
+const WATCHER_EVENTS_MIN: u64 = if cfg!(test) { 4 } else { 1024 };
 
 /// A usage record in memory.
 struct CachedUsage {
@@ -53,7 +53,7 @@ impl<R: Reader> Transaction<'_, R> {
     /// Loads the usage record of an existing bucket. Call this before counting usage or checking
     /// the quota.
     pub(crate) fn load_usage(&mut self, bucket: &str) -> Result<()> {
-        if self.lacks_usage(bucket) {
+        if self.is_usage_unloaded(bucket) {
             let record = self.record(&key::usage(bucket))?.unwrap_or_default();
             self.applier.usages.by_bucket.insert(
                 bucket.to_owned(),
@@ -67,7 +67,7 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     /// Whether a bucket's usage is tracked, but has not been loaded yet.
-    fn lacks_usage(&self, bucket: &str) -> bool {
+    fn is_usage_unloaded(&self, bucket: &str) -> bool {
         // Log entries from before generation 6 count no usage.
         self.has_generation(6) && !self.applier.usages.by_bucket.contains_key(bucket)
     }
@@ -110,7 +110,10 @@ impl<R: Reader> Transaction<'_, R> {
     /// Adds to the usage of a key's bucket, tenant and folder. A negative `change` subtracts.
     #[inline]
     pub(crate) fn count_usage(&mut self, name: Name<'_>, change: Usage) {
-        debug_assert!(!self.lacks_usage(name.bucket()), "the change would be lost");
+        debug_assert!(
+            !self.is_usage_unloaded(name.bucket()),
+            "the change would be lost"
+        );
         let change = self.tracked(change);
         let usages = &mut self.applier.usages;
         usages.change(name.bucket(), |record| record.usage = record.usage + change);
@@ -141,7 +144,10 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Returns the state of a bucket's history.
     pub(crate) fn history(&self, bucket: &str) -> Option<HistoryRecord> {
-        debug_assert!(!self.lacks_usage(bucket), "the history would be ignored");
+        debug_assert!(
+            !self.is_usage_unloaded(bucket),
+            "the history would be ignored"
+        );
         self.applier.usages.by_bucket.get(bucket)?.record.history
     }
 
@@ -153,7 +159,7 @@ impl<R: Reader> Transaction<'_, R> {
     /// Whether the quotas of a key's bucket, tenant and folder allow the usage to change by `change`.
     pub(crate) fn fits_quota(&self, name: Name<'_>, change: Usage) -> bool {
         debug_assert!(
-            !self.lacks_usage(name.bucket()),
+            !self.is_usage_unloaded(name.bucket()),
             "the quota would be ignored"
         );
         let Some(CachedUsage { record, .. }) = self.applier.usages.by_bucket.get(name.bucket())
@@ -264,7 +270,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Returns how many events a bucket's change log may keep for watchers when this key is written; `None` if no quota
     /// limits the bytes. The buckets of a tenant share the tenant's limit equally.
-    pub(crate) fn listened_events_max(&self, name: Name<'_>) -> Option<u64> {
+    pub(crate) fn watcher_events_max(&self, name: Name<'_>) -> Option<u64> {
         let cached = self.applier.usages.by_bucket.get(name.bucket());
         let own_bytes = cached.map(|cached| cached.record.quota.bytes);
         let prefixes = self.applier.prefixes.containing(name);
@@ -275,7 +281,7 @@ impl<R: Reader> Transaction<'_, R> {
 
         let limits = own_bytes.into_iter().chain(share_bytes);
         let limit_bytes = limits.filter(|bytes| *bytes > 0).min()?;
-        Some((limit_bytes / EVENT_BYTES).max(LISTENED_EVENTS_MIN))
+        Some((limit_bytes / EVENT_BYTES).max(WATCHER_EVENTS_MIN))
     }
 
     /// Whether any quota can apply to a key. Most writes have no quota, and this check avoids computing their charge

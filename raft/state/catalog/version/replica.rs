@@ -138,9 +138,9 @@ impl<R: Reader> Transaction<'_, R> {
             older: Some(id),
             ..newer
         };
-        let older_row = name.version(newer.version_id);
-        if self.rows.get(&older_row)?.is_some() {
-            self.rows.put(older_row, newer.to_row());
+        let newer_row = name.version(newer.version_id);
+        if self.rows.get(&newer_row)?.is_some() {
+            self.rows.put(newer_row, newer.to_row());
         } else {
             self.rows.put(name.newest(), newer.to_row());
             announce(name, Some(Arc::new(newer)), changes);
