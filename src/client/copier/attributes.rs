@@ -1,4 +1,4 @@
-//! Reads and changes the tags and the lock of a version.
+//! Reads and changes the attributes of a version: its tags, its retention and its legal hold.
 
 use hamster_node::changes::versions::{AsOf, Attributes, Lock, Tag, Version};
 use s3::http::time::iso8601_string;
@@ -33,7 +33,7 @@ pub enum Governance {
     Bypassed,
 }
 
-/// Fails if the response to a PUT is a proxy's own.
+/// Fails if the response to a PUT came from a proxy rather than from the S3 server.
 fn confirm((headers, _): (HeaderMap, String)) -> Result<()> {
     if !is_from_s3(&headers) {
         return Err(misrouted("PUT"));
@@ -57,8 +57,8 @@ impl RemoteBucket<'_> {
         }
     }
 
-    /// Reads the attributes of a version. The object's headers are not enough, because servers omit
-    /// those that the caller may not see.
+    /// Reads the attributes of a version from its sub-resources. The object's headers are not enough, because servers
+    /// omit the headers that the caller is not allowed to see.
     pub fn attributes(&self, version: (&str, &Version)) -> Result<Attributes> {
         let mut tags = match self.fetch_document(version, "tagging") {
             Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => {
@@ -67,15 +67,18 @@ impl RemoteBucket<'_> {
             xml => parse::<Tagging>(&xml?)?.tag_set.tags,
         };
         tags.sort();
+
         let mut lock = Lock::default();
         if self.has_lock {
             lock = self.fetch_lock(version, "retention")?;
             lock.status = self.fetch_lock(version, "legal-hold")?.status;
         }
+
         Attributes::new(tags, &lock).map_err(Failure::Invalid)
     }
 
-    /// Releases the legal hold of a version, if it has one, and a Hamster has not placed it after `as_of_ms`.
+    /// Releases the legal hold of a version, if it has one. A Hamster server keeps a hold that was placed on it after
+    /// `as_of_ms`.
     pub fn release_hold(&self, version: (&str, &Version), as_of_ms: Option<u64>) -> Result<()> {
         if self.fetch_lock(version, "legal-hold")?.status == "ON" {
             let document = legal_hold_xml(&Attributes::default());
@@ -84,7 +87,8 @@ impl RemoteBucket<'_> {
         Ok(())
     }
 
-    /// Sets a version's sub-resource. Returns false if a Hamster keeps what was set there after `as_of_ms`.
+    /// Sets a version's sub-resource. Returns false if the server is a Hamster and keeps its own value, because that
+    /// value was set after `as_of_ms`.
     fn put_document(
         &self,
         version: (&str, &Version),
@@ -101,7 +105,7 @@ impl RemoteBucket<'_> {
         }
     }
 
-    /// Changes the attributes of a version from `current` to `desired`. Returns whether any was changed.
+    /// Changes the attributes of a version from `current` to `desired`. Returns whether any attribute was changed.
     pub fn change_attributes(
         &self,
         version: (&str, &Version),
@@ -111,15 +115,18 @@ impl RemoteBucket<'_> {
         as_of: Option<AsOf>,
     ) -> Result<bool> {
         let mut is_changed = false;
+
         if desired.tags != current.tags {
             let as_of_ms = as_of.map(|as_of| as_of.tags_ms);
             is_changed |= self.put_document(version, "tagging", &tagging_xml(desired), as_of_ms)?;
         }
+
         if desired.has_hold != current.has_hold {
             let as_of_ms = as_of.map(|as_of| as_of.hold_ms);
             is_changed |=
                 self.put_document(version, "legal-hold", &legal_hold_xml(desired), as_of_ms)?;
         }
+
         if desired.retention != current.retention {
             let put = self
                 .call_version("PUT", version, &[("retention", "")])
@@ -127,6 +134,7 @@ impl RemoteBucket<'_> {
             confirm(put.send_document(&retention_xml(desired))?)?;
             is_changed = true;
         }
+
         Ok(is_changed)
     }
 }

@@ -1,4 +1,4 @@
-//! Sends signed S3 requests, classifies their failures, and repeats those that may succeed later.
+//! Sends signed S3 requests, classifies their failures, and retries the requests that may succeed later.
 
 use std::fmt;
 use std::io::Read;
@@ -20,36 +20,37 @@ use ureq::{Body, SendBody};
 use crate::net::http::{Signer, Signing, s3_target};
 use crate::net::replies::read_document;
 
-/// The time limit of a request, before the allowance for its body.
+/// The base time limit of a request. The time allowed for transferring object data is added to it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a step is repeated. Together, the pauses outlast an election.
+/// The number of times that a step is retried. Together, the pauses last longer than a Raft election.
 const RETRIES: u32 = 6;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
-/// The maximum size of a document, bytes.
+/// The maximum size of a response document, in bytes.
 const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
-/// The same for the document of an error.
+/// The maximum size of an error document, in bytes.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
-/// The time limit of a response's head, once the request is sent. The allowance for a transfer does not extend it.
+/// How long to wait for the response headers after the request has been sent. The time allowed for a transfer does not
+/// extend this limit.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// The same for the body of a response to a write. AWS may take several minutes to complete an upload.
+/// How long to wait for the body of the response to a write. AWS may take several minutes to complete an upload.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The code of a refused HEAD that has found a delete marker.
+/// The error code that this client gives to a HEAD that failed because it found a delete marker.
 pub const DELETE_MARKER: &str = "DeleteMarker";
 
-/// The reason why a step has failed.
+/// The reason why a step failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// A server has refused a request.
+    /// The server answered with an error status.
     Refused {
         /// The HTTP status.
         status: u16,
-        /// The S3 error code; for a HEAD, empty or [`DELETE_MARKER`].
+        /// The S3 error code. The response to a HEAD has no body, so its code is empty or [`DELETE_MARKER`].
         code: String,
-        /// The server, the request and the server's message.
+        /// The text for the operator, which names the server and the request, and quotes the server's message.
         text: String,
     },
-    /// No complete response has arrived.
+    /// No complete response arrived from the S3 server.
     Transport(String),
     /// A response cannot be used, or a copy differs from its source.
     Invalid(String),
@@ -59,7 +60,7 @@ pub enum Failure {
 pub type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
-    /// The HTTP status, if a server has refused.
+    /// Returns the HTTP status, if the server answered with an error.
     pub fn status(&self) -> Option<u16> {
         if let Failure::Refused { status, .. } = self {
             Some(*status)
@@ -68,7 +69,7 @@ impl Failure {
         }
     }
 
-    /// Whether a server has refused with this S3 error code.
+    /// Whether the server answered with this S3 error code.
     pub fn is(&self, expected: &str) -> bool {
         matches!(self, Failure::Refused { code, .. } if code == expected)
     }
@@ -94,7 +95,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Repeats a step, with pauses, while it fails in a way that `may_retry` accepts.
+/// Runs a step, and retries it with pauses for as long as `may_retry` accepts its failure, up to a fixed number of
+/// times.
 pub fn retry<T>(
     may_retry: impl Fn(&Failure) -> bool,
     step: impl FnMut() -> Result<T>,
@@ -142,15 +144,16 @@ struct ErrorDocument {
     message: String,
 }
 
-/// Learns of each response: `None` for a definite one, or the failure if the request may succeed later.
+/// A callback for the outcome of each request. It receives the failure if the request may succeed later, and `None` for
+/// any definite response.
 pub type Observer = Box<dyn Fn(Option<&Failure>) + Send + Sync>;
 
 /// How long a client keeps trying.
 #[derive(Clone, Copy)]
 pub struct RetryPolicy {
-    /// A transfer is given up if it is slower than this, bytes per second.
+    /// The minimum transfer rate, in bytes per second. A slower transfer times out.
     pub rate_min: u64,
-    /// How often a request is repeated, if that is safe.
+    /// The number of times that a request is retried, if it is safe to repeat.
     pub retries: u32,
 }
 
@@ -158,12 +161,12 @@ pub struct RetryPolicy {
 pub struct Client {
     endpoint: Endpoint,
     agent: ureq::Agent,
-    /// `None` if the server trusts the connection.
+    /// `None` if the server trusts the connection, so that requests need no signature.
     signer: Option<Signer>,
     observer: Observer,
     retry_policy: RetryPolicy,
     may_write: bool,
-    /// The flag with which the operator gives the server's CA.
+    /// The command-line flag with which the operator supplies the server's CA certificate.
     ca_flag: &'static str,
 }
 
@@ -174,12 +177,13 @@ pub struct Call<'a> {
     target: String,
     is_for_object: bool,
     headers: Vec<(String, String)>,
-    /// The maximum number of object bytes that it transfers, which extends its time limit.
+    /// The maximum number of object bytes that the request transfers. Its time limit is extended accordingly.
     bytes: u64,
 }
 
 impl Client {
-    /// Creates a client that refuses to send any request that could change something.
+    /// Creates a read-only client, which refuses to send requests that could change anything until
+    /// [`Client::allow_writes`] is called.
     pub fn new(endpoint: Endpoint, agent: ureq::Agent, signer: Option<Signer>) -> Client {
         Client {
             endpoint,
@@ -195,12 +199,12 @@ impl Client {
         }
     }
 
-    /// Reports each response.
+    /// Makes the client report the outcome of each request to `observer`.
     pub fn observed_by(self, observer: Observer) -> Client {
         Client { observer, ..self }
     }
 
-    /// Replaces the default policy, which outlasts an election.
+    /// Replaces the default retry policy, which keeps trying for longer than a Raft election takes.
     pub fn with_retry_policy(self, retry_policy: RetryPolicy) -> Client {
         Client {
             retry_policy,
@@ -208,7 +212,7 @@ impl Client {
         }
     }
 
-    /// Names another flag than `--ca` in the error about an untrusted certificate.
+    /// Sets the flag that the error about an untrusted certificate recommends. The default is `--ca`.
     pub fn with_ca_flag(self, ca_flag: &'static str) -> Client {
         Client { ca_flag, ..self }
     }
@@ -218,17 +222,18 @@ impl Client {
         (self.observer)(None);
     }
 
-    /// Repeats a step that is safe to repeat, as patiently as this client, while it may succeed later.
+    /// Runs a step that is safe to repeat, and retries it after transient failures as often as this client's policy
+    /// allows.
     pub(super) fn retry<T>(&self, step: impl FnMut() -> Result<T>) -> Result<T> {
         retry_up_to(self.retry_policy.retries, Failure::is_transient, step)
     }
 
-    /// Lets the client send all requests.
+    /// Allows the client to send requests that change something.
     pub fn allow_writes(&mut self) {
         self.may_write = true;
     }
 
-    /// Begins a request. An empty bucket or key is left out.
+    /// Starts building a request. An empty bucket or key is left out of the path.
     pub fn call(
         &self,
         method: &'static str,
@@ -261,7 +266,7 @@ impl Call<'_> {
         self
     }
 
-    /// Makes a Hamster refuse the request unless its bucket has this identity.
+    /// Makes a Hamster server reject the request unless its bucket has this identity.
     pub(super) fn in_bucket(self, identity: Option<Bytes16>) -> Self {
         self.headers(identity.map(|identity| (s3::BUCKET_IDENTITY_HEADER, identity.to_hex())))
     }
@@ -291,12 +296,14 @@ impl Call<'_> {
         call.read(call.send_stream(&mut document.as_bytes(), document.len() as u64)?)
     }
 
-    /// Sends a request that is safe to repeat until it has a definite result. Returns the headers and the document of the response.
+    /// Sends a request that is safe to repeat, and retries it after transient failures. Returns the headers and the
+    /// document of the response.
     pub fn fetch(&self) -> Result<(HeaderMap, String)> {
         self.client.retry(|| self.read(self.send()?))
     }
 
-    /// Like [`Call::fetch`], but ignores the body of the response. The HEAD of an object must state its size.
+    /// Like [`Call::fetch`], but ignores the body of the response. Fails if the response to the HEAD of an object does
+    /// not state the object's size.
     pub fn fetch_headers(&self) -> Result<HeaderMap> {
         self.client.retry(|| {
             let (head, _) = self.send()?.into_parts();
@@ -357,12 +364,14 @@ impl Call<'_> {
             ca_flag,
             ..
         } = self.client;
+
         if !may_write && !matches!(self.method, "GET" | "HEAD" | "OPTIONS") {
             return Err(Failure::Invalid(format!(
                 "a {} to {endpoint} was withheld, because this run only reads there: please report this bug",
                 self.method
             )));
         }
+
         let mut request = endpoint.request(self.method, &self.target);
         for (name, value) in &self.headers {
             request = request.header(name, value.as_bytes());
@@ -378,6 +387,7 @@ impl Call<'_> {
                 .sign(&mut request, Signing::S3)
                 .map_err(Failure::Invalid)?;
         }
+
         let limit =
             REQUEST_TIMEOUT + Duration::from_secs(self.bytes / self.client.retry_policy.rate_min);
         let request = agent
@@ -400,6 +410,7 @@ impl Call<'_> {
         if status.is_success() {
             return Ok(response);
         }
+
         let is_marker = response.headers().contains_key("x-amz-delete-marker");
         let ErrorDocument { mut code, message } = self
             .read(response)
@@ -413,7 +424,8 @@ impl Call<'_> {
         if code.is_empty() && is_marker {
             code = DELETE_MARKER.to_owned();
         }
-        // The first parameter names the setting, and so the permission that is missing.
+
+        // The first query parameter names the setting, which shows the operator which permission is missing.
         let setting = self
             .target
             .split(['?', '='])

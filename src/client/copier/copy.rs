@@ -1,8 +1,13 @@
-//! Copies one version. A multipart object is copied with the same parts, which gives it the same ETag.
+//! Copies one version from a source bucket to a target bucket. A multipart object is copied with the same part
+//! boundaries, so that the copy has the same ETag.
 //!
-//! The bytes are compared with the source's ETag before the commit. An encrypted object's ETag is not a digest of its bytes: then
-//! only their length is compared with the source, and their MD5 with the one that the target computes. If an ETag only
-//! looks like a digest, two reads of the source must agree.
+//! The copied bytes are verified before the copy is committed. The method depends on the source's ETag:
+//!
+//! - Normally the ETag is a digest of the bytes, and the bytes are compared with it.
+//! - The ETag of an encrypted object is not a digest of its bytes. Only their length is compared with the source, and
+//!   their MD5 is compared with the MD5 that the target computes.
+//! - An *opaque* ETag looks like a digest, but does not match the bytes. In that case, two reads of the source must
+//!   agree.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -27,7 +32,7 @@ use super::copy_mode::{
 use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
 
-/// The headers that are stored with an object, beside `x-amz-meta-*`.
+/// The headers that are stored with an object, in addition to `x-amz-meta-*`.
 const STORED_HEADERS: [&str; 7] = [
     "cache-control",
     "content-disposition",
@@ -37,7 +42,7 @@ const STORED_HEADERS: [&str; 7] = [
     "expires",
     "x-amz-website-redirect-location",
 ];
-/// The storage classes that need no restore before a read.
+/// The storage classes whose objects can be read without being restored first.
 const STORAGE_CLASSES: [&str; 7] = [
     "EXPRESS_ONEZONE",
     "STANDARD",
@@ -47,17 +52,18 @@ const STORAGE_CLASSES: [&str; 7] = [
     "INTELLIGENT_TIERING",
     "GLACIER_IR",
 ];
-/// The size of the parts of an object whose own parts are unknown, bytes. 10,000 of them hold 10 TB.
+/// The part size for an object whose original parts are unknown, in bytes. 10,000 such parts hold 10 TB.
 const PART_BYTES: u64 = 1 << 30;
-/// AWS's limit of the parts of an upload.
+/// AWS's limit on the number of parts in an upload.
 const PARTS_MAX: usize = 10_000;
-/// The header that asks for encryption at rest, and reports it.
+/// The header that asks for encryption at rest in a request, and reports it in a response.
 pub const ENCRYPTION: &str = "x-amz-server-side-encryption";
-/// Bodies of at least this many bytes use `Expect: 100-continue`, so that the reason for a refusal
-/// is not lost in a broken pipe.
+/// Bodies of at least this many bytes use `Expect: 100-continue`. Otherwise a server that rejects the request could
+/// close the connection during the upload, and a broken pipe would hide its error.
 const EXPECT_BYTES: u64 = 256 << 10;
 
-/// A transfer reads at most this many bytes at a time, so that each of many transfers keeps moving under a limit on bandwidth.
+/// A transfer reads at most this many bytes at a time, so that all concurrent transfers keep moving under a bandwidth
+/// limit.
 const PIECE_BYTES: usize = 64 << 10;
 
 const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is not a digest of its bytes: either the source computes none, as \
@@ -73,11 +79,13 @@ fn split_etag(etag: &str) -> Option<([u8; 16], Option<u32>)> {
     Some((digest, parts))
 }
 
-/// Whether a version's ETag is a digest of its bytes that a copy has too, given the headers of a response for it.
+/// Whether a copy of the version will have the same ETag, because that ETag is a digest of the version's bytes.
+/// `headers` are those of the source's response for the version.
 pub fn keeps_etag(version: &Version, headers: &HeaderMap) -> bool {
     let Some((_, parts)) = split_etag(&version.etag) else {
         return false;
     };
+
     // MinIO computes the ETag of a multipart object with SSE-S3 from the encrypted parts.
     let is_digest =
         header(headers, ENCRYPTION).is_none_or(|kind| kind == "AES256" && parts.is_none());
@@ -97,6 +105,7 @@ impl<R: Read> Read for Transfer<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let room = into.len().min(PIECE_BYTES);
         let count = self.body.read(&mut into[..room])?;
+
         let is_too_long = count as u64 > self.bytes_left;
         let is_too_short = count == 0 && self.bytes_left > 0 && !into.is_empty();
         if is_too_long || is_too_short {
@@ -104,6 +113,7 @@ impl<R: Read> Read for Transfer<'_, R> {
                 "the body's length differs from the source's Content-Length",
             ));
         }
+
         self.md5.update(&into[..count]);
         self.bytes_left -= count as u64;
         (self.before_sending)(count as u64)?;
@@ -136,19 +146,20 @@ type Parts = BTreeMap<u32, PartDigest>;
 /// How a version is divided into parts.
 #[derive(Clone, Copy)]
 enum Division<'a> {
-    /// As the caller has described them.
+    /// Into the parts that the caller has described.
     Known(&'a [PartDigest]),
-    /// As the source sends them, by the numbers from 1 to this one.
+    /// Into this many parts, which the source sends by part number, starting at 1.
     Numbered(u32),
     /// Into parts of [`PART_BYTES`].
     Even,
 }
 
-/// Returns the mark by which a later run finds an upload of the same version with the same headers.
-/// It becomes the end of the upload's id, so its encoding is frozen.
+/// Returns the mark of an upload: a hash by which a later run recognises an upload of the same version with the same
+/// headers. The mark becomes the end of the upload's id, so its encoding must never change.
 fn upload_mark(key: &str, version: &Version, headers: &[(String, String)]) -> String {
     let mut headers = headers.to_vec();
     headers.sort();
+
     let modified_ms = version.modified_ms.to_string();
     let size = version.size.to_string();
     let mut fields = vec![key, &version.id, &modified_ms, &size, &version.etag];
@@ -156,6 +167,7 @@ fn upload_mark(key: &str, version: &Version, headers: &[(String, String)]) -> St
         fields.push(name);
         fields.push(value);
     }
+
     let mut encoded = Vec::new();
     for field in fields {
         encoded.extend_from_slice(&(field.len() as u64).to_le_bytes());
@@ -164,21 +176,22 @@ fn upload_mark(key: &str, version: &Version, headers: &[(String, String)]) -> St
     hex::encode(&Md5::digest(encoded)[..7])
 }
 
-/// Is called with the number of bytes that are about to be sent. It may wait, and its error ends the copy.
+/// A callback that receives the number of bytes that are about to be sent. It may block, and it cancels the copy by
+/// returning an error.
 pub type SendGate<'a> = dyn Fn(u64) -> io::Result<()> + 'a;
 
 /// Copies versions from one bucket to another.
 pub struct Copier<'a> {
     pub source: RemoteBucket<'a>,
     pub target: RemoteBucket<'a>,
-    /// Set once the source has shown an ETag that looks like an MD5, but is none.
+    /// Set once the source has returned an ETag that looks like an MD5, but is not the MD5 of the object.
     pub has_opaque_etags: &'a AtomicBool,
     pub before_sending: &'a SendGate<'a>,
-    /// Whether copies ask for SSE-S3, which a server without a key refuses.
+    /// Whether copies request SSE-S3. A server that has no encryption key rejects such requests.
     pub asks_for_encryption: bool,
 }
 
-/// A version of the source. What is not given here is asked for.
+/// A version to copy. If its attributes or parts are not given here, they are requested from the source.
 pub struct Original<'a> {
     pub key: &'a str,
     pub version: &'a Version,
@@ -188,9 +201,9 @@ pub struct Original<'a> {
 
 /// A copy that was committed.
 pub struct Copied {
-    /// Its version id.
+    /// The version id of the copy.
     pub id: String,
-    /// The ways in which it differs from its original.
+    /// The ways in which the copy differs from its original.
     pub notes: Vec<String>,
     /// Whether the original is encrypted, and the copy is not.
     pub has_lost_encryption: bool,
@@ -218,6 +231,7 @@ impl Copier<'_> {
     pub fn copy(&self, original: &Original<'_>, mode: CopyMode<'_>) -> Result<Copied> {
         let Original { key, version, .. } = *original;
         let mut notes = Vec::new();
+
         if version.is_marker {
             let delete = self.target.call("DELETE", key, &[]);
             let response = delete.headers(mode.commit_header(version)).send()?;
@@ -228,6 +242,7 @@ impl Copier<'_> {
                 has_lost_encryption: false,
             });
         }
+
         let copy = VersionCopy {
             copier: self,
             original,
@@ -245,6 +260,7 @@ impl Copier<'_> {
         } else {
             copy.copy_with_put(&mut notes)?
         };
+
         mode.check_response(self.target, version, &target_headers)?;
         if etag != version.etag {
             notes.insert(
@@ -252,6 +268,7 @@ impl Copier<'_> {
                 format!("its ETag changes from {} to {etag}", version.etag),
             );
         }
+
         Ok(Copied {
             id: version_id_of(&target_headers).to_owned(),
             notes,
@@ -267,7 +284,7 @@ impl VersionCopy<'_> {
             .copier
             .source
             .call_version(method, (self.key, self.version), query);
-        // A null version can be overwritten meanwhile.
+        // The source may overwrite a null version during the copy.
         call.headers([("if-match", format!("\"{}\"", self.version.etag))])
             .headers([("accept-encoding", "identity")])
     }
@@ -304,6 +321,8 @@ impl VersionCopy<'_> {
                 _ => {}
             }
         }
+
+        // Servers other than Hamster get no storage class, and no metadata that they could act on.
         if let CopyMode::Plain { original_id } = self.mode {
             headers.retain(|(name, _)| name != "x-amz-storage-class");
             for (name, _) in &mut headers {
@@ -317,6 +336,7 @@ impl VersionCopy<'_> {
         if self.copier.asks_for_encryption {
             headers.push((ENCRYPTION.to_owned(), "AES256".to_owned()));
         }
+
         let attributes = match self.original.attributes {
             Some(attributes) => attributes.clone(),
             None => self.copier.source.attributes((self.key, self.version))?,
@@ -330,6 +350,7 @@ impl VersionCopy<'_> {
         if let Some(tags) = s3_target("", "", &tags).strip_prefix("/?") {
             headers.push(("x-amz-tagging".to_owned(), tags.to_owned()));
         }
+
         if let Some((mode, until_ms)) = attributes.retention {
             headers.extend([
                 (MODE.to_owned(), mode),
@@ -369,7 +390,8 @@ impl VersionCopy<'_> {
             .md5_of_range((self.key, self.version), range)
     }
 
-    /// Copies the version with one PUT. If its bytes do not match its ETag, they must match a second read.
+    /// Copies the version with one PUT. If its bytes do not match its ETag, they must match a second read of the
+    /// source.
     fn copy_with_put(&self, notes: &mut Vec<String>) -> Result<CopyResult> {
         let has_opaque_etags = self.copier.has_opaque_etags;
         if !has_opaque_etags.load(Ordering::Relaxed) {
@@ -378,8 +400,11 @@ impl VersionCopy<'_> {
                 result => return result,
             }
         }
+
+        // The ETag may be opaque, so compute the expected MD5 from a separate read.
         let md5 = self.md5_of_range(0..self.version.size)?;
         let result = self.put(Some(md5), notes)?;
+
         let is_opaque =
             result.etag != self.version.etag && keeps_etag(self.version, &result.source_headers);
         if is_opaque {
@@ -389,7 +414,8 @@ impl VersionCopy<'_> {
         Ok(result)
     }
 
-    /// Sends the version, which the target commits only if it has the MD5 `expected`, or by default that in its ETag.
+    /// Sends the version with one PUT. The target commits it only if its MD5 is `expected`. If `expected` is `None` and
+    /// the ETag is a digest, the MD5 in the ETag is used.
     fn put(&self, expected: Option<[u8; 16]>, notes: &mut Vec<String>) -> Result<CopyResult> {
         let get = self
             .source("GET", &[])
@@ -402,6 +428,7 @@ impl VersionCopy<'_> {
                 "the source's Content-Length differs from the size in its listing".to_owned(),
             ));
         }
+
         let mut expected_digest = expected;
         if expected.is_none() && keeps_etag(self.version, &source_headers) {
             expected_digest = split_etag(&self.version.etag).map(|(md5, _)| md5);
@@ -412,6 +439,7 @@ impl VersionCopy<'_> {
                 let name = format!("x-amz-checksum-{algorithm}");
                 header(&source_headers, &name).map(|value| (name, value))
             });
+
         let put = self
             .target("PUT", &[])
             .headers(self.headers_for_copy(&source_headers, notes)?)
@@ -420,6 +448,7 @@ impl VersionCopy<'_> {
             .headers(self.mode.commit_header(self.version))
             .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
+
         if !self.has_arrived(&target_headers, md5, expected_digest) {
             if !matches!(self.mode, CopyMode::Import { .. }) {
                 return Err(Failure::Transport(
@@ -436,6 +465,7 @@ impl VersionCopy<'_> {
                 "the bytes were damaged on their way{cleanup_note}"
             )));
         }
+
         Ok(CopyResult {
             source_headers,
             target_headers,
@@ -443,8 +473,8 @@ impl VersionCopy<'_> {
         })
     }
 
-    /// Whether the target has the bytes with this MD5. A server that encrypts may compute other ETags, but has checked the MD5
-    /// that was `announced`.
+    /// Whether the target's response confirms that it stored the bytes with this MD5. A server that encrypts may
+    /// compute a different ETag, but it has verified the `announced` MD5 in the request.
     fn has_arrived(
         &self,
         response: &HeaderMap,
@@ -464,17 +494,20 @@ impl VersionCopy<'_> {
         notes: &mut Vec<String>,
     ) -> Result<CopyResult> {
         let size = self.version.size;
-        // Unlike a HEAD, a GET states why it is refused.
+
+        // Use a GET, because the response to a HEAD would not state the reason for an error.
         let source_headers = self
             .source("GET", &[])
             .headers((size > 0).then_some(("range", "bytes=0-0")))
             .fetch_headers()?;
+
         let division = match (self.original.parts, source_parts) {
             (Some(parts), _) => Division::Known(parts),
             (None, Some(count @ 2..)) if self.has_parts(count)? => Division::Numbered(count),
             (None, Some(count @ ..2)) if size <= OBJECT_PUT_BYTES_MAX => Division::Numbered(count),
             _ => Division::Even,
         };
+
         let (upload_id, uploaded_parts) =
             self.open_upload(self.headers_for_copy(&source_headers, notes)?)?;
         let result =
@@ -488,7 +521,7 @@ impl VersionCopy<'_> {
         result
     }
 
-    /// Copies the parts that an upload lacks, and completes it.
+    /// Copies the parts that are missing from an upload, and completes the upload.
     fn finish_upload(
         &self,
         upload_id: &str,
@@ -503,6 +536,7 @@ impl VersionCopy<'_> {
             Division::Numbered(count) => (count, keeps_etag(self.version, &source_headers)),
             Division::Even => (size.div_ceil(PART_BYTES).max(1) as u32, false),
         };
+
         let mut offset = 0;
         let mut digests = Md5::new();
         let mut parts_xml = String::new();
@@ -523,6 +557,8 @@ impl VersionCopy<'_> {
             parts_xml +=
                 &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
         }
+
+        // Verify the parts before completing the upload, which commits the copy.
         let etag = format!("{}-{part_count}", hex::encode(digests.finalize()));
         let lacks_etag = must_keep_etag && etag != self.version.etag;
         if offset != size || (lacks_etag && !self.matches_second_read(copied_parts)?) {
@@ -534,6 +570,7 @@ impl VersionCopy<'_> {
         if lacks_etag {
             notes.push(OPAQUE_ETAG.to_owned());
         }
+
         let complete = self
             .target("POST", &[("uploadId", upload_id)])
             .headers(self.mode.commit_header(self.version))
@@ -554,7 +591,7 @@ impl VersionCopy<'_> {
         })
     }
 
-    /// Whether the source sends the same bytes again for these ranges, each with its MD5.
+    /// Reads these ranges from the source again, and returns whether each still has the given MD5.
     fn matches_second_read(&self, parts: Vec<(Range<u64>, [u8; 16])>) -> Result<bool> {
         for (range, md5) in parts {
             if self.md5_of_range(range)? != md5 {
@@ -564,8 +601,9 @@ impl VersionCopy<'_> {
         Ok(true)
     }
 
-    /// Whether the source sends the parts of the version by the numbers 1 to `count`. If the numbers of its upload had gaps,
-    /// MinIO refuses some of these, and sends the wrong part for others.
+    /// Whether the source sends the parts of the version, in order, for the part numbers 1 to `count`. If the part
+    /// numbers of the original upload had gaps, MinIO rejects some of these numbers, and sends the wrong part for
+    /// others.
     fn has_parts(&self, count: u32) -> Result<bool> {
         let mut offset = 0;
         for number in 1..=count {
@@ -577,6 +615,7 @@ impl VersionCopy<'_> {
                 }
                 Err(failure) => return Err(failure),
             };
+
             let length = length_of(&headers)?;
             let range = header(&headers, "content-range");
             let follows = length == 0
@@ -586,10 +625,12 @@ impl VersionCopy<'_> {
             }
             offset = length.saturating_add(offset);
         }
+
         Ok(offset == self.version.size)
     }
 
-    /// Finds the upload that an earlier run has begun for this version, or begins one. Returns its id and its parts.
+    /// Finds the upload that an earlier run started for this version, or starts a new one. Returns the upload's id and
+    /// the parts that it already has.
     fn open_upload(&self, headers: Vec<(String, String)>) -> Result<(String, Parts)> {
         let mark = upload_mark(self.key, self.version, &headers);
         let mut parts = BTreeMap::new();
@@ -598,6 +639,7 @@ impl VersionCopy<'_> {
         if mark_header.is_some() {
             uploads = self.copier.target.uploads(UploadScope::Key(self.key))?;
         }
+
         let Some(Upload { upload_id, .. }) = uploads
             .into_iter()
             .find(|upload| upload.upload_id.ends_with(&mark))
@@ -610,6 +652,8 @@ impl VersionCopy<'_> {
             let upload: Upload = parse(&xml)?;
             return Ok((upload.upload_id, parts));
         };
+
+        // List the parts that the earlier run uploaded.
         loop {
             let after = parts.keys().next_back().unwrap_or(&0).to_string();
             let list = self.target(
@@ -618,12 +662,14 @@ impl VersionCopy<'_> {
             );
             let (_, xml) = list.fetch()?;
             let page: PartPage = parse(&xml)?;
+
             let known = parts.len();
             for part in page.part {
                 if let Some((md5, _)) = split_etag(part.etag.trim_matches('"')) {
                     parts.insert(part.part_number, (part.size, md5));
                 }
             }
+
             if !page.is_truncated {
                 return Ok((upload_id, parts));
             }
@@ -635,7 +681,7 @@ impl VersionCopy<'_> {
         }
     }
 
-    /// Copies the part that begins at `offset`. Returns its digest, and the ETag that the target has given it.
+    /// Copies the part that starts at `offset`. Returns its size and MD5, and the ETag that the target gave it.
     fn copy_part(
         &self,
         upload_id: &str,
@@ -651,6 +697,7 @@ impl VersionCopy<'_> {
             bytes_left = size;
             expected = Some(md5);
         }
+
         let put = self
             .target(
                 "PUT",
@@ -661,6 +708,7 @@ impl VersionCopy<'_> {
             let etag = etag_of(put.send()?.headers()).to_owned();
             return Ok(((0, Md5::digest([]).into()), etag));
         }
+
         let get_range = |length| {
             self.source("GET", &[])
                 .headers([("range", format!("bytes={offset}-{}", offset + length - 1))])
@@ -674,6 +722,7 @@ impl VersionCopy<'_> {
         let response = get
             .transferring(bytes_left.min(OBJECT_PUT_BYTES_MAX))
             .send()?;
+
         let length = length_of(response.headers())?;
         let starts_at_offset = match header(response.headers(), "content-range") {
             Some(range) => range.starts_with(&format!("bytes {offset}-")),
@@ -684,6 +733,7 @@ impl VersionCopy<'_> {
                 "the source sent the wrong byte range for part {number}"
             )));
         }
+
         let (target_headers, md5) = self.transfer(response, length, put)?;
         if !self.has_arrived(&target_headers, md5, expected) {
             self.copier.target.abort(self.key, upload_id)?;

@@ -1,4 +1,5 @@
-//! The ways in which a copy enters its key's history, and the headers and responses of each.
+//! The ways in which a copy is added to the versions of its key at the target. Each mode has its own request headers,
+//! and its own check of the response.
 
 use hamster_node::changes::versions::{NULL, Version};
 use raft::state::record::VersionRecord;
@@ -8,31 +9,35 @@ use ureq::http::HeaderMap;
 use super::client::{Failure, Result, header};
 use super::remote::RemoteBucket;
 
-/// The metadata in which a [`CopyMode::Plain`] copy has its original's id.
+/// The user metadata in which a [`CopyMode::Plain`] copy stores the version id of its original.
 pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
-/// The metadata of such a copy that was meant to be encrypted. Version 0.3 never asked for that.
+/// The user metadata that marks a [`CopyMode::Plain`] copy for which encryption was requested. Hamster 0.3 never
+/// requested it.
 pub const ENCRYPTED_HEADER: &str = "x-amz-meta-hamster-encrypted";
-/// The first words of the user metadata that servers take as instructions, or as their own records.
+/// Servers treat user metadata whose name starts with one of these words as an instruction, or as their own record.
 const RESERVED_WORDS: [&str; 7] = [
     "hamster", "minio", "rgw", "rgwx", "rustfs", "seaweed", "snowball",
 ];
 
-/// How a copy enters its key's history.
+/// How a copy is added to the versions of its key at the target.
 #[derive(Clone, Copy)]
 pub enum CopyMode<'a> {
-    /// In a Hamster, with the original's time, after the version with this id.
+    /// The target is a Hamster. The copy keeps the original's time, and is placed after the version with the id
+    /// `follows`.
     Import { follows: Option<&'a str> },
-    /// In a Hamster, with the original's time and with its id, which decides its place.
+    /// The target is a Hamster. The copy keeps the original's time and id, and the id decides its position.
     Replica { original: &'a VersionRecord },
-    /// In any server, as the key's current object. It gets only what all servers accept.
+    /// The target is any server. The copy becomes the key's current object, and gets only the headers that all servers
+    /// accept.
     Plain { original_id: &'a str },
 }
 
 impl CopyMode<'_> {
-    /// Returns the header of the request that commits a copy.
+    /// Returns the header that describes the copy in the request that commits it.
     pub(super) fn commit_header(self, version: &Version) -> Option<(&'static str, String)> {
         let null = if version.id == NULL { "&null" } else { "" };
         let common = format!("modified={}{null}", version.modified_ms);
+
         match self {
             CopyMode::Import { follows: None } => Some((IMPORT_HEADER, common)),
             CopyMode::Import { follows: Some(id) } => {
@@ -40,7 +45,7 @@ impl CopyMode<'_> {
             }
             CopyMode::Replica { original } => {
                 let mut value = common;
-                // The successor shortens the search for the copy's place.
+                // The id of the next newer version shortens the target's search for the copy's position.
                 for (name, id) in [
                     ("id", Some(original.version_id)),
                     ("alias", original.alias),
@@ -54,7 +59,8 @@ impl CopyMode<'_> {
         }
     }
 
-    /// Returns the header that marks an upload; `None` if the server cannot mark uploads, so that none can be resumed.
+    /// Returns the name of the header that marks an upload. Returns `None` if the server cannot mark uploads, in which
+    /// case no upload can be resumed.
     pub(super) fn mark_header(self) -> Option<&'static str> {
         match self {
             CopyMode::Import { .. } => Some(IMPORT_HEADER),
@@ -63,7 +69,8 @@ impl CopyMode<'_> {
         }
     }
 
-    /// Whether a later attempt may resume an upload after this failure. An import aborts the others at its end.
+    /// Whether to keep an upload open after this failure, so that a later attempt can resume it. An import keeps all
+    /// its uploads, and aborts the unused ones when it finishes.
     pub(super) fn keeps_upload(self, failure: &Failure) -> bool {
         match self {
             CopyMode::Import { .. } => true,
@@ -72,7 +79,8 @@ impl CopyMode<'_> {
         }
     }
 
-    /// Fails unless the response to a commit is that of the intended server. A proxy's maintenance page has the status 200 too.
+    /// Fails unless the response to a commit came from the intended server. The status is not enough, because a proxy's
+    /// maintenance page also has the status 200.
     pub(super) fn check_response(
         self,
         target: RemoteBucket<'_>,
@@ -82,10 +90,11 @@ impl CopyMode<'_> {
         let is_confirmed = match self {
             CopyMode::Import { .. } => true,
             CopyMode::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
-            // Its versioning may have been suspended since the last probe.
+            // The target's versioning may have been suspended since the last probe.
             CopyMode::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
             CopyMode::Plain { .. } => !version.is_marker || is_from_s3(headers),
         };
+
         if !is_confirmed {
             return Err(Failure::Transport(
                 "the target's response does not confirm the copy".to_owned(),
@@ -106,8 +115,9 @@ pub(super) fn is_from_s3(headers: &HeaderMap) -> bool {
         .any(|name| name.as_str().starts_with("x-amz-"))
 }
 
-/// Returns the name of a header of user metadata at a server other than Hamster. Servers act on some names: MinIO and RustFS
-/// unpack an object with `snowball-auto-extract` over other objects, with the rights of replication's key.
+/// Returns the name to use for a header at a server other than Hamster. User metadata is renamed if a server might act
+/// on it. For example, MinIO and RustFS unpack an object that has `snowball-auto-extract` over other objects, with the
+/// permissions of the access key that replication uses.
 pub(super) fn harmless_name(name: String) -> String {
     let Some(own) = name.strip_prefix("x-amz-meta-") else {
         return name;

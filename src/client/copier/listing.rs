@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 
 use super::client::{Client, Failure, Result, parse};
 
-/// The maximum number of pages of buckets, and of pages that complete no key.
+/// The maximum number of pages in a listing of buckets, and of consecutive pages of versions that complete no key.
 const PAGES_IN_A_ROW_MAX: u32 = 10_000;
 
 /// The software of a server.
@@ -33,9 +33,10 @@ struct Entry {
     #[serde(rename = "ETag")]
     etag: String,
     size: u64,
-    /// The tags, in the encoding of a query.
+    /// The tags, encoded as a query string.
     user_tags: Option<String>,
-    /// MinIO leaves out empty tags, but sends this whenever it was asked for both.
+    /// MinIO omits `UserTags` if there are none, but always sends this element when it was asked for metadata and tags.
+    /// So its presence shows that the tags are known.
     user_metadata: Option<IgnoredAny>,
     object_lock: Option<Lock>,
 }
@@ -45,6 +46,7 @@ impl Entry {
         if self.user_tags.is_none() && self.user_metadata.is_none() {
             return None;
         }
+
         let query = self.user_tags.as_deref().unwrap_or_default();
         let mut tags = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -65,6 +67,7 @@ impl Entry {
                 self.last_modified
             ))
         })?;
+
         let tags = self.tags();
         let id = self.version_id.filter(|id| !id.is_empty());
         let (size, etag) = if is_marker {
@@ -72,6 +75,7 @@ impl Entry {
         } else {
             (self.size, self.etag.trim_matches('"'))
         };
+
         let version = Version {
             id: id.unwrap_or_else(|| NULL.to_owned()),
             modified_ms,
@@ -89,7 +93,7 @@ impl Entry {
     }
 }
 
-/// The children of a listing. Their order tells which of two versions with the same time is the newer one.
+/// A child element of a listing. The order of the elements shows which of two versions with the same time is newer.
 #[derive(Deserialize)]
 enum Element {
     Version(Entry),
@@ -115,16 +119,17 @@ pub struct Lister<'a> {
     client: &'a Client,
     bucket: &'a str,
     identity: Option<Bytes16>,
-    /// Whether to list versions. Some servers cannot.
+    /// Whether to list versions rather than current objects. Some servers cannot list versions.
     lists_versions: bool,
-    /// Whether the server is the Hamster that is written to. Other servers may refuse its parameter for exact times.
+    /// Whether the server is the Hamster that receives the copies. Only that server is asked for times in milliseconds,
+    /// because other servers may reject the parameter.
     is_target: bool,
     /// The parameter that asks the server for tags.
     tags_parameter: Option<(&'static str, &'static str)>,
     prefix: &'a str,
     /// Whether only the key that equals `prefix` is wanted.
     is_one_key: bool,
-    /// The parameters for the next page; `None` after the last.
+    /// The query parameters for the next page; `None` after the last page.
     next: Option<Vec<(&'static str, String)>>,
     /// The number of further pages that may be requested.
     pages_left: u64,
@@ -149,7 +154,7 @@ fn decode_key(text: String, is_encoded: bool) -> Result<String> {
 }
 
 impl<'a> Lister<'a> {
-    /// Begins a listing.
+    /// Creates a listing. No request is sent until the first key is needed.
     pub fn new(client: &'a Client, bucket: &'a str, lists_versions: bool) -> Lister<'a> {
         Lister {
             client,
@@ -166,7 +171,7 @@ impl<'a> Lister<'a> {
         }
     }
 
-    /// Begins a listing of the copies in Hamster, with their exact times.
+    /// Creates a listing of the copies in Hamster, with their times in milliseconds.
     pub fn of_target(client: &'a Client, bucket: &'a str) -> Lister<'a> {
         Lister {
             is_target: true,
@@ -174,12 +179,12 @@ impl<'a> Lister<'a> {
         }
     }
 
-    /// Lists a Hamster's bucket only if it has this identity.
+    /// Makes a Hamster server reject the listing unless its bucket has this identity.
     pub fn with_identity(self, identity: Option<Bytes16>) -> Lister<'a> {
         Lister { identity, ..self }
     }
 
-    /// Lists nothing, and sends no request.
+    /// Makes the listing send no further request.
     pub fn ended(self) -> Lister<'a> {
         Lister { next: None, ..self }
     }
@@ -189,12 +194,13 @@ impl<'a> Lister<'a> {
         Lister { prefix, ..self }
     }
 
-    /// Fails instead of requesting more pages than this, so that a faulty server cannot fill the memory or keep a thread.
+    /// Makes the listing fail rather than request more pages than this, so that a faulty server cannot fill the memory
+    /// or occupy a thread forever.
     pub fn within_pages(self, pages_left: u64) -> Lister<'a> {
         Lister { pages_left, ..self }
     }
 
-    /// Lists only the keys after this one. Call it after [`Lister::with_tags`].
+    /// Lists only the keys after `key`. Call this after [`Lister::with_tags`], which may change the kind of listing.
     pub fn after(self, key: &str) -> Lister<'a> {
         let name = if self.lists_versions {
             "key-marker"
@@ -216,14 +222,14 @@ impl<'a> Lister<'a> {
             ServerKind::Other => None,
         };
         Lister {
-            // Hamster has tags only in the listing of versions.
+            // Hamster includes tags only in a listing of versions.
             lists_versions: self.lists_versions || kind == ServerKind::Hamster,
             tags_parameter,
             ..self
         }
     }
 
-    /// Returns the next keys with as few requests as possible, and whether they are the last ones.
+    /// Returns the next keys, using as few requests as possible, and whether they are the last keys of the listing.
     pub fn page(mut self) -> Result<(Vec<History>, bool)> {
         let mut histories = Vec::new();
         while let Some(history) = self.next() {
@@ -250,7 +256,7 @@ impl<'a> Lister<'a> {
             .unwrap_or_default())
     }
 
-    /// Returns the newest versions of one key, oldest first: those of one short page.
+    /// Returns the newest versions of one key, as many as fit on one short page. They are ordered oldest first.
     pub fn newest_of(self, key: &'a str) -> Result<Vec<Version>> {
         let mut lister = Lister {
             prefix: key,
@@ -266,12 +272,14 @@ impl<'a> Lister<'a> {
             .pages_left
             .checked_sub(1)
             .ok_or_else(|| Failure::Invalid("a listing has too many pages".to_owned()))?;
+
         let kind = if self.lists_versions {
             ("versions", "")
         } else {
             ("list-type", "2")
         };
-        // Most keys have few versions, and many other keys may begin with the same text.
+        // For a single key, start with a short page: most keys have few versions, and many other keys may have the key
+        // as their prefix.
         let count = if !self.is_one_key || !markers.is_empty() {
             "1000"
         } else {
@@ -288,12 +296,14 @@ impl<'a> Lister<'a> {
             query.push((s3::MILLISECONDS_PARAMETER, ""));
         }
         query.extend(markers.iter().map(|(name, value)| (*name, value.as_str())));
+
         let (_, xml) = self
             .client
             .call("GET", self.bucket, "", &query)
             .in_bucket(self.identity)
             .fetch()?;
         self.add_page(&xml)?;
+
         match &self.next {
             Some(next) if next.is_empty() || next == markers => Err(Failure::Invalid(
                 "a truncated listing has no new marker for its next page".to_owned(),
@@ -307,6 +317,7 @@ impl<'a> Lister<'a> {
         let is_encoded = elements
             .iter()
             .any(|element| matches!(element, Element::EncodingType(kind) if kind == "url"));
+
         let mut next = Vec::new();
         let mut is_truncated = None;
         for element in elements {
@@ -328,14 +339,16 @@ impl<'a> Lister<'a> {
             }
         }
         next.retain(|(_, value)| !value.is_empty());
-        // Any other document would pass for an empty bucket.
+
+        // Require `IsTruncated`, because otherwise any XML document would look like an empty bucket.
         let is_truncated = is_truncated
             .ok_or_else(|| Failure::Invalid("a response is not a listing".to_owned()))?;
         self.next = is_truncated.then_some(next);
         Ok(())
     }
 
-    /// Whether no key is listed yet, or the first key's versions may continue on the next page.
+    /// Whether another page is needed to return a key: either no key is buffered, or the versions of the first key may
+    /// continue on the next page.
     fn needs_next_page(&self) -> bool {
         let (Some(first), Some(last)) = (self.listed.front(), self.listed.back()) else {
             return true;
@@ -363,6 +376,7 @@ impl Iterator for Lister<'_> {
                 return Some(Err(failure));
             }
         }
+
         let key = self.listed.front()?.key.clone();
         let count = self
             .listed
@@ -370,6 +384,7 @@ impl Iterator for Lister<'_> {
             .take_while(|listed| listed.key == key)
             .count();
         let mut key_versions: Vec<_> = self.listed.drain(..count).collect();
+
         // Some servers list all delete markers of a page after its versions.
         key_versions.sort_by_key(|listed| Reverse((listed.is_latest, listed.version.modified_ms)));
         Some(Ok(History {
@@ -411,6 +426,7 @@ pub fn buckets(client: &Client) -> Result<Vec<String>> {
         let (_, xml) = client.call("GET", "", "", &query).fetch()?;
         let page: BucketList = parse(&xml)?;
         names.extend(page.buckets.all.into_iter().map(|bucket| bucket.name));
+
         token = page
             .continuation_token
             .filter(|next| !next.is_empty() && Some(next) != token.as_ref());

@@ -1,5 +1,6 @@
-//! A bucket of an S3 server: its requests, its open uploads, and a second read of a version, which tells bytes that were
-//! damaged on their way from an ETag that is not a digest of them.
+//! A bucket at an S3 server. This module builds the bucket's requests, and lists and aborts its open uploads. It can
+//! also hash a version in a second read, which distinguishes bytes that were damaged in transit from an ETag that is
+//! not a digest.
 
 use std::io::Read;
 use std::ops::Range;
@@ -15,7 +16,7 @@ use super::client::{Call, Client, DELETE_MARKER, Failure, Result, parse};
 use super::copy_mode::{is_from_s3, version_id_of};
 
 const BUFFER_BYTES: usize = 256 << 10;
-/// The maximum number of pages of the open uploads of one key, and of a prefix.
+/// The maximum number of pages in a listing of the open uploads of one key, and of a whole prefix.
 const KEY_PAGES_MAX: usize = 10;
 const PREFIX_PAGES_MAX: usize = 10_000;
 
@@ -24,15 +25,16 @@ const PREFIX_PAGES_MAX: usize = 10_000;
 pub struct RemoteBucket<'a> {
     pub client: &'a Client,
     pub name: &'a str,
-    /// Whether requests name versions by their ids.
+    /// Whether requests for a version include its version id.
     pub is_versioned: bool,
-    /// Whether the locks of its versions are read.
+    /// Whether the bucket has Object Lock, so that the locks of its versions are read.
     pub has_lock: bool,
-    /// The identity that a Hamster's bucket must have, so that no other one answers for it.
+    /// The identity that the bucket must have if the server is a Hamster, so that a different bucket with the same name
+    /// cannot answer.
     pub identity: Option<Bytes16>,
 }
 
-/// What a HEAD has found.
+/// The result of a HEAD.
 pub enum Head {
     Object(HeaderMap),
     Marker,
@@ -42,9 +44,10 @@ pub enum Head {
 /// How sure a caller must be that a version does not exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Absence {
-    /// Any 404 will do, because a mistake costs only a needless copy.
+    /// Any 404 is enough, because a mistake only causes a needless copy.
     Presumed,
-    /// The server must say so itself. The 404 of a HEAD has no body, and may come from a proxy that has lost its route.
+    /// The server must confirm it with an S3 error code. The 404 of a HEAD has no body, and may come from a proxy that
+    /// has lost its route to the server.
     Confirmed,
 }
 
@@ -76,14 +79,14 @@ pub(super) fn misrouted(method: &str) -> Failure {
 }
 
 impl<'a> RemoteBucket<'a> {
-    /// Begins a request to the bucket, or to one of its keys.
+    /// Starts building a request to the bucket, or to one of its keys.
     pub fn call(&self, method: &'static str, key: &str, query: &[(&str, &str)]) -> Call<'a> {
         self.client
             .call(method, self.name, key, query)
             .in_bucket(self.identity)
     }
 
-    /// Begins a request for a version. The parameters in `query` are added.
+    /// Starts building a request for a version, with the additional parameters in `query`.
     pub fn call_version(
         &self,
         method: &'static str,
@@ -97,19 +100,20 @@ impl<'a> RemoteBucket<'a> {
         self.call(method, key, &query)
     }
 
-    /// Looks up a version, or else the key's current one.
+    /// Looks up a version, or the key's current version if `version` is `None`.
     pub fn head(&self, key: &str, version: Option<&Version>, absence: Absence) -> Result<Head> {
         let call = |method| match version {
             Some(version) => self.call_version(method, (key, version), &[]),
             None => self.call(method, key, &[]),
         };
-        // A proxy's own page has an ETag too.
+        // An ETag proves nothing, because a proxy's own page has one too.
         let is_genuine = |headers: &HeaderMap| match version {
             Some(version) if self.is_versioned => {
                 version_id_of(headers) == version.id && is_from_s3(headers)
             }
             _ => is_from_s3(headers),
         };
+
         match call("HEAD").fetch_headers() {
             Ok(headers) if is_genuine(&headers) => return Ok(Head::Object(headers)),
             Ok(_) => return Err(misrouted("HEAD")),
@@ -118,6 +122,8 @@ impl<'a> RemoteBucket<'a> {
             Err(_) if absence == Absence::Presumed => return Ok(Head::Nothing),
             Err(_) => {}
         }
+
+        // Confirm the 404 with a GET, whose response has an error code.
         match call("GET")
             .headers([("range", "bytes=0-0")])
             .fetch_headers()
@@ -130,7 +136,7 @@ impl<'a> RemoteBucket<'a> {
         }
     }
 
-    /// Deletes a version, with a request that may have a further header.
+    /// Deletes a version. `header` is added to the request.
     pub fn delete(&self, version: (&str, &Version), header: Option<(&str, &str)>) -> Result<()> {
         let (headers, _) = self
             .call_version("DELETE", version, &[])
@@ -142,7 +148,7 @@ impl<'a> RemoteBucket<'a> {
         Ok(())
     }
 
-    /// Returns the key and id of the open uploads that copies have begun.
+    /// Returns the key and id of each open upload that an import or replication has started.
     pub(super) fn uploads(&self, scope: UploadScope<'_>) -> Result<Vec<Upload>> {
         let (UploadScope::Key(prefix) | UploadScope::Prefix(prefix)) = scope;
         let mut uploads = Vec::new();
@@ -151,6 +157,7 @@ impl<'a> RemoteBucket<'a> {
             UploadScope::Key(_) => KEY_PAGES_MAX,
             UploadScope::Prefix(_) => PREFIX_PAGES_MAX,
         };
+
         for _ in 0..pages_max {
             let query = [
                 ("uploads", ""),
@@ -162,6 +169,7 @@ impl<'a> RemoteBucket<'a> {
             let call = self.call("GET", "", &query);
             let (_, xml) = call.fetch()?;
             let page: UploadPage = parse(&xml)?;
+
             for Upload { key, upload_id } in page.upload {
                 let key = decode_str(key.as_bytes(), Plus::Space)
                     .map_err(|error| Failure::Invalid(error.to_string()))?
@@ -169,6 +177,8 @@ impl<'a> RemoteBucket<'a> {
                 if matches!(scope, UploadScope::Key(only_key) if only_key != key) {
                     return Ok(uploads);
                 }
+
+                // Hamster sets byte 8 of the id to 0xff in the uploads that a copier has marked.
                 let is_from_import = upload_id.get(16..18) == Some("ff");
                 if is_from_import {
                     uploads.push(Upload {
@@ -178,16 +188,18 @@ impl<'a> RemoteBucket<'a> {
                 }
                 last = Upload { key, upload_id };
             }
+
             if !page.is_truncated {
                 return Ok(uploads);
             }
         }
+
         Err(Failure::Invalid(format!(
             "a listing of open uploads has more than {pages_max} pages: abort some"
         )))
     }
 
-    /// Aborts the uploads that interrupted runs have left under a prefix, once no version needs them.
+    /// Aborts the uploads that interrupted runs have left under a prefix. Call it only when no upload will be resumed.
     pub fn abort_uploads(&self, prefix: &str) -> Result<()> {
         for upload in self.uploads(UploadScope::Prefix(prefix))? {
             self.abort(&upload.key, &upload.upload_id)?;
@@ -202,8 +214,8 @@ impl<'a> RemoteBucket<'a> {
         }
     }
 
-    /// Returns the MD5 of a range of a version. It is read in two unequal requests, so that a fault on the way is unlikely to hit
-    /// the same bytes as it does in a copy.
+    /// Returns the MD5 of a range of a version. The range is read with two requests of unequal length, so that a fault
+    /// in transit is unlikely to damage the same bytes as it does during a copy.
     pub fn md5_of_range(&self, version: (&str, &Version), range: Range<u64>) -> Result<[u8; 16]> {
         let split = range.start + (range.end - range.start) / 3;
         let mut md5 = Md5::new();
@@ -233,6 +245,7 @@ impl<'a> RemoteBucket<'a> {
             .into_body()
             .into_reader()
             .take(length + 1);
+
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut received = 0;
         loop {
@@ -246,6 +259,7 @@ impl<'a> RemoteBucket<'a> {
             received += count as u64;
             self.client.note_progress();
         }
+
         if received != length {
             return Err(Failure::Invalid(format!(
                 "a GET of {length} bytes has returned another number of bytes"

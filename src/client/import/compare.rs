@@ -1,19 +1,21 @@
 //! Pairs the versions of a key at the source with their copies in Hamster. Does no I/O.
 //!
-//! A copy has a different id from its original, but the same time, size and kind.
+//! A copy has a different id from its original, but the same time and size. It is a delete marker or the null version
+//! if its original is.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use hamster_node::changes::versions::{NULL, Version};
 
-/// The differences between the two histories of a key.
+/// The differences between a key's versions at the source and in Hamster.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Comparison<'a> {
     /// Each version of the source that has a copy, with that copy.
     pub pairs: Vec<(&'a Version, &'a Version)>,
     /// The source's versions after the last one that has a copy, oldest first.
     pub new: Vec<&'a Version>,
-    /// The source's earlier versions without a copy. A history can only be appended to.
+    /// The source's earlier versions that have no copy. They cannot be imported, because a copy can only be appended to
+    /// a key's versions.
     pub gaps: Vec<&'a Version>,
     /// The versions that only Hamster has.
     pub extra: Vec<&'a Version>,
@@ -37,7 +39,7 @@ fn match_key(version: &Version) -> MatchKey {
     }
 }
 
-/// Compares two histories, each oldest first.
+/// Compares a key's versions at the source with those in Hamster. Both lists are ordered oldest first.
 pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'a> {
     let mut unpaired: BTreeMap<_, VecDeque<usize>> = BTreeMap::new();
     for (index, version) in source.iter().enumerate() {
@@ -46,11 +48,13 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
             .or_default()
             .push_back(index);
     }
+
     let mut comparison = Comparison::default();
     let mut has_copy = vec![false; source.len()];
     for copy in target {
         let original = unpaired.get_mut(&match_key(copy)).and_then(|candidates| {
-            // The ETag tells versions of the same second apart, but does not survive every copy.
+            // Prefer the same ETag, which distinguishes versions written in the same second. It cannot be required,
+            // because some copies get a different ETag.
             let same_etag = candidates
                 .iter()
                 .position(|index| source[*index].etag == copy.etag);
@@ -64,6 +68,7 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
             None => comparison.extra.push(copy),
         }
     }
+
     let first_new = has_copy
         .iter()
         .rposition(|is_copied| *is_copied)
@@ -78,7 +83,8 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
     comparison
 }
 
-/// Whether two listings show the same history, oldest first. With `needs_proof`, both must show the tags too.
+/// Whether two listings show the same versions of a key. Both are ordered oldest first. With `needs_proof`, both
+/// listings must also include the tags.
 pub fn is_same_history(source: &[Version], target: &[Version], needs_proof: bool) -> bool {
     let is_same = |(original, copy): (&Version, &Version)| {
         let has_same_tags = match (&original.tags, &copy.tags) {
@@ -92,10 +98,11 @@ pub fn is_same_history(source: &[Version], target: &[Version], needs_proof: bool
     source.len() == target.len() && source.iter().zip(target).all(is_same)
 }
 
-/// Whether a version with the time and size of a copy may have replaced that copy's original.
+/// Whether `original` may have replaced the version that `copy` was made from, although it has the same time and size.
 ///
-/// Some ETags do not survive a copy. Two writes have the same millisecond only if their client has set it, so that is
-/// suspected only if the caller `needs_proof`, or if the source lists whole seconds.
+/// Different ETags are weak evidence, because some copies get a different ETag. Two writes have the same millisecond
+/// only if their client set the time. So a replacement is suspected only if the caller `needs_proof`, or if the source
+/// lists times in whole seconds.
 pub fn may_differ_in_content(original: &Version, copy: &Version, needs_proof: bool) -> bool {
     original.etag != copy.etag && (needs_proof || original.modified_ms.is_multiple_of(1000))
 }

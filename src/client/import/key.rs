@@ -16,8 +16,8 @@ enum Update {
     Unchanged,
     /// The copy's tags or lock were changed.
     Changed,
-    /// Hamster's version is not a copy after all: the original was replaced in the same second,
-    /// with the same size.
+    /// Hamster's version is not a copy after all: the original was replaced, within the same second, by an object of
+    /// the same size.
     ContentDiffers,
 }
 
@@ -28,24 +28,26 @@ fn may_retry(failure: &Failure) -> bool {
         || failure.is("BadDigest")
 }
 
-/// The results of one attempt at a key. Only those of the last attempt are reported.
+/// The results of the attempts to import a key. A retry discards the failures and the count of unchanged versions from
+/// the previous attempt.
 #[derive(Default)]
 pub(super) struct Attempt {
     /// The severity, the version's id and the reason of each finding.
     pub(super) findings: Vec<(Severity, String, String)>,
     unchanged: u64,
-    /// Whether the attempt has seen that all of the key's versions in Hamster are copies.
+    /// Whether the attempt has established that all of the key's versions in Hamster are copies.
     has_only_copies: bool,
-    /// The size of the versions that all attempts have copied, bytes.
+    /// The total size of the versions that all attempts have copied, in bytes.
     copied_bytes: u64,
 }
 
 impl Bucket<'_> {
-    /// Imports a key. `listed` has its versions at the source, if they are known.
+    /// Imports a key. `listed` has the key's versions at the source, if they are already known.
     pub(super) fn import_key(&self, key: &str, mut listed: Option<Vec<Version>>) {
         let mut attempt = Attempt::default();
         let listed_count = listed.as_ref().map_or(0, Vec::len) as u64;
         let listed_bytes = listed.as_deref().map_or(0, total_bytes);
+
         let result = retry(
             |failure| may_retry(failure) && (!failure.is_transient() || self.servers_respond()),
             || {
@@ -54,6 +56,7 @@ impl Bucket<'_> {
                     .retain(|(severity, ..)| *severity == Severity::Differs);
                 attempt.unchanged = 0;
                 attempt.has_only_copies = false;
+
                 // Only the first attempt uses the listing, because the key may have changed.
                 let versions = match listed.take() {
                     Some(versions) => versions,
@@ -62,6 +65,7 @@ impl Bucket<'_> {
                 self.synchronise(key, &versions, &mut attempt)
             },
         );
+
         if let Err(failure) = result {
             self.is_incomplete.store(true, Ordering::Relaxed);
             if !attempt.has_only_copies {
@@ -71,6 +75,7 @@ impl Bucket<'_> {
                 .findings
                 .push((Severity::Failed, String::new(), failure.to_string()));
         }
+
         self.importer.send(Event::Unchanged(attempt.unchanged));
         self.importer.send(Event::KeyEnded {
             versions: listed_count,
@@ -81,7 +86,8 @@ impl Bucket<'_> {
         }
     }
 
-    /// Whether both servers still serve the bucket, so that a failure concerns only its key. If not, the import stops.
+    /// Whether both servers still respond for the bucket, in which case a failure concerns only one key. Otherwise this
+    /// records an outage, which stops the import.
     fn servers_respond(&self) -> bool {
         for side in [Side::Source, Side::Target] {
             if self.outage.get().is_none()
@@ -94,7 +100,7 @@ impl Bucket<'_> {
         self.outage.get().is_none()
     }
 
-    /// Whether the source has a key that it does not list. MinIO hides `a/b` while the object `a` exists.
+    /// Whether the source has a key that is missing from its listing. MinIO hides `a/b` while the object `a` exists.
     fn is_hidden(&self, key: &str) -> Result<bool> {
         match self.call(Side::Source, "HEAD", key, &[]).fetch() {
             Err(failure) if matches!(failure.status(), Some(400 | 404)) => {
@@ -104,13 +110,15 @@ impl Bucket<'_> {
         }
     }
 
-    /// Whether Hamster has nothing of a hidden key but the version that the source serves. No other version can be compared.
+    /// Whether Hamster has no data for a hidden key other than the version that the source serves. The source's other
+    /// versions cannot be listed, so they cannot be compared.
     fn matches_hidden(&self, key: &str) -> Result<bool> {
         let copies = self.list_copies(key)?;
         let copy = match copies.as_slice() {
             [copy] if !copy.is_marker => copy,
             others => return Ok(others.iter().all(|version| version.is_marker)),
         };
+
         match self.call(Side::Source, "HEAD", key, &[]).fetch_headers() {
             Ok(headers) => Ok(
                 header(&headers, "etag").is_some_and(|etag| etag.trim_matches('"') == copy.etag)
@@ -139,6 +147,7 @@ impl Bucket<'_> {
                 .push((Severity::Differs, String::new(), reason.to_owned()));
             return Ok(());
         }
+
         let mut target = self.list_copies(key)?;
         if self.importer.options.deletes {
             target = self.delete_extra(key, source, target, attempt)?;
@@ -150,6 +159,8 @@ impl Bucket<'_> {
             mut extra,
         } = compare(source, &target);
         attempt.has_only_copies = extra.is_empty();
+
+        // Update the tags and locks of the existing copies.
         for (original, copy) in pairs {
             match self.update(key, original, copy, attempt) {
                 Ok(Update::ContentDiffers)
@@ -173,6 +184,7 @@ impl Bucket<'_> {
                 ),
             }
         }
+
         for version in gaps {
             attempt.fail(
                 version,
@@ -180,6 +192,8 @@ impl Bucket<'_> {
                  them, then run the import again",
             );
         }
+
+        // Append the new versions, oldest first.
         let mut newest_id = target.last().map(|version| version.id.clone());
         for version in new {
             if extra
@@ -193,6 +207,7 @@ impl Bucket<'_> {
                 );
                 continue;
             }
+
             match self.copy(key, version, newest_id.as_deref(), attempt) {
                 Ok(id) => {
                     extra.retain(|replaced| replaced.id != id);
@@ -200,7 +215,9 @@ impl Bucket<'_> {
                     attempt.copied_bytes += version.size;
                     self.importer.send(Event::Copied);
                 }
-                // Later versions must wait for this one, unless it is encrypted with a client's key or archived.
+                // Stop here, because this version could not be inserted after later versions have been copied. The
+                // exception is a version that cannot be read, because it is archived or encrypted with a
+                // customer-provided key.
                 Err(failure)
                     if !failure.is("InvalidRequest") && !failure.is("InvalidObjectState") =>
                 {
@@ -209,6 +226,7 @@ impl Bucket<'_> {
                 Err(failure) => attempt.fail(version, failure.to_string()),
             }
         }
+
         if !extra.is_empty() {
             self.has_own_versions.store(true, Ordering::Relaxed);
         }
@@ -224,7 +242,7 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Adds a version after the one with the id `follows`. Returns the id of the copy.
+    /// Copies a version, and places the copy after the version with the id `follows`. Returns the id of the copy.
     fn copy(
         &self,
         key: &str,
@@ -236,6 +254,7 @@ impl Bucket<'_> {
             self.importer.send(Event::Sent(version.size));
             return Ok(version.id.clone());
         }
+
         let copier = Copier {
             source: self.remote(Side::Source),
             target: self.remote(Side::Target),
@@ -253,6 +272,7 @@ impl Bucket<'_> {
             parts: None,
         };
         let copied = copier.copy(&original, CopyMode::Import { follows })?;
+
         if !copied.notes.is_empty() {
             attempt.findings.push((
                 Severity::Differs,
@@ -270,10 +290,11 @@ impl Bucket<'_> {
                     .to_owned(),
             );
         }
+
         Ok(copied.id)
     }
 
-    /// Deletes the versions that only Hamster has. Returns those that it has afterwards.
+    /// Deletes the versions that only Hamster has. Returns the versions that Hamster has afterwards.
     fn delete_extra(
         &self,
         key: &str,
@@ -285,8 +306,9 @@ impl Bucket<'_> {
         if comparison.extra.is_empty() {
             return Ok(target);
         }
+
         for version in &comparison.extra {
-            // A copy replaces the null version in one step.
+            // Keep a null version that a copy will replace, because the replacement is atomic.
             let is_replaced = version.id == NULL
                 && comparison
                     .new
@@ -295,6 +317,7 @@ impl Bucket<'_> {
             if is_replaced {
                 continue;
             }
+
             match self.delete_version(key, version) {
                 Ok(()) => self.report(
                     Severity::Deleted,
@@ -311,6 +334,7 @@ impl Bucket<'_> {
                 }
             }
         }
+
         if self.importer.options.is_dry_run {
             return Ok(comparison
                 .pairs
@@ -331,8 +355,9 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Whether a version and a copy with another ETag have different bytes. Only an ETag that a copy would keep raises that
-    /// suspicion, and only their bytes confirm it, because an ETag can look like a digest and be none.
+    /// Whether a version and a copy with a different ETag have different bytes. The ETags matter only if a copy would
+    /// have kept the original's ETag. Even then the bytes are read and compared, because an ETag can look like a digest
+    /// without being one.
     fn content_differs(&self, key: &str, original: &Version, copy: &Version) -> Result<bool> {
         let head = self
             .remote(Side::Source)
@@ -341,6 +366,7 @@ impl Bucket<'_> {
         if !crate::copier::copy::keeps_etag(original, &headers) {
             return Ok(false);
         }
+
         let original_md5 = self
             .remote(Side::Source)
             .md5_of_range((key, original), 0..original.size)?;
@@ -350,8 +376,8 @@ impl Bucket<'_> {
                 .md5_of_range((key, copy), 0..copy.size)?)
     }
 
-    /// Gives a copy the attributes of its original. Without `deletes`, no lock is weakened, because
-    /// an operator may have set the lock in Hamster.
+    /// Gives a copy the attributes of its original. Without [`deletes`](super::Options::deletes), a lock is never
+    /// weakened, because an operator may have set it in Hamster.
     fn update(
         &self,
         key: &str,
@@ -362,12 +388,14 @@ impl Bucket<'_> {
         if original.is_marker {
             return Ok(Update::Unchanged);
         }
+
         let needs_proof = !self.importer.options.is_quick;
         if may_differ_in_content(original, copy, needs_proof)
             && self.content_differs(key, original, copy)?
         {
             return Ok(Update::ContentDiffers);
         }
+
         let mut desired_attributes = self
             .remote(Side::Source)
             .attributes((key, original))?
@@ -376,6 +404,7 @@ impl Bucket<'_> {
             .remote(Side::Target)
             .attributes((key, copy))?
             .without_ended_retention();
+
         if !self.importer.options.deletes && desired_attributes.keep_stronger_lock(&copy_attributes)
         {
             let reason = "its lock in Hamster is stronger than at the source; --delete weakens it";
@@ -386,6 +415,7 @@ impl Bucket<'_> {
         if desired_attributes == copy_attributes {
             return Ok(Update::Unchanged);
         }
+
         if !self.importer.options.is_dry_run {
             self.remote(Side::Target).change_attributes(
                 (key, copy),

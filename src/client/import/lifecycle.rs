@@ -1,7 +1,7 @@
-//! Keeps those parts of another server's lifecycle rules that Hamster understands.
+//! Adapts another server's lifecycle rules, keeping the parts that Hamster supports.
 //!
-//! An unknown action is left out, and the rule's other actions stay. A rule with any other unknown part is left out as a whole,
-//! because it could otherwise delete more than at the source.
+//! An unsupported action is dropped, and the rule's other actions are kept. A rule with any other unknown part is
+//! dropped entirely, because without that part it could delete more than it does at the source.
 
 use quick_xml::Reader;
 use quick_xml::events::Event;
@@ -11,7 +11,8 @@ use super::settings::Adapted;
 use crate::copier::client::{Failure, Result};
 use crate::copier::listing::ServerKind;
 
-/// The actions that Hamster lacks, and transitions, which name the other server's tiers. Without them a rule deletes less, or the same.
+/// The actions that Hamster does not have, and the transitions, which refer to the other server's storage tiers.
+/// Dropping them never makes a rule delete more.
 const UNKNOWN_ACTIONS: [&str; 5] = [
     "AllVersionsExpiration",
     "DelMarkerExpiration",
@@ -23,7 +24,7 @@ const UNKNOWN_ACTIONS: [&str; 5] = [
 /// A child of an XML element.
 struct Child<'a> {
     name: String,
-    /// The text between its tags.
+    /// The text between the child's start and end tags.
     content: &'a str,
 }
 
@@ -41,6 +42,7 @@ fn children(xml: &str) -> Result<Vec<Child<'_>>> {
     let invalid = |error| Failure::Invalid(format!("cannot parse the lifecycle rules: {error}"));
     let mut reader = Reader::from_str(xml);
     reader.config_mut().expand_empty_elements = true;
+
     let mut children = Vec::new();
     loop {
         match reader.read_event().map_err(invalid)? {
@@ -67,10 +69,12 @@ pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Result<Adap
     let roots = children(configuration)?;
     let mut rules = children(roots.first().map_or("", |root| root.content))?;
     rules.retain(|child| child.name == "Rule");
+
     for (number, rule) in (1..).zip(rules) {
         let mut parts = children(rule.content)?;
         let id = parts.iter().find(|part| part.name == "ID");
         let label = id.map_or(number.to_string(), |id| format!("\"{}\"", id.content));
+
         if source == ServerKind::Minio && !version_limits.applies_as_written(&parts)? {
             parts.retain(|part| part.name != "NoncurrentVersionExpiration");
             differences.push(format!(
@@ -78,6 +82,7 @@ pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Result<Adap
                  that applies only the first rule with NewerNoncurrentVersions, and not every one that filters by tag or size"
             ));
         }
+
         let mut left_out = Vec::new();
         let rule = without_unknown_actions(&parts, &mut left_out)?;
         match parse(&element("LifecycleConfiguration", &rule)).map(drop) {
@@ -90,18 +95,20 @@ pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Result<Adap
             Err(why) => differences.push(format!("its lifecycle rule {label} was not carried over, because Hamster does not have {} ({why})", left_out.join(" or "))),
         }
     }
+
     Ok(Adapted {
         document: (!kept.is_empty()).then(|| element("LifecycleConfiguration", &kept)),
         differences,
     })
 }
 
-/// The prefixes of the enabled rules so far that limit the number of noncurrent versions.
+/// The prefixes of the enabled rules seen so far that limit the number of noncurrent versions.
 #[derive(Default)]
 struct VersionLimits<'a>(Vec<&'a str>);
 
 impl<'a> VersionLimits<'a> {
-    /// Whether MinIO applies the next rule's limit, if it has one, to all the objects that its filter selects.
+    /// Whether MinIO applies a rule's limit on noncurrent versions to all the objects that the rule's filter selects.
+    /// True if the rule has no such limit. Call this for each rule, in order.
     fn applies_as_written(&mut self, rule: &[Child<'a>]) -> Result<bool> {
         let content_of = |name: &str| {
             rule.iter()
@@ -112,6 +119,7 @@ impl<'a> VersionLimits<'a> {
         if !has_limit || content_of("Status") != "Enabled" {
             return Ok(true);
         }
+
         let mut predicates = children(content_of("Filter"))?;
         if let Some(and) = predicates.iter().find(|predicate| predicate.name == "And") {
             predicates = children(and.content)?;
@@ -121,6 +129,7 @@ impl<'a> VersionLimits<'a> {
             .iter()
             .find(|predicate| predicate.name == "Prefix");
         let prefix = filter_prefix.map_or(content_of("Prefix"), |prefix| prefix.content);
+
         let overlaps = self
             .0
             .iter()
@@ -139,12 +148,14 @@ pub fn is_same(first: &str, second: &str) -> bool {
     first.is_ok() && first == parse(second)
 }
 
-/// Whether the configuration `current` has a rule that deletes versions, and that `original` lacks.
+/// Whether the configuration `current` has an enabled rule that deletes versions and is not in `original`. True if
+/// `current` cannot be parsed.
 pub(super) fn expires_more(current: &str, original: Option<&str>) -> bool {
     let Ok(rules) = parse(current) else {
         return true;
     };
     let original_rules = original.and_then(|xml| parse(xml).ok()).unwrap_or_default();
+
     rules.iter().any(|rule| {
         let deletes_versions = rule.days.is_some()
             || rule.date_ms.is_some()
@@ -182,7 +193,8 @@ fn without_unknown_actions(parts: &[Child<'_>], left_out: &mut Vec<String>) -> R
             rule += &part.to_xml();
         }
     }
-    // A rule of MinIO that has neither applies to the whole bucket.
+
+    // In MinIO, a rule with neither a filter nor a prefix applies to the whole bucket.
     if !parts
         .iter()
         .any(|part| part.name == "Filter" || part.name == "Prefix")
@@ -197,24 +209,26 @@ fn expiration(content: &str, left_out: &mut Vec<String>) -> Result<String> {
     let has_time = fields
         .iter()
         .any(|field| field.name == "Days" || field.name == "Date");
+
     let mut kept = String::new();
     for field in fields {
         if UNKNOWN_ACTIONS.contains(&field.name.as_str()) {
             if field.content != "false" {
                 left_out.push(field.name);
             }
-        // MinIO accepts this beside a time, which implies it.
+        // MinIO accepts `ExpiredObjectDeleteMarker` together with `Days` or `Date`, which already imply it.
         } else if !(has_time && field.name == "ExpiredObjectDeleteMarker") {
             kept += &field.to_xml();
         }
     }
+
     if kept.is_empty() {
         return Ok(kept);
     }
     Ok(element("Expiration", &kept))
 }
 
-/// Parses a configuration as the server does.
+/// Parses a configuration as Hamster's S3 server does.
 fn parse(document: &str) -> Result<Vec<LifecycleRule>, String> {
     let parsed = engine::io::block_on(s3::xml::lifecycle::parse(document.as_bytes()));
     let parsed = parsed.map_err(|error| format!("cannot check it: {error}"))?;

@@ -1,8 +1,14 @@
-//! Copies buckets from another S3 server to Hamster, with their history. It is a client of both, and keeps no state: each run
-//! compares the two sides key by key, so the same command resumes and catches up.
+//! Copies buckets, with all their versions, from another S3 server (the *source*) to Hamster (the *target*). The import
+//! is a client of both servers, and keeps no state. Each run compares the two sides key by key, so repeating the
+//! command resumes an interrupted import, or catches up with later changes.
 //!
-//! Guarantees: the source is only read. A version is committed only if it follows the version that the comparison has seen, so
-//! no version is copied twice. Without `deletes`, no version that is newer than the source's is replaced or covered.
+//! The import guarantees that:
+//!
+//! - The source is only read.
+//! - No version is copied twice. Hamster commits a copy only if it directly follows the newest version that the
+//!   comparison saw.
+//! - Without [`Options::deletes`], a version in Hamster that is newer than the source's is never replaced, or hidden by
+//!   a copy.
 
 mod compare;
 mod key;
@@ -33,19 +39,21 @@ use crate::copier::remote::RemoteBucket;
 
 /// What to import, and how.
 pub struct Options {
-    /// The names of the source's buckets; empty for all.
+    /// The names of the source's buckets to import; empty for all buckets.
     pub buckets: Vec<String>,
-    /// The name in Hamster of the only bucket, if it changes.
+    /// The name that the bucket gets in Hamster, if a single bucket is imported under a new name.
     pub new_name: Option<String>,
-    /// Only the keys that begin with this are compared, copied and deleted.
+    /// Only the keys with this prefix are compared, copied and deleted.
     pub prefix: String,
-    /// The number of keys that are copied at the same time.
+    /// The number of keys that are copied concurrently.
     pub jobs: usize,
-    /// Whether versions and settings that the source lacks are deleted.
+    /// Whether to delete the versions and settings that the source does not have.
     pub deletes: bool,
-    /// Whether the objects are added to a bucket that has objects or settings of its own, whose settings then stay.
+    /// Whether the objects may be added to a bucket that has objects or settings of its own. That bucket keeps its
+    /// settings.
     pub merges: bool,
-    /// Whether a version is taken as unchanged if the listings show no difference, although they lack its tags or its lock.
+    /// Whether a version counts as unchanged if the listings show no difference, even if they do not include its tags
+    /// or its lock.
     pub is_quick: bool,
     /// Whether changes are only reported.
     pub is_dry_run: bool,
@@ -62,7 +70,7 @@ pub struct Importer {
     options: Options,
     /// Receives the progress and the findings.
     events: flume::Sender<Event>,
-    /// The sentences that are said only once in a run.
+    /// The messages that appear only once in a run, and have already been reported.
     said: Mutex<BTreeSet<&'static str>>,
 }
 
@@ -75,20 +83,20 @@ struct Bucket<'a> {
     source_kind: ServerKind,
     /// False in a dry run that would create the bucket.
     exists_in_target: bool,
-    /// The bucket in Hamster had objects before this run.
+    /// Whether the bucket in Hamster had objects before this run.
     had_objects: bool,
     /// Whether the source's bucket keeps or kept versions, and whether it has Object Lock.
     is_versioned: bool,
     has_lock: bool,
-    /// Set if a version is missing that a later run may copy.
+    /// Set if a version was not copied, but a later run may succeed in copying it.
     is_incomplete: AtomicBool,
     /// The failure that stops the import, once a server no longer responds.
     outage: OnceLock<String>,
-    /// Set if Hamster keeps a version that the source lacks.
+    /// Set if Hamster keeps, or may keep, a version that the source does not have.
     has_own_versions: AtomicBool,
     /// Set once the loss of encryption was reported.
     has_reported_encryption: AtomicBool,
-    /// Set once the source has shown an ETag that looks like an MD5, but is none.
+    /// Set once the source has returned an ETag that looks like an MD5, but is not the MD5 of the object.
     has_opaque_etags: AtomicBool,
 }
 
@@ -119,11 +127,11 @@ impl Importer {
         }
     }
 
-    /// Imports the buckets. Blocks.
+    /// Imports the buckets, and blocks until that is done.
     ///
     /// # Errors
-    /// A server does not respond, or the source does not list its buckets. Every other failure is
-    /// reported as a finding.
+    /// Fails if a server stops responding, or if the source's buckets cannot be listed. Every other failure is reported
+    /// as a finding.
     pub fn run(self) -> Result<(), Error> {
         let names = if self.options.buckets.is_empty() {
             listing::buckets(&self.source)
@@ -131,6 +139,7 @@ impl Importer {
         } else {
             self.options.buckets.clone()
         };
+
         let has_ended = AtomicBool::new(false);
         std::thread::scope(|scope| {
             if self.options.counts_first {
@@ -140,13 +149,14 @@ impl Importer {
             has_ended.store(true, Ordering::Relaxed);
             result
         })?;
+
         if self.options.buckets.is_empty() {
             self.note_other_buckets(&names);
         }
         Ok(())
     }
 
-    /// Names the buckets that only Hamster has, which no run deletes.
+    /// Reports the buckets that only Hamster has. An import never deletes a bucket.
     fn note_other_buckets(&self, imported: &[String]) {
         let note = match listing::buckets(&self.target) {
             Ok(mut names) => {
@@ -165,14 +175,15 @@ impl Importer {
         self.send(Event::Note(note));
     }
 
-    /// Counts the source's versions, for the progress bar. If that fails, the bar only lacks its total: the import reports the
-    /// same failure when it reaches the bucket.
+    /// Counts the source's versions, for the progress bar. A failure is ignored: the bar then has no total, and the
+    /// import reports the same failure when it reaches the bucket.
     fn count(&self, names: &[String], has_ended: &AtomicBool) {
         for name in names {
             let mut bucket = Bucket::new(self, name);
             if bucket.read_versioning().is_err() {
                 return;
             }
+
             for history in bucket.list_source() {
                 let Ok(History { versions, .. }) = history else {
                     return;
@@ -186,6 +197,7 @@ impl Importer {
                 });
             }
         }
+
         self.send(Event::CountEnded);
     }
 
@@ -225,7 +237,7 @@ impl Importer {
     }
 }
 
-/// Passes a client's responses on as events.
+/// Returns an observer that forwards the outcome of each of a client's requests as an event.
 fn observer(events: flume::Sender<Event>) -> Observer {
     Box::new(move |failure| {
         let event = failure.map_or(Event::Responded, |failure| {
@@ -242,17 +254,19 @@ fn total_bytes(versions: &[Version]) -> u64 {
         .fold(0, |sum, version| sum.saturating_add(version.size))
 }
 
-/// Reads Hamster's listing alongside the source's, so that an unchanged key costs no request of its own.
+/// Reads Hamster's listing alongside the source's listing, so that an unchanged key needs no request of its own.
 ///
-/// If the source lists its keys in another order, some copies are not found here. Those keys are then compared one by one.
+/// If the source lists its keys in a different order, some copies are not found here. Those keys are then compared one
+/// by one.
 struct Copies<'a> {
     listing: Peekable<Lister<'a>>,
-    /// Set if Hamster has a key that the source had not listed at that point.
+    /// Set if a key in Hamster's listing was skipped, because the source had not listed it by then.
     has_passed_keys: bool,
 }
 
 impl Copies<'_> {
-    /// Returns the versions of a key; none if the listing does not have it next.
+    /// Advances the listing to `key`, and returns that key's versions. The result is empty if the key is not at this
+    /// position in the listing.
     fn take(&mut self, key: &str) -> Result<Vec<Version>> {
         let is_due = |listed: &Result<History>| {
             !listed
@@ -293,7 +307,7 @@ impl<'a> Bucket<'a> {
         }
     }
 
-    /// Begins a request to the bucket, or to one of its keys.
+    /// Starts building a request to the bucket, or to one of its keys.
     fn call(
         &self,
         side: Side,
@@ -333,6 +347,8 @@ impl<'a> Bucket<'a> {
 
     fn import(&self) -> Result<()> {
         let options = &self.importer.options;
+
+        // Import the source's keys, except for those that the two listings show to be unchanged.
         let mut source_key_hashes = BTreeSet::new();
         let mut copies = Copies {
             listing: self.list_target().with_tags(ServerKind::Hamster).peekable(),
@@ -349,8 +365,10 @@ impl<'a> Bucket<'a> {
         self.for_each(changed_keys, |history| {
             self.import_key(&history.key, Some(history.versions))
         })?;
+
         if copies.may_have_other_keys() {
-            // The source is asked again about each of these keys before anything is reported or deleted.
+            // Hamster may have keys that the source does not. The source is queried again for each of them before
+            // anything is reported or deleted.
             let target_only_keys = self.list_target().filter(|listed| {
                 !listed.as_ref().is_ok_and(|history| {
                     source_key_hashes.contains(&FixedState.hash_one(&history.key))
@@ -360,9 +378,12 @@ impl<'a> Bucket<'a> {
                 self.import_key(&history.key, None)
             })?;
         }
+
+        // If the import is incomplete, keep the open uploads so that the next run can resume them.
         if !options.is_dry_run && !self.is_incomplete.load(Ordering::Relaxed) {
             self.remote(Side::Target).abort_uploads(&options.prefix)?;
         }
+
         if self.source_kind == ServerKind::Minio && options.prefix.is_empty() {
             self.report_beyond_s3(source_key_hashes.len() as u64);
         }
@@ -378,16 +399,19 @@ impl<'a> Bucket<'a> {
                 self.name, options.prefix
             )));
         }
+
         self.finish()
     }
 
-    /// Counts a key as unchanged if the listings prove that, and returns whether they do. No listing has locks.
+    /// Returns whether the listings prove that a key is unchanged, and if so counts it. Listings do not include locks,
+    /// so in a bucket with Object Lock only a quick import skips keys.
     fn skip_if_unchanged(&self, source: &[Version], target: &[Version]) -> bool {
         let needs_proof = !self.importer.options.is_quick;
         if (self.has_lock && needs_proof) || !compare::is_same_history(source, target, needs_proof)
         {
             return false;
         }
+
         if self.has_lock {
             self.importer.note_once("--quick has not compared the retention and the legal hold of the versions that Hamster has already");
         }
@@ -402,6 +426,7 @@ impl<'a> Bucket<'a> {
         {
             self.importer.note_once("--quick has compared the versions whose ETag was not kept only by their time and size");
         }
+
         let versions = source.len() as u64;
         self.importer.send(Event::Unchanged(versions));
         self.importer.send(Event::KeyEnded {
@@ -411,7 +436,8 @@ impl<'a> Bucket<'a> {
         true
     }
 
-    /// Reports what only MinIO's admin API shows: a quota, and more keys than the `listed` ones.
+    /// Reports what only MinIO's admin API shows: whether the bucket has a quota, and whether it has more keys than the
+    /// `listed` number.
     fn report_beyond_s3(&self, listed: u64) {
         let info = match server::bucket_info(&self.importer.source, self.name) {
             Ok(info) => info,
@@ -423,6 +449,7 @@ impl<'a> Bucket<'a> {
                 return self.importer.send(Event::Note(note));
             }
         };
+
         if info.objects > listed {
             let reason = format!(
                 "MinIO counts {} objects, but lists {listed}. Unless the others were deleted since its last scan, it hides them \
@@ -431,6 +458,7 @@ impl<'a> Bucket<'a> {
             );
             self.report(Severity::Differs, None, reason);
         }
+
         if info.quota_bytes() > 0 {
             let reason = format!(
                 "its quota is not copied: unless you have set it, run `hamster quota {} --bytes {}`",
@@ -459,17 +487,20 @@ impl<'a> Bucket<'a> {
                     }
                 });
             }
+
             for history in keys {
                 if self.outage.get().is_some() {
                     break;
                 }
-                // This cannot fail, because the receiver outlives the scope.
+                // Sending cannot fail, because the receiver outlives the scope.
                 let _ = queue.send(history?);
             }
-            // The workers end when the queue is closed. An early return drops it too.
+
+            // Close the queue, so that the workers exit. An early return drops the queue too.
             drop(queue);
             Ok(())
         })?;
+
         match self.outage.get() {
             Some(why) => Err(Failure::Transport(why.clone())),
             None => Ok(()),
@@ -487,6 +518,7 @@ impl<'a> Bucket<'a> {
         } else {
             self.name
         };
+
         self.importer.send(Event::Finding(Finding {
             severity,
             bucket: bucket.to_owned(),

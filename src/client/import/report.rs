@@ -5,16 +5,16 @@ use std::fmt;
 use hamster_node::text::{bytes, counted};
 use serde::Serialize;
 
-/// One step of an import.
+/// Something that happens during an import, and is reported to the caller.
 #[allow(missing_docs)]
 pub enum Event {
     /// The import of this bucket begins.
     Bucket(String),
-    /// The source has this many more versions, of this total size in bytes.
+    /// This many more versions were counted at the source, with this total size in bytes.
     Counted { versions: u64, bytes: u64 },
     /// All versions of the source were counted.
     CountEnded,
-    /// The work on a key has ended. It has this many versions, and this many of their bytes were not sent.
+    /// The work on a key has finished. The key has this many versions, and this many of their bytes were not sent.
     KeyEnded { versions: u64, unsent_bytes: u64 },
     /// Something that the operator should know, but that is not a difference.
     Note(String),
@@ -26,9 +26,9 @@ pub enum Event {
     Sent(u64),
     /// A version or a delete marker was copied.
     Copied,
-    /// This many versions and delete markers were there already.
+    /// This many versions and delete markers were already in Hamster.
     Unchanged(u64),
-    /// The tags, retention or legal hold of a version that was there already were changed.
+    /// The tags, retention or legal hold of an existing copy were changed.
     Updated,
     /// Hamster differs from the source.
     Finding(Finding),
@@ -38,11 +38,11 @@ pub enum Event {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// A bucket, a version or its protection is missing.
+    /// A bucket, a version or a version's protection is missing in Hamster.
     Failed,
-    /// The data is there, but something about it is not as at the source.
+    /// Hamster has the data, but something about it differs from the source.
     Differs,
-    /// A version that the source lacks was deleted.
+    /// A version or a setting that the source does not have was deleted.
     Deleted,
 }
 
@@ -52,7 +52,7 @@ pub struct Finding {
     pub(super) severity: Severity,
     pub(super) bucket: String,
     pub(super) key: Option<String>,
-    /// The version's id at the source; in Hamster for a version that only Hamster has.
+    /// The version's id at the source, or its id in Hamster if only Hamster has the version.
     pub(super) version_id: Option<String>,
     pub(super) reason: String,
 }
@@ -74,7 +74,9 @@ impl fmt::Display for Finding {
             Severity::Differs => "differs",
             Severity::Deleted => "deleted",
         };
-        // Names and messages come from another server, and must not control the terminal.
+
+        // Escape control characters: names and messages come from another server, and must not be able to control the
+        // terminal.
         let line = format!("{label} {}{key}{version}: {}", self.bucket, self.reason);
         for letter in line.chars() {
             if letter.is_control() {
@@ -94,15 +96,15 @@ pub struct Summary {
     pub copied: u64,
     /// The bytes that were sent.
     pub bytes: u64,
-    /// The versions and delete markers that were there already, and are as at the source.
+    /// The versions and delete markers that were already in Hamster, and match the source.
     pub unchanged: u64,
     /// The versions whose tags or locks were changed.
     pub updated: u64,
-    /// The versions that were deleted.
+    /// The versions and settings that were deleted.
     pub deleted: u64,
-    /// The findings that leave the data intact.
+    /// The findings with [`Severity::Differs`], which leave the data intact.
     pub differences: u64,
-    /// The other findings.
+    /// The findings with [`Severity::Failed`].
     pub failures: u64,
 }
 
@@ -136,6 +138,7 @@ impl fmt::Display for Summary {
             deleted,
             ..
         } = self;
+
         write!(
             out,
             "{} copied, {} sent, ",

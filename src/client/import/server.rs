@@ -1,4 +1,5 @@
-//! Finds out what a server does beyond S3's settings.
+//! Detects the properties of a server that S3's bucket settings do not show: its software, its default CORS behaviour,
+//! and MinIO's quotas and object counts.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -10,7 +11,8 @@ use crate::copier::listing::ServerKind;
 /// MinIO gives all buckets this owner.
 const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8855f66bdbf4";
 
-/// Recognises a server's software. A proxy may replace the header `Server`, so the owner of the buckets counts too.
+/// Identifies a server's software. A proxy may replace the `Server` header, so MinIO is also recognised by the owner of
+/// its buckets.
 pub fn kind_of(client: &Client, bucket: &str) -> Result<ServerKind> {
     let (headers, listing) = client
         .call("GET", bucket, "", &[("max-keys", "1")])
@@ -20,6 +22,7 @@ pub fn kind_of(client: &Client, bucket: &str) -> Result<ServerKind> {
         Err(failure) if failure.is_transient() => return Err(failure),
         Err(_) => String::new(),
     };
+
     let server = header(&headers, "server").unwrap_or_default();
     let has_owner = |id: &str| {
         let element = format!("<ID>{id}</ID>");
@@ -34,7 +37,7 @@ pub fn kind_of(client: &Client, bucket: &str) -> Result<ServerKind> {
     })
 }
 
-/// Sends the preflight of an upload from an origin that nobody has configured.
+/// Sends the CORS preflight request for an upload from an origin that nobody has configured.
 fn preflight(client: &Client, bucket: &str) -> Result<HeaderMap> {
     let call = client.call("OPTIONS", bucket, "object", &[]).headers([
         ("origin", "https://any-origin.invalid"),
@@ -48,7 +51,7 @@ pub fn has_cors_rules(hamster: &Client, bucket: &str) -> Result<bool> {
     match preflight(hamster, bucket) {
         Ok(_) => Ok(true),
         Err(failure) if failure.is_transient() => Err(failure),
-        // S3 has one error code for no rules and for no matching rule.
+        // S3 uses the same error code when there are no rules and when no rule matches, so only the message differs.
         Err(failure) => Ok(
             failure.is("AccessForbidden") && !failure.to_string().contains(s3::CORS_NOT_ENABLED)
         ),
@@ -70,21 +73,21 @@ struct AccountInfo {
     buckets: Option<Vec<BucketInfo>>,
 }
 
-/// What MinIO knows of a bucket beyond S3.
+/// The information about a bucket that MinIO's admin API reports.
 #[derive(Deserialize)]
 pub struct BucketInfo {
     name: String,
-    /// The number of keys that its scanner has last found, which includes those that no listing shows.
+    /// The number of keys that MinIO's scanner last found, including the keys that no listing shows.
     pub objects: u64,
     #[serde(default)]
     details: Value,
 }
 
 impl BucketInfo {
-    /// The bucket's quota, bytes; 0 if it has none.
+    /// Returns the bucket's quota in bytes, or 0 if it has none.
     pub fn quota_bytes(&self) -> u64 {
         let quota = &self.details["quota"];
-        // Earlier releases use the second name.
+        // Earlier releases of MinIO use the second name.
         ["size", "quota"]
             .into_iter()
             .filter_map(|name| quota[name].as_u64())
@@ -93,7 +96,7 @@ impl BucketInfo {
     }
 }
 
-/// Asks MinIO's admin API about a bucket.
+/// Queries MinIO's admin API about a bucket.
 pub fn bucket_info(client: &Client, bucket: &str) -> Result<BucketInfo, String> {
     // Every user may call this part of the admin API.
     let call = client.call("GET", "minio", "admin/v3/accountinfo", &[]);
@@ -101,6 +104,7 @@ pub fn bucket_info(client: &Client, bucket: &str) -> Result<BucketInfo, String> 
         .send()
         .and_then(|response| call.read(response))
         .map_err(|failure| failure.to_string())?;
+
     let account: AccountInfo = serde_json::from_str(&json).map_err(|error| error.to_string())?;
     let found = account
         .buckets

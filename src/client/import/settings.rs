@@ -13,8 +13,8 @@ use super::{Bucket, Event, Severity, Side, lifecycle, server};
 use crate::copier::client::{Failure, Result, parse, retry};
 use crate::copier::listing::ServerKind;
 
-/// The settings that are copied after the objects: the parameter of each, and a text that its document has if it is set. The
-/// policy is last, because it may deny the other requests.
+/// The settings that are copied after the objects. Each has its query parameter, and a text that appears in its
+/// document if the setting is configured. The policy is last, because it may deny the requests for the other settings.
 const SETTINGS: [(&str, &str); 8] = [
     ("tagging", "<Tag>"),
     ("cors", "<CORSRule>"),
@@ -49,19 +49,19 @@ pub(super) struct Versioning {
     status: String,
 }
 
-/// A setting of the source, as Hamster gets it.
+/// A setting of the source, adapted for Hamster.
 pub(super) struct Adapted {
-    /// Its document; `None` if nothing of it is left.
+    /// The adapted document; `None` if nothing of the setting is left.
     pub(super) document: Option<String>,
-    /// A sentence for each way in which it differs.
+    /// A sentence for each way in which the document differs from the source's.
     pub(super) differences: Vec<String>,
 }
 
 impl Bucket<'_> {
-    /// Returns the document of a setting; `None` if it is not set, or the server does not have it.
+    /// Returns the document of a setting; `None` if the setting is not configured, or the server does not support it.
     pub(super) fn setting(&self, side: Side, (name, mark): (&str, &str)) -> Result<Option<String>> {
         match self.call(side, "GET", "", &[(name, "")]).fetch() {
-            // MinIO's document for a feature that it lacks has an example in a comment.
+            // MinIO does not support logging, but its response has an example configuration in an XML comment.
             Ok((_, document)) if name == "logging" && document.contains("<!--") => Ok(None),
             Ok((_, document)) => Ok(Some(document).filter(|document| document.contains(mark))),
             Err(failure)
@@ -90,24 +90,27 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Finds out whether the source's bucket has versions. Returns the document of that setting.
+    /// Sets `is_versioned` from the source's versioning setting, and returns the document of that setting.
     pub(super) fn read_versioning(&mut self) -> Result<Option<String>> {
         let versioning = self.setting(Side::Source, VERSIONING)?;
         self.is_versioned = versioning.is_some();
         Ok(versioning)
     }
 
-    /// Creates the bucket, with the settings that its versions need.
+    /// Creates the bucket in Hamster, and copies the settings that must precede its versions: versioning and Object
+    /// Lock.
     pub(super) fn prepare(&mut self) -> Result<()> {
         let versioning = self.read_versioning()?;
         let lock = self.setting(Side::Source, OBJECT_LOCK)?;
         self.has_lock = lock.is_some();
         self.source_kind = server::kind_of(&self.importer.source, self.name)?;
+
         self.create()?;
         if self.exists_in_target {
             self.had_objects = self.list_target().under("").next().transpose()?.is_some();
         }
         self.check_target(versioning.as_deref(), lock.as_deref())?;
+
         if self.source_kind != ServerKind::Hamster
             && self
                 .setting(Side::Source, ENCRYPTION)
@@ -124,6 +127,7 @@ impl Bucket<'_> {
                 self.name, self.target_name
             ));
         }
+
         if let Some(xml) = versioning {
             if xml.contains("<Exclude") {
                 self.report_difference("Hamster keeps the versions of all keys, including keys that the source excludes from versioning");
@@ -142,7 +146,7 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Creates the bucket unless it exists, and checks that the target takes imports.
+    /// Creates the bucket unless it exists, and checks that the target server accepts imports.
     fn create(&mut self) -> Result<()> {
         if s3::name::BucketName::parse(self.target_name).is_err() {
             return Err(Failure::Invalid(
@@ -150,7 +154,9 @@ impl Bucket<'_> {
                     .to_owned(),
             ));
         }
-        // Hamster refuses the header here, and any other server would get the bucket although it cannot be the target.
+
+        // Check the server before creating the bucket, so that a server that cannot be the target does not get one.
+        // Hamster rejects the import header on this request, and other servers ignore it.
         let probe = self
             .importer
             .target
@@ -159,6 +165,7 @@ impl Bucket<'_> {
             Err(failure) if failure.is("InvalidArgument") => {}
             response => return Err(unfit_target(response.err())),
         }
+
         let is_dry_run = self.importer.options.is_dry_run;
         if !is_dry_run
             && let Err(failure) = self.call(Side::Target, "PUT", "", &[]).fetch()
@@ -166,7 +173,9 @@ impl Bucket<'_> {
         {
             return Err(failure);
         }
-        // Another server would ignore the header, and give every copy the present time.
+
+        // Hamster confirms the import header here. Another server would ignore the header, and give every copy the
+        // current time.
         let check = self
             .call(Side::Target, "HEAD", "", &[])
             .headers([(IMPORT_HEADER, "check")]);
@@ -184,7 +193,7 @@ impl Bucket<'_> {
         self.report(Severity::Differs, None, reason.into());
     }
 
-    /// Copies the other settings.
+    /// Copies the remaining settings, after the objects.
     pub(super) fn finish(&self) -> Result<()> {
         if self.importer.options.merges {
             self.report_difference("with --merge, its policy, lifecycle rules and other settings are not copied, and those in Hamster stay");
@@ -194,12 +203,14 @@ impl Bucket<'_> {
             self.importer.note_once("with --prefix, a bucket's policy, lifecycle rules and other settings are not copied, because they concern all its keys");
             return Ok(());
         }
+
         for setting @ (name, _) in UNSUPPORTED.into_iter().chain(SETTINGS) {
             let reason = match self.copy_setting(setting) {
                 Ok(None) => continue,
                 Ok(Some(reason)) => reason.to_owned(),
                 Err(failure) if failure.is_transient() => return Err(failure),
-                // An earlier policy may allow more than the source does now, and earlier rules may delete more.
+                // This is a failure rather than a difference: Hamster's earlier policy may allow more than the source
+                // does now, and its earlier lifecycle rules may delete more.
                 Err(failure) if self.target_has_setting(setting)? => {
                     self.report(
                         Severity::Failed,
@@ -212,13 +223,15 @@ impl Bucket<'_> {
             };
             self.report_difference(format!("its {name} setting was not carried over: {reason}"));
         }
+
         self.report_implicit_cors()
     }
 
-    /// Reports the cross-origin requests that the source allows without a rule of the bucket.
+    /// Reports a difference if the source allows cross-origin requests although the bucket has no CORS rule.
     fn report_implicit_cors(&self) -> Result<()> {
         const ANY_ORIGIN: &str = "the source allows browsers from any origin without a CORS rule, and Hamster does not; for \
                                   this bucket and all others, run `hamster tune --default-cors '*'`, or name your origins there";
+
         if self
             .setting(Side::Source, ("cors", "<CORSRule>"))?
             .is_some()
@@ -226,6 +239,7 @@ impl Bucket<'_> {
         {
             return Ok(());
         }
+
         if server::allows_any_origin(&self.importer.source, self.name)? {
             if self.importer.is_first_mention(ANY_ORIGIN) {
                 self.report_difference(ANY_ORIGIN);
@@ -236,14 +250,15 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Whether the bucket in Hamster has a setting that can be absent. Hamster reports a default for the others.
+    /// Whether a setting is configured for the bucket in Hamster. Only the settings that can be absent count, because
+    /// Hamster reports a default for the others.
     pub(super) fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Result<bool> {
         Ok(self.exists_in_target
             && ["tagging", "cors", "website", "lifecycle", "policy"].contains(&name)
             && self.setting(Side::Target, setting)?.is_some())
     }
 
-    /// Copies one setting. Returns the reason if it is left out.
+    /// Copies one setting. If the setting is not copied, returns the reason.
     fn copy_setting(&self, setting @ (name, _): (&str, &str)) -> Result<Option<&'static str>> {
         let original = self.setting(Side::Source, setting)?;
         let is_set_at_source = original.is_some();
@@ -284,25 +299,30 @@ impl Bucket<'_> {
             }
             None => None,
         };
+
         if let Some(document) = document {
             self.protect_own_versions(setting, Some(&document))?;
             // Without the source's public access block, the policy could grant more than it does there.
             if setting == POLICY && self.allows_everyone(&document) {
                 self.tighten_block()?;
             }
-            // The block may by now refuse the very policy that the bucket has.
+
+            // Do not set an unchanged policy again, because the public access block may by now reject it.
             if setting != POLICY || !self.has_setting(setting, &document)? {
                 self.set(name, &document)?;
             }
             return Ok(None);
         }
+
         if !self.target_has_setting(setting)? {
             return Ok(None);
         }
-        // If nothing of the source's setting is left, that replaces Hamster's setting as any other content would.
+        // Removing a setting that the source does not have needs `--delete`. If the source has the setting but nothing
+        // of it is left after adapting it, the empty result replaces Hamster's setting as any other content would.
         if !is_set_at_source && !self.importer.options.deletes {
             return Ok(Some("only Hamster has this setting; --delete removes it"));
         }
+
         self.protect_own_versions(setting, None)?;
         if !self.importer.options.is_dry_run {
             self.call(Side::Target, "DELETE", "", &[(name, "")])
@@ -316,7 +336,7 @@ impl Bucket<'_> {
         Ok(None)
     }
 
-    /// Returns the document of a setting that means the same in Hamster as the source's does there.
+    /// Adapts the document of a source's setting, so that it has the same meaning in Hamster as at the source.
     pub(super) fn adapt(&self, name: &str, original: String) -> Result<Adapted> {
         match name {
             "lifecycle" => lifecycle::keep_known(&original, self.source_kind),
@@ -340,12 +360,14 @@ impl Bucket<'_> {
         } else {
             Some(original)
         };
+
         if let Some(text) = &document {
-            // Hamster makes the same check, but a dry run does not ask it.
+            // Hamster's server makes the same check, but a dry run does not send the policy to it.
             let policy = Policy::parse(text, Holder::Bucket(self.target_name))
                 .map_err(|why| Failure::Invalid(format!("Hamster refuses it ({why})")))?;
             differences.extend(policy.warnings());
         }
+
         Ok(Adapted {
             document,
             differences: differences
@@ -356,7 +378,7 @@ impl Bucket<'_> {
     }
 }
 
-/// Explains why the target has not answered a check as Hamster answers an administrator.
+/// Returns the error for a target server that did not answer a check as Hamster answers an administrator.
 fn unfit_target(failure: Option<Failure>) -> Failure {
     match failure {
         Some(failure) if failure.is_transient() || failure.status().is_none() => failure,
@@ -388,7 +410,7 @@ fn rename_bucket(policy: &str, old: &str, new: &str) -> Result<String> {
     Ok(json.to_string())
 }
 
-/// Returns the items of a list, or any other value as the only item.
+/// Returns the items of a JSON array. Any other value counts as a single item.
 fn items(value: Option<&mut Value>) -> &mut [Value] {
     match value {
         Some(Value::Array(items)) => items,

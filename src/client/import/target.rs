@@ -1,8 +1,10 @@
-//! Keeps an import from harming a destination bucket that is already in use, and from being harmed by it.
+//! Checks that an import into an existing bucket harms neither that bucket nor the copies.
 //!
-//! Such a bucket's policy could publish the copies, and its lifecycle rules expire them at once, because they keep their age.
-//! Its own objects could be replaced, or come under the source's settings. The import keeps no state, so it takes a bucket for
-//! the result of an earlier run if one of its first keys has a copy of a version of the source.
+//! The bucket's policy could publish the copies. Its lifecycle rules could expire them immediately, because copies keep
+//! their age. The bucket's own objects could be replaced, or become subject to the source's settings.
+//!
+//! The import keeps no state. It assumes that a bucket is the result of an earlier run if one of the bucket's first
+//! keys has a copy of a version at the source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -19,7 +21,7 @@ use super::settings::{
 use super::{Bucket, Side, lifecycle};
 use crate::copier::client::{Failure, Result, parse};
 
-/// The most keys that are looked up at the source to find a copy.
+/// The maximum number of Hamster's keys that are looked up at the source, to find out whether the bucket holds copies.
 const SAMPLE_KEYS: usize = 100;
 
 #[derive(Deserialize, PartialEq)]
@@ -92,7 +94,7 @@ impl PublicAccessBlock {
     }
 }
 
-/// What a bucket of Hamster holds.
+/// What the bucket in Hamster holds, judging by its first keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Contents {
     Nothing,
@@ -101,17 +103,20 @@ enum Contents {
 }
 
 impl Bucket<'_> {
-    /// Fails unless the import may write to the bucket in Hamster. The arguments are the source's documents.
+    /// Fails unless the import may write to the bucket in Hamster. The arguments are the source's documents for those
+    /// two settings.
     pub(super) fn check_target(&self, versioning: Option<&str>, lock: Option<&str>) -> Result<()> {
         let options = &self.importer.options;
         let is_partial = options.merges || !options.prefix.is_empty();
         if !self.exists_in_target {
             return Ok(());
         }
-        // The operator has agreed that the whole bucket becomes a mirror.
+
+        // The operator has agreed that the whole bucket becomes an exact copy of the source.
         if options.deletes && !is_partial {
             return self.refuse_stale_settings();
         }
+
         let contents = self.target_contents()?;
         if contents != Contents::Copies && !options.merges {
             for setting @ (name, _) in [POLICY, LIFECYCLE] {
@@ -127,22 +132,27 @@ impl Bucket<'_> {
                 ));
             }
         }
+
+        // Versioning and Object Lock apply to the whole bucket, so do not change them for objects that are not part of
+        // this import.
         let may_be_shared =
             is_partial || self.name != self.target_name || contents == Contents::OtherObjects;
         if may_be_shared && contents != Contents::Nothing {
             self.require_same::<Versioning>(VERSIONING, versioning)?;
             self.require_same::<ObjectLock>(OBJECT_LOCK, lock)?;
         }
+
         if options.merges {
             return Ok(());
         }
         self.refuse_stale_settings()
     }
 
-    /// Fails if the bucket has a setting that could publish or expire copies in a way that the source's does not.
+    /// Fails if the bucket in Hamster has a setting that could publish or expire copies in a way that the source's
+    /// setting does not.
     ///
-    /// The import does not remove such a setting itself. Its successor can be set only after the objects, and may never be, so
-    /// the bucket would lose its Denies for an unknown time.
+    /// The import does not remove such a setting itself. The replacement can be set only after the objects have been
+    /// copied, which may never happen, so the bucket would be without its Deny statements for an unknown time.
     fn refuse_stale_settings(&self) -> Result<()> {
         if let Some(current) = self.setting(Side::Target, POLICY)?
             && self.allows_everyone(&current)
@@ -153,9 +163,10 @@ impl Bucket<'_> {
                     "remove those Allows, or the whole policy",
                 ));
             }
-            // The source may have suspended the same policy since the last run.
+            // The source may have suspended this policy with a public access block since the last run.
             self.tighten_block()?;
         }
+
         let grants = self.group_grants(Side::Target)?;
         if !grants.is_empty() {
             if !grants.is_subset(&self.group_grants(Side::Source)?) {
@@ -164,7 +175,9 @@ impl Bucket<'_> {
                     "make its ACL private",
                 ));
             }
-            // A Deny overrides an ACL, and a policy is set only after the objects, if at all.
+
+            // A Deny statement overrides an ACL, but the source's policy is set only after the objects, if at all.
+            // Until then, the grants would be unrestricted.
             let has_deny = self
                 .setting(Side::Source, POLICY)?
                 .is_some_and(|policy| policy.contains("Deny"));
@@ -177,8 +190,10 @@ impl Bucket<'_> {
                     "make its ACL private",
                 ));
             }
+
             self.tighten_block()?;
         }
+
         if let Some(current) = self.setting(Side::Target, LIFECYCLE)?
             && lifecycle::expires_more(&current, self.adapted_setting(LIFECYCLE)?.as_deref())
         {
@@ -222,7 +237,7 @@ impl Bucket<'_> {
         for history in self.list_target().under("").take(SAMPLE_KEYS) {
             let history = history?;
             let originals = match self.list_source().versions_of(&history.key) {
-                // MinIO refuses to look for a key that it could not store.
+                // MinIO rejects a request for a key that it could not store.
                 Err(failure) if matches!(failure.status(), Some(400 | 403)) => Vec::new(),
                 listed => listed?,
             };
@@ -249,8 +264,8 @@ impl Bucket<'_> {
         Ok(original.and_then(|original| self.adapt(name, original).ok()?.document))
     }
 
-    /// Gives the bucket in Hamster each protection of the source's public access block, and takes none away. Returns whether
-    /// Hamster's then blocks more than the source's.
+    /// Gives the bucket in Hamster each protection of the source's public access block, and removes none. Returns
+    /// whether the resulting block is stricter than the source's.
     pub(super) fn tighten_block(&self) -> Result<bool> {
         let Some(original) = self.setting(Side::Source, PUBLIC_ACCESS_BLOCK)? else {
             return Ok(false);
@@ -262,6 +277,7 @@ impl Bucket<'_> {
         } else {
             None
         };
+
         let union = original.union(current.as_ref().unwrap_or(&original));
         if current.as_ref() != Some(&union) {
             self.set(PUBLIC_ACCESS_BLOCK.0, &union.to_xml())?;
@@ -269,7 +285,7 @@ impl Bucket<'_> {
         Ok(union != original)
     }
 
-    /// Whether a policy of the bucket in Hamster allows anonymous callers something.
+    /// Whether a policy for the bucket in Hamster grants any permission to anonymous callers.
     pub(super) fn allows_everyone(&self, policy: &str) -> bool {
         Policy::stored(policy, Holder::Bucket(self.target_name)).allows_everyone()
     }
@@ -283,10 +299,12 @@ impl Bucket<'_> {
         let Some(original) = original else {
             return Ok(());
         };
+
         let current = self.setting(Side::Target, setting)?;
         if current.as_deref().map(parse::<T>).transpose()? == Some(parse(original)?) {
             return Ok(());
         }
+
         Err(Failure::Invalid(format!(
             "{} has objects already, and the source's {name} setting would change it for all of them: make that setting the \
              same by hand, or import into an empty bucket",
@@ -303,7 +321,8 @@ impl Bucket<'_> {
         Ok(current.is_some_and(|current| is_same(&current, document)))
     }
 
-    /// Whether these ownership controls could revive grants. Objects keep theirs while ACLs are off, and copies have none.
+    /// Whether setting these ownership controls could bring old grants back into effect. Objects keep their grants
+    /// while ACLs are disabled. Copies have no grants, so only objects from before this run matter.
     pub(super) fn may_revive_grants(&self, ownership_controls: &str) -> Result<bool> {
         if !self.had_objects || !enables_acls(ownership_controls) {
             return Ok(false);
@@ -312,7 +331,8 @@ impl Bucket<'_> {
         Ok(!current.as_deref().is_some_and(enables_acls))
     }
 
-    /// Fails if giving the bucket this document, or none, could expire or publish versions that the source lacks.
+    /// Fails if setting this document, or removing the setting if it is `None`, could expire or publish versions that
+    /// only Hamster has.
     pub(super) fn protect_own_versions(
         &self,
         setting: (&str, &str),
@@ -346,7 +366,7 @@ fn is_same(first: &str, second: &str) -> bool {
     }
 }
 
-/// Sorts all lists of a policy. Their order has no meaning, and MinIO gives another one each time.
+/// Sorts all lists in a policy. Their order has no meaning, and MinIO returns them in a different order each time.
 fn with_sorted_lists(json: Value) -> Value {
     match json {
         Value::Array(items) => {

@@ -17,13 +17,14 @@ use ureq::typestate::AgentScope;
 
 use super::tls_client;
 
-/// The maximum length of a URL that is signed, bytes. The signer panics if its parameters make one longer than 64 KiB.
+/// The maximum length of a URL to sign, in bytes. The signing library panics if adding its parameters makes the URL
+/// longer than 64 KiB.
 const URL_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of idle connections that a client keeps.
 const IDLE_CONNECTIONS: usize = 256;
 
-/// Returns a client that follows no redirect, and treats every status as a response. `ca` has the trusted
-/// certificates as PEM, or is empty for those of the system.
+/// Returns a client that follows no redirects, and does not treat any HTTP status as an error. `ca` has the trusted
+/// certificates as PEM, or is empty to trust the system's certificates.
 pub fn client(ca: &str) -> Result<ureq::Agent, String> {
     tls_client::agent(config().build(), ca)
 }
@@ -76,7 +77,7 @@ pub fn s3_target(bucket: &str, key: &str, query: &[(&str, &str)]) -> String {
     String::from_utf8_lossy(&target).into_owned()
 }
 
-/// Signs requests with one credential, for one region.
+/// Signs requests with one set of credentials, for one region.
 #[derive(Clone)]
 pub struct Signer {
     credentials: aws_credential_types::Credentials,
@@ -115,7 +116,7 @@ impl Signer {
     /// Adds a signature to a request's headers or query.
     ///
     /// # Errors
-    /// The request is malformed.
+    /// Fails if the request is malformed, or if its URL is too long.
     pub fn sign<B>(&self, request: &mut Request<B>, signing: Signing<'_>) -> Result<(), String> {
         let url = request.uri().to_string();
         if url.len() > URL_BYTES_MAX {
@@ -124,6 +125,7 @@ impl Signer {
                 url.len()
             ));
         }
+
         let mut settings = SigningSettings::default();
         settings.percent_encoding_mode = PercentEncodingMode::Single;
         settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
@@ -139,6 +141,7 @@ impl Signer {
             }
             Signing::Service(name, body) => (name, SignableBody::Bytes(body)),
         };
+
         let identity = self.credentials.clone().into();
         let time = UNIX_EPOCH + Duration::from_millis(engine::io::unix_ms());
         let params = SigningParams::builder()
@@ -151,8 +154,9 @@ impl Signer {
             .build()
             .map_err(cannot_sign)?
             .into();
+
         let mut headers = Vec::new();
-        // A proxy answers `Expect` itself, and nginx does not pass it on.
+        // Do not sign `Expect`: a proxy answers that header itself, and nginx does not forward it.
         for (name, value) in request
             .headers()
             .iter()
@@ -163,6 +167,7 @@ impl Signer {
                 str::from_utf8(value.as_bytes()).map_err(cannot_sign)?,
             ));
         }
+
         let signed =
             SignableRequest::new(request.method().as_str(), url, headers.into_iter(), body)
                 .and_then(|signable| sigv4::sign(signable, &params));

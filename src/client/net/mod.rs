@@ -1,4 +1,5 @@
-//! Outgoing requests: an HTTP client with its TLS, its signer and its memory limit, and an OpenID Connect client.
+//! Outgoing requests: an HTTP client with TLS, request signing and a limit on the memory for replies, and an OpenID
+//! Connect client.
 
 pub mod http;
 pub mod oidc;

@@ -17,7 +17,7 @@ use ureq::http::{Response, Uri};
 use super::replies::{Account, read_document};
 use super::tls_client;
 
-/// The maximum size of a document, bytes.
+/// The maximum size of a document, in bytes.
 const DOCUMENT_BYTES_MAX: u64 = 256 << 10;
 
 /// A provider's discovery document.
@@ -42,7 +42,7 @@ struct TokenResponse {
 
 /// The provider's answer to an authorisation code.
 pub enum Redemption {
-    /// The ID token, which is yet to be verified.
+    /// The ID token, which the caller must still verify.
     IdToken(String),
     /// The code is wrong, has expired or was used before.
     InvalidCode,
@@ -55,7 +55,7 @@ pub struct Provider {
     agent: ureq::Agent,
 }
 
-/// Whether answers from this URL can be trusted: it is HTTPS, or on this machine.
+/// Whether responses from this URL can be trusted, because it uses HTTPS or refers to this machine.
 pub fn is_safe(url: &str) -> bool {
     url.parse::<Uri>().is_ok_and(|uri| match uri.scheme_str() {
         Some("https") => true,
@@ -80,13 +80,14 @@ fn require_safe(url: &str) -> Result<&str, String> {
     }
 }
 
-/// Returns the issuer's key set. `ca` has the trusted CA certificates as PEM, or is empty for those of the system.
+/// Returns the issuer's key set. `ca` has the trusted CA certificates as PEM, or is empty to trust the system's
+/// certificates.
 pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
     Provider::new(issuer, ca)?.call(|provider| provider.keys(&provider.discover()?))
 }
 
 impl Provider {
-    /// Creates a client. `ca` has the trusted CA certificates as PEM, or is empty for those of the system.
+    /// Creates a client. `ca` has the trusted CA certificates as PEM, or is empty to trust the system's certificates.
     pub fn new(issuer: &str, ca: &str) -> Result<Provider, String> {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(ISSUER_REQUEST_TIMEOUT))
@@ -99,7 +100,7 @@ impl Provider {
         })
     }
 
-    /// Makes requests within the limits of [`Account::call`].
+    /// Runs `call` under [`Account::call`], which limits the memory for its replies and turns a panic into an error.
     pub fn call<T>(self, call: impl FnOnce(Provider) -> Result<T, String>) -> Result<T, String> {
         let result = Account::default().call(|| call(self))?;
         result.map_err(|why| storable(&why))
@@ -147,6 +148,7 @@ impl Provider {
             .http_status_as_error(false)
             .build()
             .content_type("application/x-www-form-urlencoded");
+
         let mut fields = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
@@ -165,12 +167,14 @@ impl Provider {
             ]),
             None => fields.push(("client_id", &registration.client_id)),
         }
+
         let text = request
             .send(encode_fields(&fields))
             .and_then(read_text)
             .map_err(|error| format!("cannot post to {url}: {error}"))?;
         let response: TokenResponse = serde_json::from_str(&text)
             .map_err(|error| format!("{url} sent no token response: {error}"))?;
+
         match (response.error.as_deref(), response.id_token) {
             (None, Some(token)) => Ok(Redemption::IdToken(token)),
             (None, None) => Err(format!("{url} sent no ID token")),
@@ -209,7 +213,7 @@ impl Discovery {
         ))
     }
 
-    /// Whether the client's secret goes into a header, which is the default, or else into the body.
+    /// Whether the client secret is sent in the `Authorization` header, which is the default, rather than in the body.
     fn takes_basic_authentication(&self) -> bool {
         let methods = &self.token_endpoint_auth_methods_supported;
         methods.is_empty() || methods.iter().any(|method| method == "client_secret_basic")

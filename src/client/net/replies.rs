@@ -1,8 +1,9 @@
-//! Keeps a call to another server from harming the node: its panic becomes an error, and the replies that it holds count
-//! against `--memory`.
+//! Protects the node from its calls to other servers. A panic in a call becomes an error, and the replies that a call
+//! holds count against `--memory`.
 //!
-//! No [`Account`] holds more than remains free for the others, so a server that sends endless replies fails only its own calls.
-//! No call waits for memory while it holds some. Outside of [`Account::call`], as in the CLI, nothing is counted.
+//! Each server has an [`Account`]. An account may never hold more memory than remains free for the other accounts, so a
+//! server that sends endless replies makes only its own calls fail. A call that exceeds the limit fails, and never
+//! waits for memory while it holds some. Outside [`Account::call`], for example in the CLI, nothing is counted.
 
 use std::cell::RefCell;
 use std::io::{self, Read};
@@ -11,38 +12,38 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hamster_node::fatal;
 
-/// The node's memory for replies, and the part of it that is in use, bytes.
+/// The node's memory for replies, and the part of it that is in use, in bytes.
 static LIMIT: AtomicUsize = AtomicUsize::new(usize::MAX);
 static USED: AtomicUsize = AtomicUsize::new(0);
 
-/// A document is read in pieces of this size, bytes.
+/// A document is read in pieces of this many bytes.
 const PIECE_BYTES: usize = 16 << 10;
-/// Parsing an element or a list takes about this much memory, however short its text is, bytes.
+/// Parsing an XML element, or a JSON object or array, takes about this many bytes of memory, however short its text is.
 const ITEM_BYTES: usize = 128;
 
 thread_local! {
-    /// What the call on this thread holds.
+    /// The memory that is charged to the call on this thread.
     static CHARGE: RefCell<Option<Charge>> = const { RefCell::new(None) };
 }
 
-/// Sets the node's memory for replies, bytes.
+/// Sets the node's memory for replies, in bytes.
 pub fn set_limit(bytes: usize) {
     LIMIT.store(bytes, Ordering::Relaxed);
 }
 
-/// Returns the node's memory for replies, bytes.
+/// Returns the node's memory for replies, in bytes.
 pub fn limit() -> usize {
     LIMIT.load(Ordering::Relaxed)
 }
 
-/// The bytes that the calls to one server hold.
+/// Counts the bytes of memory that the calls to one server hold.
 #[derive(Clone, Default)]
 pub struct Account(Arc<AtomicUsize>);
 
 struct Charge {
     account: Account,
     bytes: usize,
-    /// The part of `bytes` that is for parsing the last document.
+    /// The part of `bytes` that is reserved for parsing the latest document.
     parsing_bytes: usize,
 }
 
@@ -57,6 +58,8 @@ impl Charge {
         self.bytes += bytes;
         let held = self.account.0.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let used = USED.fetch_add(bytes, Ordering::Relaxed) + bytes;
+
+        // The account may hold no more than remains free, which is `limit() - used`.
         if held + used > limit() {
             self.release(bytes);
             return Err(io::Error::other(
@@ -74,10 +77,11 @@ impl Drop for Charge {
 }
 
 impl Account {
-    /// Runs a call on this thread. All replies that it reads count until it ends, because it may keep their contents.
+    /// Runs a call on this thread. Every reply that the call reads is counted until the call returns, because the call
+    /// may keep the reply's contents.
     ///
     /// # Errors
-    /// The call has panicked.
+    /// Fails if the call panics.
     pub fn call<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
         let outer = CHARGE.replace(Some(Charge {
             account: self.clone(),
@@ -90,10 +94,10 @@ impl Account {
     }
 }
 
-/// Counts memory until the call on this thread ends.
+/// Charges `bytes` to the call on this thread, until that call returns.
 ///
 /// # Errors
-/// The call's account may not hold that much.
+/// Fails if the call's account would exceed its limit.
 pub fn reserve(bytes: usize) -> io::Result<()> {
     with_charge(|charge| charge.add(bytes))
 }
@@ -102,10 +106,10 @@ fn with_charge(change: impl FnOnce(&mut Charge) -> io::Result<()>) -> io::Result
     CHARGE.with_borrow_mut(|charge| charge.as_mut().map_or(Ok(()), change))
 }
 
-/// Reads a document in XML or JSON, of at most `bytes_max`.
+/// Reads an XML or JSON document of at most `bytes_max` bytes.
 ///
 /// # Errors
-/// It cannot be read, is too long for that limit or for the memory, or is not UTF-8.
+/// Fails if the document cannot be read, exceeds `bytes_max` or the memory limit, or is not UTF-8.
 pub fn read_document(body: ureq::Body, bytes_max: u64) -> io::Result<String> {
     let mut reader = body.into_with_config().limit(bytes_max).reader();
     let mut document = Vec::new();
@@ -118,6 +122,8 @@ pub fn read_document(body: ureq::Body, bytes_max: u64) -> io::Result<String> {
         reserve(count)?;
         document.extend_from_slice(&piece[..count]);
     }
+
+    // Reserve the memory for parsing this document, in place of that for the previous document.
     let opens_item = |pair: &&[u8]| matches!(pair[0], b'<' | b'{' | b'[') && pair[1] != b'/';
     let parsing_bytes = ITEM_BYTES * document.windows(2).filter(opens_item).count();
     with_charge(|charge| {
@@ -127,5 +133,6 @@ pub fn read_document(body: ureq::Body, bytes_max: u64) -> io::Result<String> {
         charge.parsing_bytes = parsing_bytes;
         Ok(())
     })?;
+
     String::from_utf8(document).map_err(|_| io::Error::other("the response is not UTF-8"))
 }

@@ -1,5 +1,5 @@
-//! Resolves the names of outgoing HTTP. ureq resolves before every request, on a new thread, even if it then uses a connection
-//! that it has. So the last result is kept for a short time.
+//! Resolves host names for outgoing HTTP, and caches the last result for a short time. ureq resolves the name before
+//! every request, on a new thread, even if it then reuses an open connection.
 
 use std::time::Duration;
 
@@ -30,12 +30,14 @@ impl Resolver for CachingResolver {
     ) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let origin = (uri.scheme().cloned(), uri.authority().cloned());
         let last = || self.last.lock();
+
         if let Some((known, addresses, resolved_at)) = &*last()
             && *known == origin
             && resolved_at.elapsed() < TTL
         {
             return Ok(addresses.clone());
         }
+
         let addresses = DefaultResolver::default().resolve(uri, config, timeout)?;
         *last() = Some((origin, addresses.clone(), now()));
         Ok(addresses)

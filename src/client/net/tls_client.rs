@@ -1,8 +1,8 @@
 //! TLS for outgoing HTTP.
 //!
-//! `openssl req -x509` marks its self-signed certificate as a CA, and webpki refuses a CA's certificate from a server. curl and
-//! boto3 accept it if it is the very certificate that they were told to trust, and so does this module. ureq takes no custom
-//! verifier, so the module also has its own connector.
+//! `openssl req -x509` marks its self-signed certificate as a CA, and webpki rejects a CA certificate that a server
+//! presents as its own. curl and boto3 accept such a certificate if it is exactly the one that they were told to trust,
+//! and this module does the same. ureq does not accept a custom verifier, so the module also has its own connector.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -25,10 +25,10 @@ use x509_parser::x509::X509Version;
 
 use super::resolver::CachingResolver;
 
-/// Returns a client. `ca` has the trusted certificates as PEM, or is empty for those of the system.
+/// Returns a client. `ca` has the trusted certificates as PEM, or is empty to trust the system's certificates.
 ///
 /// # Errors
-/// `ca` has no valid certificate.
+/// Fails if `ca` is not empty and has no valid certificate.
 pub fn agent(settings: ureq::config::Config, ca: &str) -> Result<ureq::Agent, String> {
     let connector =
         ().chain(ConnectProxyConnector::default())
@@ -41,10 +41,10 @@ pub fn agent(settings: ureq::config::Config, ca: &str) -> Result<ureq::Agent, St
     ))
 }
 
-/// Returns the TLS settings of an [`agent`], for other protocols.
+/// Returns the TLS settings that an [`agent`] uses, for clients of other protocols.
 ///
 /// # Errors
-/// `ca` has no valid certificate.
+/// Fails if `ca` is not empty and has no valid certificate.
 pub fn config(ca: &str) -> Result<Arc<ClientConfig>, String> {
     let tls = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -55,7 +55,8 @@ pub fn config(ca: &str) -> Result<Arc<ClientConfig>, String> {
     Ok(Arc::new(tls))
 }
 
-/// Accepts a chain that ends at a trusted certificate, or one of the operator's certificates itself.
+/// Accepts a chain that ends at a trusted certificate. It also accepts a server certificate that is itself one of the
+/// certificates given by the operator.
 #[derive(Debug)]
 struct Verifier {
     /// `None` if the system has no certificates, which matters only for HTTPS.
@@ -74,6 +75,7 @@ impl Verifier {
                 .map_err(|error| format!("the CA certificates are not valid: {error}"))?;
             roots.add_parsable_certificates(given.iter().cloned());
         }
+
         let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
         Ok(Verifier {
             chains: chains.build().ok(),
@@ -89,7 +91,7 @@ impl Verifier {
     }
 }
 
-/// Checks the name and the period of validity of a certificate that is trusted.
+/// Checks the name and the validity period of a certificate that the operator trusts directly.
 fn check_trusted(
     der: &CertificateDer<'_>,
     name: &ServerName<'_>,
@@ -97,6 +99,7 @@ fn check_trusted(
 ) -> Result<(), rustls::Error> {
     let (_, certificate) =
         x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+
     let now_s = now.as_secs() as i64;
     if now_s < certificate.validity().not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());
@@ -104,17 +107,19 @@ fn check_trusted(
     if now_s > certificate.validity().not_after.timestamp() {
         return Err(CertificateError::Expired.into());
     }
+
     if has_only_common_name(&certificate, name) {
         return Ok(());
     }
-    // A certificate of version 1 has no other names.
+    // An X.509 version 1 certificate cannot have alternative names.
     if certificate.version() == X509Version::V1 {
         return Err(CertificateError::NotValidForName.into());
     }
     rustls::client::verify_server_name(&ParsedCertificate::try_from(der)?, name)
 }
 
-/// Whether a certificate has this common name, and no alternative names, which would replace it (RFC 6125, 6.4.4).
+/// Whether a certificate has this common name and no alternative names. Alternative names would override the common
+/// name (RFC 6125, 6.4.4).
 fn has_only_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
     let mut common_names = certificate.subject().iter_common_name();
     matches!(certificate.subject_alternative_name(), Ok(None))
@@ -138,6 +143,7 @@ impl ServerCertVerifier for Verifier {
             check_trusted(end_entity, name, now)?;
             return Ok(ServerCertVerified::assertion());
         }
+
         self.chains()?
             .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
     }
@@ -164,7 +170,7 @@ impl ServerCertVerifier for Verifier {
                 .verify_tls13_signature(message, certificate, signature);
         }
 
-        // webpki cannot read a certificate of version 1, so it gets only the key.
+        // webpki cannot parse an X.509 version 1 certificate, so pass it only the public key.
         let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
             .map_err(|_| CertificateError::BadEncoding)?;
         rustls::crypto::verify_tls13_signature_with_raw_key(
@@ -198,6 +204,7 @@ impl<Plain: Transport> Connector<Plain> for TlsConnector {
         if !details.needs_tls() {
             return Ok(Some(Either::A(plain)));
         }
+
         let host = details
             .uri
             .host()
@@ -206,10 +213,12 @@ impl<Plain: Transport> Connector<Plain> for TlsConnector {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| ureq::Error::Tls("the host is not a valid name"))?;
         let session = ClientConnection::new(self.0.clone(), name).map_err(std::io::Error::other)?;
+
         let socket = TransportAdapter::new(plain.boxed(), details.current_time.clone());
         let mut stream = StreamOwned::new(session, socket);
         stream.sock.set_timeout(details.timeout);
         stream.conn.complete_io(&mut stream.sock)?;
+
         let config = details.config;
         let buffers = LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size());
         Ok(Some(Either::B(TlsTransport { stream, buffers })))
