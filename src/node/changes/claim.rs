@@ -1,8 +1,10 @@
-//! Decides when a node claims a consumer. Pure.
+//! Decides when a node claims a consumer. Does no I/O.
 //!
-//! A node judges by what it has seen of the consumer's record, on its own monotonic clock. A wrong decision only costs repeated
-//! work, because a claim is a compare-and-swap. The members take turns, so that a member that cannot work holds nothing up for
-//! long. Their order depends on the consumer, which spreads the consumers over the cluster.
+//! A node decides from what it has observed of the consumer's record, timed with its own monotonic clock. A wrong
+//! decision only causes repeated work, because a claim is a compare-and-swap.
+//!
+//! The members take turns to claim a consumer, so that a member that cannot do the work does not delay it for long. The
+//! order of the turns depends on the consumer, which spreads the consumers over the cluster.
 
 use std::time::Duration;
 
@@ -12,24 +14,26 @@ use raft::state::record::{Owner, VerificationPhase};
 
 use crate::limits::OUTAGE_PATIENCE;
 
-/// An owner with work saves its progress at least this often.
+/// An owner that has work saves its progress at least this often, which shows the other nodes that it is alive.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest pause between two looks at the consumers.
+/// The longest pause between two reads of the consumers' records.
 pub const POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
-/// The patience with an owner that this node cannot reach, and that saves nothing.
+/// How long to wait before taking over from an owner that this node cannot reach, and that saves no progress.
 const UNREACHABLE_PATIENCE: Duration = Duration::from_secs(3);
-/// The patience with an owner that has work, and saves nothing.
+/// How long to wait before taking over from an owner that has work, but saves no progress.
 const STALLED_PATIENCE: Duration = Duration::from_secs(10);
-/// Each further member in the order waits this much longer.
+/// Each member waits this much longer than the member whose turn precedes it.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Whether a consumer's owner must be making progress. The retries of failed copies do not count, because they may never end.
+/// Whether a consumer has work, so that its owner must be making progress. Retries of failed copies do not count,
+/// because they may never succeed.
 pub fn has_work(state: &ConsumerState) -> bool {
     let record = &state.record;
     let verification = record.progress.verification.as_ref();
     let is_verifying =
         verification.is_some_and(|verification| verification.phase() != VerificationPhase::Done);
     let has_rows = record.waiting > 0 || (record.end.is_some() && record.failed > 0);
+
     state.backlog > 0
         || state.overrun > 0
         || record.progress.scan.is_some()
@@ -37,20 +41,20 @@ pub fn has_work(state: &ConsumerState) -> bool {
         || has_rows
 }
 
-/// Since when a node has seen a consumer in its present condition.
+/// What this node has observed of a consumer, and since when.
 #[derive(Clone, Copy)]
 pub struct Observation {
     owner: Option<Owner>,
     revision: u64,
     unchanged_since: Instant,
-    /// Unchanged, and with work.
+    /// Since when the record has been unchanged although the consumer has work.
     stalled_since: Instant,
-    /// With the same owner, and in an outage.
+    /// Since when the target has been failing under the same owner.
     failing_since: Instant,
 }
 
 impl Observation {
-    /// Returns the observation after another look.
+    /// Returns the observation after the consumer's record has been read again.
     pub fn next(last: Option<Observation>, state: &ConsumerState, now: Instant) -> Observation {
         let record = &state.record;
         let mut next = Observation {
@@ -63,6 +67,7 @@ impl Observation {
         let Some(last) = last else {
             return next;
         };
+
         if last.revision == record.revision {
             next.unchanged_since = last.unchanged_since;
             if has_work(state) {
@@ -75,7 +80,8 @@ impl Observation {
         next
     }
 
-    /// Whether the member `own`, which has no worker for the consumer, should claim it. `members` are those that it can reach.
+    /// Whether the member `own`, which has no worker for the consumer, should claim it. `members` are the members that
+    /// it can reach, including itself.
     pub fn may_claim(
         &self,
         state: &ConsumerState,
@@ -90,6 +96,7 @@ impl Observation {
         if record.has_ended() && !has_work(state) {
             return false;
         }
+
         let owner = record.owner.map(|owner| owner.node);
         let owner_position = members
             .iter()
@@ -101,6 +108,8 @@ impl Observation {
             None if owner.is_some() => (self.unchanged_since, UNREACHABLE_PATIENCE),
             None => (self.unchanged_since, Duration::ZERO),
         };
+
+        // The member after the owner has the first turn. Without a reachable owner, the consumer's id decides.
         let first =
             owner_position.map_or(record.id as usize, |position| position + 1) % members.len();
         let turns = (position + members.len() - first) % members.len();

@@ -1,7 +1,8 @@
-//! The seam between the consumers, which run on a core, and the servers that they call.
+//! The interface between the consumers, which run on a core, and the servers that they call.
 //!
-//! The binary implements it with threads and established clients, and the simulator with models. Every call ends within
-//! a time limit, and is given up if its future is dropped. A call that has failed may still have taken effect.
+//! The binary implements it with threads and real client libraries, and the simulator implements it with models. Every
+//! call finishes within a time limit, and is abandoned if its future is dropped. A call that has failed may still have
+//! taken effect.
 
 use std::sync::Arc;
 
@@ -27,7 +28,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Whether one client serves both. A change of the bandwidth must reach the copies that are in progress.
+    /// Whether the same client can serve both definitions of a target. The bandwidth is ignored: the client is kept
+    /// when it changes, so that the new limit applies to the copies in progress.
     pub(crate) fn has_same_client(&self, other: &Target) -> bool {
         let server = |target: &Target| {
             let mut server = target.record.server.clone();
@@ -41,14 +43,14 @@ impl Target {
             && self.secrets == other.secrets
     }
 
-    /// Decrypts a target's secrets with any of a node's root credentials; `None` if none fits.
+    /// Decrypts a target's secrets with any of the node's root credentials. Returns `None` if none of them works.
     pub(crate) fn unlock(record: TargetRecord, roots: &CredentialTable) -> Option<Target> {
         let secrets = TargetSecrets::decrypt(roots.root_keys(), &record)?;
         Some(Target { record, secrets })
     }
 }
 
-/// Makes the clients of targets. It does not block: a client connects when it is first used.
+/// Creates the clients of targets. Its methods do not block, because a client connects only when it is first used.
 pub trait Connector: Send + Sync {
     /// Returns a client of a webhook or of Kafka.
     fn sink(&self, target: Target) -> Arc<dyn Sink>;
@@ -62,29 +64,29 @@ pub trait Connector: Send + Sync {
 pub struct Message {
     /// `BUCKET/KEY`. Messages with the same subject must stay in order.
     pub subject: String,
-    /// Identifies the message among all that its target gets. A repeated message has the same id.
+    /// Identifies the message among all messages to its target. A message that is sent again has the same id.
     pub id: String,
-    /// An element of `Records`.
+    /// The event as JSON: one element of the `Records` array.
     pub record: String,
 }
 
-/// What a failed delivery says about its messages.
+/// What a failed delivery implies about the messages in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {
-    /// Nothing: no message could be delivered now.
+    /// The messages are not the cause: no message at all could be delivered now.
     Unavailable,
-    /// The receiver or its proxy says that it is down or busy, but one of them may still be the cause.
+    /// The receiver or its proxy reports that it is down or busy, but one of the messages may still be the cause.
     Overloaded,
-    /// The cause may be one of them, or may pass.
+    /// One of the messages may be the cause, or the failure may be temporary.
     Failed,
-    /// The receiver objects to at least one of them.
+    /// The receiver rejects at least one of the messages.
     Refused,
 }
 
 /// Why a delivery has failed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SinkError {
-    /// What that says about the messages.
+    /// What the failure implies about the messages.
     pub fault: Fault,
     /// The cause, for the operator.
     pub text: String,
@@ -101,22 +103,23 @@ impl From<String> for SinkError {
 
 /// A receiver of notifications.
 pub trait Sink {
-    /// Delivers messages in order, and ends when the receiver has accepted all of them.
+    /// Delivers messages in order, and completes when the receiver has accepted all of them.
     fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>>;
 
-    /// Delivers a document that is not a notification.
+    /// Delivers a test document, which is not a notification.
     fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), SinkError>>;
 }
 
 /// An S3 server that holds replicas.
 pub trait Site {
-    /// Finds out what a bucket is like. Without one, checks only that the server accepts the key.
+    /// Queries the properties of a bucket. If `bucket` is `None`, only checks that the server accepts the access key.
     fn probe(&self, bucket: Option<String>) -> BoxedLocal<Result<Option<Replica>, SiteError>>;
 
-    /// Brings one version up to date. It is safe to repeat. Returns whether the replica was changed.
+    /// Brings one version up to date at the replica. It is safe to repeat. Returns whether the replica was changed.
     fn apply(&self, step: Step) -> BoxedLocal<Result<bool, SiteError>>;
 
-    /// Lists some of the keys under a prefix that follow a key. If the target may not list versions, it has the current objects only.
+    /// Lists one page of the keys that start with `prefix` and sort after `after`. If the target's access key may not
+    /// list versions, the page has only the current objects.
     fn list(
         &self,
         replica: Replica,
@@ -124,7 +127,7 @@ pub trait Site {
         after: String,
     ) -> BoxedLocal<Result<KeyPage, SiteError>>;
 
-    /// Whether the current object of a key is the copy of this version.
+    /// Whether the replica's current object for a key is the copy of this version.
     fn shows(
         &self,
         replica: Replica,
@@ -140,13 +143,13 @@ pub trait Site {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct SiteError {
-    /// Whether the same call may succeed soon. Otherwise someone has to change something.
+    /// Whether the same call may succeed soon. Otherwise an operator has to fix something.
     pub is_transient: bool,
     /// The cause, for the operator.
     pub text: String,
 }
 
-/// What a replica can keep.
+/// Which versions a replica can keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaKind {
     /// Every version, with its id and its time, in any order of arrival.
@@ -157,10 +160,10 @@ pub enum ReplicaKind {
     Unversioned,
 }
 
-/// The program that serves a replica.
+/// The software of the server that holds a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Software {
-    /// Another cluster.
+    /// Another Hamster cluster.
     Hamster {
         /// That cluster's generation.
         generation: u32,
@@ -169,37 +172,39 @@ pub enum Software {
     Aws,
     /// MinIO.
     Minio,
-    /// Any other.
+    /// Any other software.
     Other,
 }
 
-/// A bucket that receives copies.
+/// A bucket at another site that receives copies.
 #[derive(Clone, Debug)]
 pub struct Replica {
-    /// Its name at its site.
+    /// The bucket's name at its site.
     pub name: String,
-    /// Its server.
+    /// The software of its server.
     pub software: Software,
-    /// What it can keep.
+    /// Which versions it can keep.
     pub kind: ReplicaKind,
-    /// Changes when the bucket may have lost its copies, as far as its server lets that be seen.
+    /// Identifies the bucket. The identity changes when the bucket may have lost its copies, as far as its server
+    /// reveals that.
     pub identity: Bytes16,
     /// Whether it has Object Lock.
     pub has_lock: bool,
-    /// The identities of the buckets that it replicates to, directly or not.
+    /// The identities of the buckets that it replicates to, directly or indirectly.
     pub downstream: Vec<Bytes16>,
 }
 
 impl Replica {
-    /// Whether it is a Hamster that keeps aliases, and knows when its tags and legal holds were changed.
+    /// Whether the replica is a Hamster that is recent enough to keep the aliases of version ids, and to record when
+    /// tags and legal holds were changed.
     pub fn is_current_hamster(&self) -> bool {
         matches!(self.software, Software::Hamster { generation } if generation >= FAILOVER_GENERATION)
     }
 
-    /// Checks that a bucket with this identity may replicate here by this rule.
+    /// Checks that the bucket `source`, which has this identity, may replicate to this replica with this rule.
     ///
     /// # Errors
-    /// The reason why it may not, with the next step.
+    /// Returns the reason why it may not, with the operator's next step.
     pub(crate) fn check_source(
         &self,
         source: &BucketRecord,
@@ -220,7 +225,8 @@ impl Replica {
         self.check_markers(rule)
     }
 
-    /// Checks that the rule's delete markers destroy nothing that it has not asked to delete.
+    /// Checks that replicating delete markers cannot destroy copies, unless the rule also asks for versions to be
+    /// deleted.
     pub(crate) fn check_markers(&self, rule: &ReplicationRule) -> Result<(), String> {
         if self.kind == ReplicaKind::Unversioned && rule.copies_markers && !rule.deletes_versions {
             return Err("the replica has no versioning, so a delete marker would destroy the copy: enable versioning there, or \
@@ -231,7 +237,7 @@ impl Replica {
     }
 }
 
-/// The work on one version.
+/// The work that brings one version up to date at a replica.
 pub struct Step {
     /// The bucket in this cluster.
     pub source: String,
@@ -245,11 +251,11 @@ pub struct Step {
 
 /// What a [`Step`] does.
 pub enum Action {
-    /// Copies a version or a delete marker unless the replica has it, and gives the copy its tags and its lock. A retention is
-    /// never shortened.
+    /// Copies a version or a delete marker unless the replica already has it, and gives the copy the version's tags and
+    /// lock. A retention is never shortened.
     Copy(Box<CopyRequest>),
-    /// Deletes the copy of a version, if the replica has one. If the version's legal hold is set to OFF, that of the copy is released:
-    /// the step for the release may have come too late to find the version.
+    /// Deletes the copy of a version, if the replica has one. If the version's legal hold was set to OFF, the copy's
+    /// hold is released first, because the step for that release may have run only after the version was deleted.
     Delete(VersionSummary),
 }
 
@@ -257,22 +263,23 @@ pub enum Action {
 pub struct CopyRequest {
     /// The version, with its blobs.
     pub version: VersionRecord,
-    /// The version was just created, so looking for a copy is rarely worth a request.
+    /// Whether the version was just created, in which case looking for an existing copy is rarely worth a request.
     pub is_new: bool,
-    /// The version is current because a delete marker was removed, so no marker may hide its copy.
+    /// Whether the version became current because a delete marker was removed. If so, no marker may hide its copy.
     pub is_restored: bool,
     /// Whether a legal hold of the copy may be released.
     pub releases_hold: bool,
     /// Whether the copy must be encrypted at rest.
     pub needs_encryption: bool,
-    /// When the version had its tags and its legal hold; `None` during the upgrade from 0.3, which records no such times.
+    /// The times as of which the version's tags and legal hold are valid. `None` during the upgrade from 0.3, which
+    /// does not record such times.
     pub as_of: Option<AsOf>,
 }
 
-/// Some keys of a replica.
+/// One page of a replica's listing.
 pub struct KeyPage {
     /// The keys with their versions, in order.
     pub histories: Vec<History>,
-    /// Whether no key followed them at the time.
+    /// Whether this was the last page at the time of the listing.
     pub is_last: bool,
 }

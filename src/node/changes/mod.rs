@@ -1,9 +1,13 @@
-//! Notifications and replication, which consume the change logs. [`targets`] defines where they go, and [`destination`] is the
-//! seam to the clients of those servers.
+//! Notifications and replication, which consume the change logs of buckets.
 //!
-//! Every node runs the [`Consumers`] job, which claims its share of the consumers and starts a worker for each. A worker follows
-//! this node's own copy of the log, and saves its progress through Raft. So after any failure another node continues from the
-//! saved cursor: it may repeat work, but never skips any.
+//! A *target* is a webhook, a Kafka topic or an S3 server. [`targets`] defines them, and [`destination`] is the
+//! interface to their clients. A *consumer* is a reader of one bucket's change log: either all notifications for one
+//! target, or one replication rule. Its *cursor* is the sequence number up to which it has handled the log.
+//!
+//! Every node runs the [`Consumers`] job, which claims a share of the consumers and starts a *worker* for each. The
+//! node that holds the claim is the consumer's *owner*. A worker reads the change log from this node's own metadata,
+//! and saves its progress through Raft. After any failure, another node continues from the saved cursor. It may repeat
+//! work, but it never skips any.
 
 mod claim;
 pub mod destination;
@@ -39,28 +43,29 @@ use crate::latch::Latch;
 use crate::limits::NOTIFICATION_PAGE_EVENTS;
 use crate::telemetry::metrics::JobProgress;
 
-/// The pause between two scans of the logs is at least this multiple of a scan's duration.
+/// The pause after a periodic scan is this multiple of the scan's duration, within the limits that each scan sets.
 const PAUSE_FACTOR: u32 = 10;
-/// The busy consumers of one webhook or Kafka target divide this many full pages between them.
+/// The busy consumers of one webhook or Kafka target share a budget of this many full pages of events.
 const PAGES_PER_SINK: usize = 8;
 
-/// What the consumers need besides their [`Context`].
+/// What the consumers need in addition to their [`Context`].
 #[derive(Clone)]
 pub(crate) struct Outlets {
     pub connector: Arc<dyn Connector>,
     /// The root credentials, which decrypt the targets' secrets; `None` if the node does not serve S3.
     pub credentials: Option<Credentials>,
     pub region: String,
-    /// Ends the workers, so that a stopping node does not report its own refusals as failed copies.
+    /// Stops the workers at shutdown. Otherwise the stopping node would reject their reads, and they would report
+    /// failed copies.
     pub shutdown: Latch,
 }
 
 impl Outlets {
-    /// Asks a rule's replica whether a bucket can replicate to it. A target that does not respond
-    /// passes, because the replicator asks again before it copies.
+    /// Probes a rule's replica, and checks that the bucket `source` can replicate to it. A target that does not respond
+    /// passes the check, because the replicator probes it again before it copies anything.
     ///
     /// # Errors
-    /// The reason why it cannot, with the next step.
+    /// Returns the reason why the bucket cannot replicate, with the operator's next step.
     pub(crate) async fn check_replica(
         &self,
         metadata: &Metadata,
@@ -76,6 +81,7 @@ impl Outlets {
         let site = self
             .connector
             .site(target.ok_or("the target's secrets cannot be decrypted: see `hamster status`")?);
+
         match site.probe(Some(rule.bucket.clone())).await {
             Ok(Some(replica)) => {
                 replica.check_source(source, metadata.bucket_identity(source), &rule)
@@ -89,7 +95,7 @@ impl Outlets {
 /// The client of one revision of a target.
 #[derive(Clone)]
 enum Client {
-    /// With the number of events that each consumer reads at a time.
+    /// The client of a webhook or of Kafka, and the number of events that each of its consumers reads at a time.
     Sink(Arc<dyn Sink>, usize),
     Site(Arc<dyn Site>),
 }
@@ -100,14 +106,16 @@ struct Shared {
     region: String,
     /// The targets whose secrets this node can decrypt, by name.
     targets: RefCell<BTreeMap<String, (Target, Client)>>,
-    /// The consumers that have a worker here, each with whether other nodes expect it to make progress.
+    /// The consumers that have a worker on this node, by id. The flag says whether other nodes expect the worker to
+    /// make progress.
     workers: RefCell<BTreeMap<u64, Rc<Cell<bool>>>>,
 }
 
-/// Reads the change logs, unless none can exist: a log begins with a change of its bucket's record.
+/// Reads the state of all change logs at a limited rate. While there are no logs, it reads again only after a bucket's
+/// record has changed, because only such a change can create a log.
 struct LogReader {
     metadata: Metadata,
-    /// The version of the buckets at which there was no log.
+    /// The value of `buckets_version` at the last read, if that read found no log.
     empty_at: Option<u64>,
     due: Instant,
 }
@@ -128,6 +136,7 @@ impl LogReader {
         if self.empty_at == Some(version) || began < self.due {
             return Ok(None);
         }
+
         let logs = self.metadata.change_logs().await?;
         self.empty_at = logs.is_empty().then_some(version);
         self.due = now() + (began.elapsed() * PAUSE_FACTOR).min(claim::POLL_INTERVAL_MAX);
@@ -135,7 +144,7 @@ impl LogReader {
     }
 }
 
-/// The job. It runs on one core of each node.
+/// The job that claims consumers and starts their workers. It runs on one core of each node.
 pub struct Consumers {
     context: Context,
     outlets: Outlets,
@@ -162,12 +171,13 @@ impl Consumers {
         }
     }
 
-    /// Keeps one client for the current settings of each target that consumers use.
+    /// Updates the clients, so that each target in use has one client with the target's current settings.
     fn connect(&self, records: Vec<TargetRecord>, consumers: &[ConsumerState]) {
         let Some(credentials) = &self.outlets.credentials else {
             return;
         };
         let roots = credentials.snapshot().table;
+
         let mut old = self.shared.targets.take();
         let mut targets = BTreeMap::new();
         for record in records.into_iter().filter(|record| record.consumers > 0) {
@@ -175,6 +185,7 @@ impl Consumers {
             let Some(target) = Target::unlock(record, &roots) else {
                 continue;
             };
+
             let record = &target.record;
             let known = old.remove(&record.name);
             let mut client = match &known {
@@ -182,11 +193,14 @@ impl Consumers {
                 _ if record.is_s3() => Client::Site(self.outlets.connector.site(target.clone())),
                 _ => Client::Sink(self.outlets.connector.sink(target.clone()), 0),
             };
+
+            // Divide the target's budget of events among its busy consumers.
             if let Client::Sink(_, page) = &mut client {
                 let count = busy(&record.name, consumers).count().max(PAGES_PER_SINK);
                 *page = (PAGES_PER_SINK * NOTIFICATION_PAGE_EVENTS).div_ceil(count);
             }
-            // A replaced client finishes its copies, so it gets the new limit too.
+
+            // A replaced client still finishes its copies, so it gets the new bandwidth limit too.
             for client in known.iter().map(|(_, client)| client).chain([&client]) {
                 if let (Client::Site(site), Some(TargetServer::S3(server))) =
                     (client, &record.server)
@@ -198,8 +212,10 @@ impl Consumers {
                     );
                 }
             }
+
             targets.insert(record.name.clone(), (target, client));
         }
+
         self.shared.targets.replace(targets);
     }
 
@@ -217,7 +233,7 @@ impl Consumers {
         numbers
     }
 
-    /// Claims a consumer, and works on it until the claim ends.
+    /// Starts a task that claims a consumer, and works on it until the claim is lost or the node stops.
     fn start_worker(&self, state: &ConsumerState, progress: &Arc<JobProgress>) {
         let id = state.record.id;
         let revision = state.record.revision;
@@ -225,11 +241,13 @@ impl Consumers {
             node: self.context.cluster.number().into(),
             claim: random_u64(),
         };
+
         let is_awaited = Rc::new(Cell::new(true));
         self.shared
             .workers
             .borrow_mut()
             .insert(id, is_awaited.clone());
+
         let shared = self.shared.clone();
         let shutdown = self.outlets.shutdown.clone();
         let progress = progress.clone();
@@ -244,6 +262,7 @@ impl Consumers {
                 };
                 future::or(worker.keep_saving(), consume).await
             };
+
             let stopping = async {
                 shutdown.wait().await;
                 Err(Stop::Released)
@@ -266,7 +285,8 @@ fn busy<'a>(
         .filter(move |state| state.record.target == target && claim::has_work(state))
 }
 
-/// Returns the number of nodes that have work for a target, and so share its bandwidth; at least 1.
+/// Returns the number of nodes that have work for a target, and therefore share its bandwidth. The result is at least
+/// 1.
 fn busy_nodes(target: &str, consumers: &[ConsumerState]) -> u64 {
     let nodes: BTreeSet<u32> = busy(target, consumers)
         .filter_map(|state| Some(state.record.owner?.node))
@@ -283,6 +303,7 @@ impl Job for Consumers {
         };
         let consumers: Vec<ConsumerState> =
             logs.into_iter().flat_map(|log| log.consumers).collect();
+
         let mut records = Vec::new();
         if !consumers.is_empty() {
             records = self
@@ -292,6 +313,7 @@ impl Job for Consumers {
                 .await?;
         }
         self.connect(records, &consumers);
+
         let members = self.reachable_members();
         let own_number = self.context.cluster.number();
         let mut earlier = std::mem::take(&mut self.observations);
@@ -299,10 +321,12 @@ impl Job for Consumers {
             let id = state.record.id;
             let observation = Observation::next(earlier.remove(&id), state, now());
             self.observations.insert(id, observation);
+
             if let Some(is_awaited) = self.shared.workers.borrow().get(&id) {
                 is_awaited.set(claim::has_work(state));
                 continue;
             }
+
             let has_client = self
                 .shared
                 .targets
@@ -317,6 +341,7 @@ impl Job for Consumers {
             }
             yield_if_needed().await;
         }
+
         self.context.registry.publish_consumers(consumers);
         Ok(Next::Idle)
     }

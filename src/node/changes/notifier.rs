@@ -1,8 +1,11 @@
 //! Delivers a bucket's events to a webhook or to Kafka, in batches that it takes from the [queues](super::queues).
 //!
-//! An event is sent only with or after all earlier events of its key. So it arrives at least once, and first arrives in order.
-//! A batch that fails is repeated once, and then in ever smaller parts. A single event that still fails is set aside with the
-//! later events of its key. All those rows have the state `Failed`, and only the event that has failed has an error.
+//! An event is sent only together with, or after, all earlier events of its key. Every event arrives at least once, and
+//! the first arrivals of a key's events are in order.
+//!
+//! A batch that fails is retried once, and then split into smaller and smaller batches. A single event that still fails
+//! is deferred, and so are the later events of its key, which is then called *held*. The rows of all these events have
+//! the state `Failed`, but only the row of the event that failed has an error.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -27,12 +30,12 @@ use crate::limits::{
 };
 use crate::text::{quoted, storable};
 
-/// The least pause before a request is repeated.
+/// The minimum pause before a request is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Each request in a row that has failed adds this to the pause. So a run of bad events is passed soon, and a receiver that
-/// accepts nothing gets ever fewer requests.
+/// Each consecutive failed request adds this to the pause. The step is small, so that a run of bad events is passed
+/// quickly, while a receiver that accepts nothing gets fewer and fewer requests.
 const PAUSE_STEP: Duration = Duration::from_millis(2);
-/// The same for a receiver that says that it is down or busy.
+/// The step that replaces [`PAUSE_STEP`] if the receiver reports that it is down or busy.
 const OVERLOAD_PAUSE_STEP: Duration = Duration::from_millis(250);
 
 struct Notifier {
@@ -41,13 +44,13 @@ struct Notifier {
     epoch: u32,
     /// See [`ConsumerRecord::discarded`].
     discarded: u64,
-    /// The number of new events that were set aside with an error since the target has last accepted a request.
+    /// The number of new events that were deferred with an error since the target last accepted a request.
     refusals: Cell<u32>,
-    /// The sum of the steps of the pause since then.
+    /// The sum of the steps that were added to the pause since the target last accepted a request.
     strain: Cell<Duration>,
 }
 
-/// Delivers events until the worker ends.
+/// Delivers events until the worker stops.
 pub(super) async fn run(worker: Rc<Worker>) -> Forever {
     let (consumer, page) = worker.read(0, 0).await?;
     let notifier = Rc::new(Notifier {
@@ -58,6 +61,7 @@ pub(super) async fn run(worker: Rc<Worker>) -> Forever {
         refusals: Cell::new(0),
         strain: Cell::default(),
     });
+
     let sources = future::or(
         follow_log(&notifier),
         work_off(&notifier, DeferredState::Failed),
@@ -65,14 +69,14 @@ pub(super) async fn run(worker: Rc<Worker>) -> Forever {
     notifier.queues.run(sources).await
 }
 
-/// Returns the keys of records that are grouped by key.
+/// Returns the distinct keys of `records`, which must be grouped by key.
 fn keys_of<'a>(records: impl Iterator<Item = &'a DeferredRecord>) -> Vec<String> {
     let mut keys: Vec<String> = records.map(|record| record.key.clone()).collect();
     keys.dedup();
     keys
 }
 
-/// Returns how many rows of each of these keys are read at a time.
+/// Returns how many rows to read at a time for each of these keys.
 fn rows_per_key(keys: &[String]) -> usize {
     (NOTIFICATION_PAGE_EVENTS / keys.len()).max(2)
 }
@@ -134,16 +138,19 @@ impl Courier for Notifier {
         let goal = consumer.goal(log.last);
         let position = self.queues.position.get();
         if log.trimmed > position {
-            // The count is exact only if the cursor moves with it.
+            // The log has lost unread events. Wait for the outstanding entries first, because the count of missed
+            // events is exact only if the cursor advances together with it.
             self.queues.wait_for_fewer_than(1).await;
             self.count_missed(log.trimmed.min(goal).saturating_sub(position));
             self.queues.position.set(log.trimmed);
         }
+
         let cursor = self.worker.progress(|progress| progress.cursor);
         if cursor >= goal && !self.queues.has_rows(DeferredState::Failed) {
             self.worker.end_outage();
         }
-        // The rows take as much space as the log's events, so they have the same limit.
+
+        // Rows take as much space as events in the log, so they have the same limit. At the limit, take no more events.
         if consumer.failed >= self.worker.metadata().settings().change_log_limit() {
             self.queues.finish([]);
             sleep(JOB_POLL_INTERVAL).await;
@@ -162,21 +169,24 @@ impl Courier for Notifier {
                 if has_failed(&rows) || rows.len() == rows_per_key(&keys) {
                     held.insert(rows[0].key.clone());
                 } else {
-                    // Otherwise a key that keeps changing would never return from its rows to the log.
+                    // Deliver the key's few deferred events together with the new ones. Otherwise the events of a key
+                    // that keeps changing would always be deferred, and never again be delivered straight from the log.
                     entries.extend(rows.into_iter().map(stored));
                 }
             }
         }
+
         self.deliver(entries, &mut held).await
     }
 
-    /// Reads the rows again, because they may have changed since the pass has read them.
+    /// Reads the rows again instead of using `records`, because the rows may have changed since the pass read them.
     async fn retry(&self, records: Vec<DeferredRecord>) -> Result<(), Stop> {
         let mut keys = keys_of(records.iter());
         drop(records);
         for key in &keys {
             self.queues.take_over(key).await;
         }
+
         while !keys.is_empty() {
             let rows = self.read_rows(&keys, |_| false).await?;
             let rows_max = rows_per_key(&keys);
@@ -184,6 +194,8 @@ impl Courier for Notifier {
             let entries = rows.into_iter().flatten().map(stored).collect();
             let mut held = BTreeSet::new();
             self.deliver(entries, &mut held).await?;
+
+            // Continue with the keys that may have more rows, and release the others.
             for (key, count) in std::mem::take(&mut keys).into_iter().zip(counts) {
                 if count == rows_max && !held.contains(&key) {
                     keys.push(key);
@@ -197,7 +209,8 @@ impl Courier for Notifier {
 }
 
 impl Notifier {
-    /// Reads the first rows of each key. Waits for their unsaved changes, unless what is saved `suffices`.
+    /// Reads the first rows of each key. If a key has unsaved changes, waits until they are saved and reads again,
+    /// unless `suffices` accepts the rows that are already saved.
     async fn read_rows(
         &self,
         keys: &[String],
@@ -223,20 +236,23 @@ impl Notifier {
         if by_key.all(|(rows, is_unsaved)| !is_unsaved || suffices(rows)) {
             return Ok(rows);
         }
+
         worker.flush().await;
         persist(read).await
     }
 
-    /// Delivers entries in order, apart from those whose keys are `held`. Adds the keys that fail.
+    /// Delivers entries in order, except for those whose keys are in `held`. A key whose event fails is added to
+    /// `held`.
     async fn deliver(
         &self,
         mut entries: Vec<Entry>,
         held: &mut BTreeSet<String>,
     ) -> Result<(), Stop> {
-        // After a change of the owner, an event can be both in the log and in a row.
+        // After a change of owner, an event can be both in the log and in a row. Keep the entry from the row.
         entries.sort_by_key(|entry| (entry.record.sequence, entry.is_new));
         entries.dedup_by_key(|entry| entry.record.sequence);
         let mut entries = VecDeque::from(entries);
+
         let mut size = usize::MAX;
         let mut failures = 0;
         loop {
@@ -245,6 +261,7 @@ impl Notifier {
             if batch.is_empty() {
                 return Ok(());
             }
+
             let (target, Client::Sink(sink, _)) = self.worker.client()? else {
                 return Err(Stop::Released);
             };
@@ -254,6 +271,9 @@ impl Notifier {
                 size *= 2;
                 continue;
             };
+
+            // If a single event has failed and will not be retried now, defer it and continue with the other keys. A
+            // cluster that has not finished its upgrade cannot defer events.
             failures += 1;
             let is_new = batch.iter().any(|entry| entry.is_new);
             let may_repeat = is_new && failures == 1 && error.fault != Fault::Refused;
@@ -268,6 +288,8 @@ impl Notifier {
                 failures = 0;
                 continue;
             }
+
+            // Otherwise pause, and try again with the same batch or with half of it.
             if !may_repeat {
                 size = batch.len().div_ceil(2);
             }
@@ -277,6 +299,7 @@ impl Notifier {
             } else {
                 self.pause_after(error.fault, target.revision).await;
             }
+
             for entry in batch.into_iter().rev() {
                 entries.push_front(entry);
             }
@@ -286,7 +309,7 @@ impl Notifier {
         }
     }
 
-    /// Pauses after a failed request, but only until another one succeeds.
+    /// Pauses after a failed request. The pause ends early if another request succeeds.
     async fn pause_after(&self, fault: Fault, revision: u64) {
         let step = match fault {
             Fault::Refused => return,
@@ -300,7 +323,8 @@ impl Notifier {
             .await;
     }
 
-    /// Takes up to `size` entries to send, and disposes of those before them that must not be sent.
+    /// Takes up to `size` entries to send. On the way, it drops the entries that an operator has discarded, and defers
+    /// those of held keys.
     fn next_batch(
         &self,
         entries: &mut VecDeque<Entry>,
@@ -334,6 +358,7 @@ impl Notifier {
             let event = event.ok_or_else(|| cannot_encode("its row is incomplete"))?;
             let recipient = event.recipient(worker.id);
             let rule_id = recipient.map_or("", |recipient| &recipient.rule_id);
+
             let sequencer = Sequencer {
                 epoch: self.epoch,
                 sequence: record.sequence,
@@ -343,6 +368,7 @@ impl Notifier {
                 bucket: &worker.bucket,
                 sequencer,
             };
+
             let json = serde_json::to_string(&EventMessage::new(origin, event, rule_id));
             messages.push(Message {
                 subject: format!("{}/{}", worker.bucket, event.key),
@@ -358,6 +384,7 @@ impl Notifier {
         self.refusals.set(0);
         self.strain.take();
         self.worker.end_outage();
+
         self.worker
             .update(|progress| progress.done += batch.len() as u64);
         self.queues
@@ -373,15 +400,18 @@ impl Notifier {
         if !entry.is_new {
             return self.queues.conclude(entry.record, Effect::Failed(error));
         }
+
         self.queues.record_failure(&entry.record, &error);
         self.queues.finish([entry.record.sequence]);
-        // One refusal says nothing about the target.
+
+        // A single rejected event does not show that the target is failing.
         if self.refusals.replace(self.refusals.get().saturating_add(1)) > 0 {
             self.worker.note_outage(&error);
         }
     }
 
-    /// Reports why the target can take nothing now, or why an event that cannot be set aside before the upgrade holds up others.
+    /// Records an outage. Either the target accepts nothing now, or one event blocks the others because events cannot
+    /// be deferred until the upgrade is complete.
     fn note_outage(&self, first: &DeferredRecord, error: &SinkError) {
         if error.fault == Fault::Unavailable {
             return self.worker.note_outage(&error.text);
@@ -390,10 +420,11 @@ impl Notifier {
         self.worker.note_outage(&text);
     }
 
-    /// Gives up the entries that the log has lost meanwhile, which the status already reports as missed.
+    /// Drops the new entries that have meanwhile been trimmed from the log. The status already reports them as missed.
     async fn drop_trimmed(&self, entries: &mut VecDeque<Entry>) -> Result<(), Stop> {
         let (_, page) = self.worker.read(0, 0).await?;
         let trimmed = page.log.ok_or(Stop::Released)?.trimmed;
+
         let is_lost = |entry: &Entry| entry.is_new && entry.record.sequence <= trimmed;
         let lost = entries.iter().filter(|entry| is_lost(entry));
         self.count_missed(lost.clone().count() as u64);

@@ -1,4 +1,5 @@
-//! Keeps the secrets of targets encrypted for the root credential that all members have.
+//! Keeps the secrets of targets encrypted with the root credential that all members have, by encrypting them again when
+//! that credential changes.
 
 use std::sync::Arc;
 
@@ -12,11 +13,12 @@ use crate::jobs::access_keys::Roots;
 use crate::jobs::{Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;
 
-/// The job. It runs on core 0.
+/// The job that encrypts the secrets of targets again. It runs on core 0.
 pub struct TargetSecretsUpdater {
     metadata: Metadata,
     roots: Roots,
-    /// The members at which no work was left. The agreed credential changes only with the members.
+    /// The list of members at the last step that left no work. The credential that all members have can change only
+    /// when that list changes.
     idle_at: Option<Arc<Vec<Member>>>,
 }
 
@@ -30,7 +32,8 @@ impl TargetSecretsUpdater {
         }
     }
 
-    /// Returns the names of the targets whose secrets no credential of this node decrypts.
+    /// Encrypts the secrets of these targets again where necessary. Returns the names of the targets whose secrets none
+    /// of this node's credentials can decrypt.
     async fn update(&self, targets: Vec<TargetRecord>) -> raft::Result<Vec<String>> {
         let mut unusable = Vec::new();
         let Some(writer) = self.roots.agreed().await? else {
@@ -42,6 +45,7 @@ impl TargetSecretsUpdater {
             if TargetSecrets::is_up_to_date(&writer, &record) {
                 continue;
             }
+
             let name = record.name.clone();
             let Some(Target {
                 mut record,
@@ -51,20 +55,23 @@ impl TargetSecretsUpdater {
                 unusable.push(name);
                 continue;
             };
+
             record.encrypted_secrets = secrets.encrypt(&writer, &name);
             let change = ChangeTarget {
                 name,
                 revision: Some(record.revision),
                 new: Some(record),
             };
-            // If the target has changed meanwhile, nothing happens, and the next step looks again.
+            // If the target has changed meanwhile, the command has no effect, and the next step checks the target
+            // again.
             self.metadata
                 .commit(CommandKind::ChangeTarget(Box::new(change)))
                 .await?;
             has_replaced_secrets = true;
         }
 
-        // After an upgrade, the job of the access keys asks for the erasure once everything is converted.
+        // Erase the old ciphertexts. After an upgrade, the job for access keys requests that instead, once all secrets
+        // have been converted.
         if has_replaced_secrets
             && writer.is_stretching()
             && !self.metadata.settings().is_converting_secrets
@@ -82,7 +89,8 @@ impl Job for TargetSecretsUpdater {
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let members = self.metadata.members();
-        // While the credential or its derivation is changed, a target may be stored in the previous way at any time.
+        // While the credential or its key derivation is being changed, a node may store a target with the old
+        // encryption at any time, so keep checking.
         let is_changing = self.roots.table().root_keys().0.len() > 1
             || self.metadata.settings().is_converting_secrets;
         if !is_changing
@@ -93,6 +101,7 @@ impl Job for TargetSecretsUpdater {
         {
             return Ok(Next::Idle);
         }
+
         let targets = self
             .metadata
             .read_applied(|rows| read::targets(rows))
@@ -107,6 +116,7 @@ impl Job for TargetSecretsUpdater {
             )
             .into());
         }
+
         self.idle_at = Some(members);
         Ok(Next::Idle)
     }

@@ -1,4 +1,4 @@
-//! Trims the change logs: deletes the events that every consumer has passed and that no watcher may ask for.
+//! Trims the change logs: deletes the events that every consumer has passed, and that no watcher can still request.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::jobs::{Job, JobError, Next};
 use crate::limits::{LISTEN_WINDOW, RESUME_WINDOW};
 use crate::telemetry::metrics::JobProgress;
 
-/// The maximum number of commands for one log, before the others have their turn.
+/// The maximum number of commands for one log, before the other logs get their turn.
 const COMMANDS_PER_TURN: u64 = 16;
 
-/// The job. It runs on core 0, and works only while this node is the leader.
+/// The job that trims the logs. It runs on core 0, and works only while this node is the leader.
 pub struct Trim {
     metadata: Metadata,
     group: raft::Node,
@@ -34,13 +34,15 @@ impl Trim {
         }
     }
 
-    /// Takes one turn at a log. Returns whether more could be trimmed.
+    /// Trims one log with at most [`COMMANDS_PER_TURN`] commands. Returns whether more remains to be trimmed.
     async fn trim(&self, state: &LogState) -> raft::Result<bool> {
         let LogState {
             bucket,
             log,
             consumers,
         } = state;
+
+        // Keep the recent events that a watcher may still request.
         let now_ms = unix_ms();
         let mut through = log.last;
         if let Some(watch) = log.watch {
@@ -56,6 +58,7 @@ impl Trim {
                 .read_in_background(move |rows| read::last_event_before(rows, &name, oldest_ms))
                 .await?;
         }
+
         let epoch = self.metadata.settings().epoch;
         let mut records = consumers.iter().map(|state| &state.record);
         let cursors = records
@@ -63,11 +66,15 @@ impl Trim {
             .filter(|record| !record.has_ended())
             .map(|record| record.progress.cursor);
         let count = cursors.fold(through, u64::min).saturating_sub(log.trimmed);
+
+        // The command also removes an expired lease, finished consumers and an unused log, so it may be needed even if
+        // there are no events to trim.
         let needs_tidying = match log.watch {
             Some(watch) => watch.until_ms <= now_ms,
             None => consumers.is_empty(),
         } || records.any(|record| record.is_removable(epoch));
         let commands = count.div_ceil(TRIM_EVENTS).max(needs_tidying.into());
+
         for _ in 0..commands.min(COMMANDS_PER_TURN) {
             let bucket = bucket.clone();
             self.metadata
@@ -85,12 +92,13 @@ impl Job for Trim {
         if !self.group.is_leader() {
             return Ok(Next::Idle);
         }
+
         let mut next = Next::Idle;
         for state in self.logs.read().await?.unwrap_or_default() {
             match self.trim(&state).await {
                 Ok(true) => next = Next::Continue,
                 Ok(false) => {}
-                // An election or a lost quorum is not this job's fault, and health reports it.
+                // An election or a lost quorum is not a failure of this job, and the health checks report it.
                 Err(
                     error @ (raft::Error::Unavailable(_)
                     | raft::Error::OutcomeUnknown
@@ -102,6 +110,8 @@ impl Job for Trim {
                 Err(error) => return Err(error.into()),
             }
         }
+
+        // Replace the reader, so that the next step reads the logs without a pause.
         if next == Next::Continue {
             self.logs = LogReader::new(self.metadata.clone());
         }

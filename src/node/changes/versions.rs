@@ -1,4 +1,5 @@
-//! Versions as any S3 server describes them, so that those of this cluster can be compared with their copies.
+//! Describes versions in terms that any S3 server provides, so that this cluster's versions can be compared with their
+//! copies.
 
 #![allow(missing_docs, reason = "the fields have the names of the S3 API")]
 
@@ -16,22 +17,22 @@ pub const NULL: &str = "null";
 pub struct Version {
     /// Its id on its server.
     pub id: String,
-    /// Its Last-Modified time, milliseconds since 1970.
+    /// Its Last-Modified time, in milliseconds since 1970.
     pub modified_ms: u64,
-    /// Its size, bytes.
+    /// Its size, in bytes.
     pub size: u64,
     /// Its ETag, without quotes; empty for a delete marker.
     pub etag: String,
     /// Whether it is a delete marker.
     pub is_marker: bool,
-    /// Its tags, sorted by key; `None` if the listing does not have them.
+    /// Its tags, sorted by key; `None` if the listing does not include tags.
     pub tags: Option<Vec<Tag>>,
-    /// Its lock; `None` if the listing does not say.
+    /// Its lock; `None` if the listing does not include locks.
     pub lock: Option<Lock>,
 }
 
 impl Version {
-    /// Whether it is the marker with which a Hamster's lifecycle rule has expired the version with this id.
+    /// Whether this is the delete marker that a Hamster's lifecycle rule added to expire the version with this id.
     pub fn expires(&self, version_id: Bytes16) -> bool {
         self.is_marker && Bytes16::from_hex(&self.id).is_some_and(|id| id.expires(version_id))
     }
@@ -63,7 +64,7 @@ pub struct History {
 pub struct Attributes {
     /// Sorted by key.
     pub tags: Vec<Tag>,
-    /// The mode, and the end in milliseconds since 1970.
+    /// The retention mode, and the end of the retention in milliseconds since 1970.
     pub retention: Option<(String, u64)>,
     pub has_hold: bool,
 }
@@ -86,8 +87,8 @@ pub struct Lock {
     pub status: String,
 }
 
-/// Times at which an original had its attributes, milliseconds since 1970. A Hamster keeps those that were set there later,
-/// because its clients may have taken over.
+/// The times as of which an original's attributes are valid, in milliseconds since 1970. A Hamster replica keeps any
+/// attribute that was set on the copy at a later time, because clients may have failed over to the replica.
 #[derive(Clone, Copy)]
 pub struct AsOf {
     /// For the tags.
@@ -106,6 +107,7 @@ impl From<&VersionRecord> for Attributes {
             });
         }
         tags.sort();
+
         let lock = version.lock.unwrap_or_default();
         Attributes {
             tags,
@@ -134,7 +136,7 @@ impl Attributes {
         })
     }
 
-    /// Drops a retention that has ended, which counts as none.
+    /// Removes a retention that has expired, because it is equivalent to none.
     pub fn without_ended_retention(mut self) -> Attributes {
         self.retention
             .take_if(|(_, until_ms)| *until_ms <= unix_ms());
@@ -154,6 +156,7 @@ impl Attributes {
         if is_shorter {
             self.retention.clone_from(&other.retention);
         }
+
         let lacks_hold = other.has_hold && !self.has_hold;
         self.has_hold |= lacks_hold;
         is_shorter || lacks_hold

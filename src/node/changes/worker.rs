@@ -1,4 +1,5 @@
-//! What notifications and replication share: a claimed consumer, its reads of the log, and the saving of its progress.
+//! The part of a worker that notifications and replication share: it claims a consumer, reads its change log, and saves
+//! its progress and the rows of its deferred entries.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,25 +23,25 @@ use super::{Client, Shared};
 use crate::limits::{JOB_POLL_INTERVAL, TARGET_BACKOFF};
 use crate::text::storable;
 
-/// The least time between two saves. A successor repeats at most the work of about this time.
+/// The minimum time between two saves. The consumer's next owner repeats at most about this much work.
 const SAVE_INTERVAL: Duration = Duration::from_millis(300);
-/// The pause after a metadata operation has failed for lack of a leader.
+/// The pause after a metadata operation has failed because there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The maximum number of deferred and resolved versions that wait to be saved.
+/// The maximum number of row changes that may be waiting to be saved.
 const UNSAVED_MAX: usize = 16 * DEFERRED_PER_SAVE;
 
-/// Why a worker ends.
+/// Why a worker stops.
 pub(super) enum Stop {
-    /// The consumer is gone, or is no longer this worker's.
+    /// The consumer was removed, or this worker no longer holds its claim.
     Released,
-    /// The metadata has failed.
+    /// A metadata operation has failed.
     Failed(String),
 }
 
-/// The result of work that goes on until the worker ends.
+/// The result of work that continues until the worker stops.
 pub(super) type Forever = Result<Infallible, Stop>;
 
-/// Lets tasks of one core wait for conditions on a state that they share.
+/// Lets the tasks of one core wait for conditions on their shared state.
 #[derive(Default)]
 pub(super) struct Condition(Notify);
 
@@ -57,7 +58,7 @@ impl Condition {
     }
 }
 
-/// A change of the row of a version that was set aside.
+/// A change to the row of a deferred entry.
 enum RowChange {
     Write(DeferredRecord),
     Delete(DeferredRecord),
@@ -70,8 +71,8 @@ struct RowBatch {
     resolved: Vec<DeferredRecord>,
 }
 
-/// Divides changes among commands, in their order. A version that changes its state gets its new row before it loses the old
-/// one, and would count as replicated if it had neither.
+/// Divides row changes among commands, keeping their order. A version that changes state must get its new row before it
+/// loses the old one, because it would count as replicated while it had neither.
 fn batches(changes: Vec<RowChange>) -> Vec<RowBatch> {
     let mut batches = Vec::new();
     batches.resize_with(changes.len().div_ceil(DEFERRED_PER_SAVE), RowBatch::default);
@@ -96,17 +97,17 @@ pub(super) struct Worker {
     pub(super) rule: Option<ReplicationRule>,
     progress: RefCell<ConsumerProgress>,
     unsaved: RefCell<Vec<RowChange>>,
-    /// The keys whose rows have changes that are not saved, each with the number of its last change.
+    /// The keys whose rows have unsaved changes. Each maps to the value of `changes` after its last change.
     unsaved_keys: RefCell<BTreeMap<String, u64>>,
-    /// The number of changes of `progress` and `unsaved`, and how many of them are saved.
+    /// The number of changes made to `progress` and `unsaved`, and how many of those changes have been saved.
     changes: Cell<u64>,
     saved_changes: Cell<u64>,
     saving: Condition,
-    /// Whether other nodes would take the consumer over if nothing were saved.
+    /// Whether other nodes would take over the consumer if this worker saved nothing.
     is_awaited: Rc<Cell<bool>>,
 }
 
-/// Claims a consumer that has this revision.
+/// Claims a consumer, provided that its record still has this revision.
 pub(super) async fn claim(
     shared: Rc<Shared>,
     id: u64,
@@ -120,12 +121,14 @@ pub(super) async fn claim(
         revision,
         owner,
     });
-    // The record tells the outcome, even if the claim had to be repeated.
+    // Read the outcome from the record. The command's own outcome would be misleading if the command had to be
+    // repeated.
     persist(async || metadata.commit(command.clone()).await).await?;
     let found = persist(async || metadata.consumer_events(id, 0, 0).await).await?;
     let Some((record, _)) = found.filter(|(record, _)| record.owner == Some(owner)) else {
         return Err(Stop::Released);
     };
+
     tracing::debug!(
         bucket = record.bucket,
         target = record.target,
@@ -148,8 +151,8 @@ pub(super) async fn claim(
     }))
 }
 
-/// Repeats a metadata operation for as long as the cluster is unavailable, which health reports. Ending the worker instead would
-/// cancel its long copies at every election.
+/// Retries a metadata operation for as long as the cluster is unavailable, which the health checks report. Stopping the
+/// worker instead would cancel its long copies at every election.
 pub(super) async fn persist<T>(operation: impl AsyncFn() -> raft::Result<T>) -> Result<T, Stop> {
     loop {
         match operation().await {
@@ -173,7 +176,7 @@ impl Worker {
         &self.shared.region
     }
 
-    /// Returns the consumer's target as it is now, with its client.
+    /// Returns the current record of the consumer's target, and its client.
     pub(super) fn client(&self) -> Result<(TargetRecord, Client), Stop> {
         let targets = self.shared.targets.borrow();
         let (target, client) = targets.get(&self.target).ok_or(Stop::Released)?;
@@ -187,7 +190,8 @@ impl Worker {
             .map(|(target, _)| target.record.revision)
     }
 
-    /// Returns a consumer that was read with something else, if it is still this worker's.
+    /// Passes on the result of a read that included the consumer's record. Fails with [`Stop::Released`] if the
+    /// consumer is gone, or if this worker no longer holds its claim.
     pub(super) fn keep<T>(
         &self,
         found: Option<(ConsumerRecord, T)>,
@@ -208,12 +212,12 @@ impl Worker {
         )
     }
 
-    /// Reads from the progress, which may not be saved yet.
+    /// Reads from the progress in memory, which may include unsaved changes.
     pub(super) fn progress<T>(&self, read: impl FnOnce(&ConsumerProgress) -> T) -> T {
         read(&self.progress.borrow())
     }
 
-    /// Changes the progress. It is saved soon.
+    /// Changes the progress in memory. [`Worker::keep_saving`] saves the change shortly afterwards.
     pub(super) fn update(&self, change: impl FnOnce(&mut ConsumerProgress)) {
         change(&mut self.progress.borrow_mut());
         self.note_change();
@@ -224,13 +228,13 @@ impl Worker {
         self.saving.changed();
     }
 
-    /// Sets a version aside. It is saved no later than any progress that is made afterwards.
+    /// Writes the row of a deferred entry. The row is saved no later than any progress that is made after this call.
     pub(super) fn defer(&self, version: DeferredRecord) {
         self.note_row_change(&version.key);
         self.unsaved.borrow_mut().push(RowChange::Write(version));
     }
 
-    /// Deletes the row of a version that was set aside.
+    /// Deletes the row of a deferred entry.
     pub(super) fn resolve(&self, version: DeferredRecord) {
         self.note_row_change(&version.key);
         self.unsaved.borrow_mut().push(RowChange::Delete(version));
@@ -248,7 +252,7 @@ impl Worker {
         self.unsaved_keys.borrow().contains_key(key)
     }
 
-    /// Waits while too many versions are unsaved.
+    /// Waits while too many row changes are unsaved.
     pub(super) async fn wait_for_room(&self) {
         let has_room = || self.unsaved.borrow().len() < UNSAVED_MAX;
         self.saving.wait_until(has_room).await;
@@ -262,13 +266,14 @@ impl Worker {
             .await;
     }
 
-    /// Records that the target fails.
+    /// Records that the target is failing.
     pub(super) fn note_outage(&self, error: &str) {
         let error = storable(error);
         let known = self.progress(|progress| progress.outage.clone());
         if known.as_ref().is_some_and(|outage| outage.error == error) {
             return;
         }
+
         tracing::warn!(
             bucket = self.bucket,
             target = self.target,
@@ -291,13 +296,14 @@ impl Worker {
         }
     }
 
-    /// Makes a [pause](Worker::pause) after this many failures in a row.
+    /// [Pauses](Worker::pause) for the back-off time that follows this many consecutive failures.
     pub(super) async fn back_off(&self, failures: u32, revision: u64) {
         self.pause(TARGET_BACKOFF.pause(failures), revision, || false)
             .await;
     }
 
-    /// Pauses, but only until the target no longer has this revision, an outage ends, or the pause `is_needless`.
+    /// Pauses for `time`. The pause ends early if the target's revision changes, if an outage ends, or if `is_needless`
+    /// returns true.
     pub(super) async fn pause(
         &self,
         time: Duration,
@@ -316,14 +322,17 @@ impl Worker {
         }
     }
 
-    /// Saves each change, and shows that the worker is alive while it has work.
+    /// Saves changes as they are made. While the consumer has work, it also saves periodically without a change, as a
+    /// heartbeat for the other nodes.
     pub(super) async fn keep_saving(&self) -> Forever {
         loop {
             let has_changes = || self.changes.get() > self.saved_changes.get();
             let has_changed = timeout(HEARTBEAT_INTERVAL, self.saving.wait_until(has_changes))
                 .await
                 .is_ok();
-            // In an outage the nodes take turns anyway, so thousands of consumers need not write to say that they wait.
+
+            // Send no heartbeats during an outage. The nodes then take turns anyway, and thousands of consumers need
+            // not write only to say that they are waiting.
             let is_heartbeat_due =
                 self.is_awaited.get() && self.progress(|progress| progress.outage.is_none());
             if has_changed || is_heartbeat_due {
@@ -338,7 +347,9 @@ impl Worker {
         let progress = self.progress.borrow().clone();
         let mut batches = batches(self.unsaved.take());
         let last = batches.pop().unwrap_or_default();
-        // The cursor may pass a version only with its row or after it, so the earlier commands repeat the stored progress.
+
+        // The cursor must not be saved before the rows of the entries that it has passed. So only the last command has
+        // the new progress, and the earlier commands repeat the stored progress.
         for batch in batches {
             engine::reach!("save-in-several-commands");
             let (stored, _) = self.read(0, 0).await?;
@@ -349,6 +360,7 @@ impl Worker {
             self.commit(earlier, batch).await?;
         }
         self.commit(progress, last).await?;
+
         self.saved_changes.set(changes);
         self.unsaved_keys
             .borrow_mut()

@@ -1,4 +1,4 @@
-//! Works off the entries that were set aside, in passes over their rows.
+//! Retries the deferred entries, in repeated passes over their rows.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,15 +18,16 @@ use crate::limits::{
 
 /// The pause between two passes over the waiting versions.
 const WAITING_PAUSE: Duration = Duration::from_millis(100);
-/// While no failed copy succeeds, the pause between two passes is at least this multiple of a pass's duration.
+/// While no retry succeeds, the pause between two passes over the failed rows is at least this multiple of a pass's
+/// duration.
 const RETRY_PAUSE_FACTOR: u32 = 4;
 
-/// What is known about the rows of one state. Times are milliseconds since 1970.
+/// The age of the rows in one state. Times are in milliseconds since 1970.
 #[derive(Default)]
 struct Rows {
     /// No row is older than this; `None` if there is no row.
     since_ms: Cell<Option<u64>>,
-    /// The oldest row that the current pass has seen, or that was added since it began.
+    /// The time of the oldest row that the current pass has seen, or that was added since the pass started.
     seen_ms: Cell<Option<u64>>,
 }
 
@@ -38,7 +39,7 @@ impl Rows {
     }
 }
 
-/// What is known about the entries that were set aside.
+/// What the worker keeps in memory about the deferred entries.
 pub(super) struct State {
     /// Indexed by [`DeferredState`].
     rows: [Rows; 2],
@@ -87,7 +88,7 @@ pub(in crate::changes) async fn read_chunk(
     .await
 }
 
-/// Deletes the rows of a consumer whose rule is gone.
+/// Deletes the rows of a consumer whose rule has been removed, and then stops the worker.
 pub(in crate::changes) async fn purge(worker: &Worker) -> Forever {
     for state in [DeferredState::Waiting, DeferredState::Failed] {
         let mut start = None;
@@ -103,6 +104,7 @@ pub(in crate::changes) async fn purge(worker: &Worker) -> Forever {
             }
         }
     }
+
     worker.flush().await;
     Err(Stop::Released)
 }
@@ -113,7 +115,7 @@ impl Queues {
         self.deferred.rows[state as usize].since_ms.get().is_some()
     }
 
-    /// Gives an entry a row in its record's state.
+    /// Defers an entry by writing its row, in the state that `record` has.
     pub(in crate::changes) fn defer(&self, record: DeferredRecord) {
         self.deferred.rows[record.state() as usize].note(record.since_ms);
         self.publish_age();
@@ -137,7 +139,7 @@ impl Queues {
         }
     }
 
-    /// Sets aside an entry that has failed, and has no row in that state yet.
+    /// Logs the failure of an entry that has no `Failed` row yet, and defers the entry in that state.
     pub(in crate::changes) fn record_failure(&self, record: &DeferredRecord, error: &str) {
         tracing::warn!(
             bucket = self.worker.bucket,
@@ -176,7 +178,7 @@ impl Queues {
     }
 }
 
-/// Makes passes over the rows of one state for as long as there are any.
+/// Makes passes over the rows in one state whenever there are any, until the worker stops.
 pub(in crate::changes) async fn work_off(
     courier: &Rc<impl Courier>,
     state: DeferredState,
@@ -187,6 +189,7 @@ pub(in crate::changes) async fn work_off(
     let rows = &deferred.rows[state as usize];
     let places = Semaphore::new(DEFERRED_COPY_CONCURRENCY);
     let mut failures = 1;
+
     loop {
         if !queues.has_rows(state) {
             deferred.added.wait_until(|| queues.has_rows(state)).await;
@@ -196,6 +199,9 @@ pub(in crate::changes) async fn work_off(
             }
         }
         courier.wait_for_target().await;
+
+        // Reset the age and then save all changes, so that every row is either read by the pass or noted when it is
+        // added.
         rows.seen_ms.set(None);
         worker.flush().await;
         let revision = worker.target_revision().ok_or(Stop::Released)?;
@@ -203,6 +209,7 @@ pub(in crate::changes) async fn work_off(
         pass(courier, state, &places).await?;
         rows.since_ms.set(rows.seen_ms.get());
         queues.publish_age();
+
         if !queues.has_rows(state) {
             continue;
         }
@@ -210,6 +217,8 @@ pub(in crate::changes) async fn work_off(
             sleep(WAITING_PAUSE).await;
             continue;
         }
+
+        // Back off before retrying the failed rows.
         failures += 1;
         let pause_max = if courier.may_be_down() {
             TARGET_BACKOFF.longest
@@ -221,7 +230,7 @@ pub(in crate::changes) async fn work_off(
             .max(began.elapsed() * RETRY_PAUSE_FACTOR)
             .min(pause_max);
         sleep(COPY_BACKOFF.first).await;
-        // Tasks may still be at work.
+        // The tasks of this pass may still be running. If one of them succeeds, end the pause early.
         let has_recovered = || deferred.has_recovered.get();
         worker
             .pause(pause - COPY_BACKOFF.first, revision, has_recovered)
@@ -232,7 +241,8 @@ pub(in crate::changes) async fn work_off(
     }
 }
 
-/// Starts tasks for the keys that have rows, unless one is at work on them. Does not wait for the tasks.
+/// Starts tasks for the keys that have rows, except for keys that are already reserved. Does not wait for the tasks to
+/// finish.
 async fn pass<C: Courier>(
     courier: &Rc<C>,
     state: DeferredState,
@@ -246,6 +256,7 @@ async fn pass<C: Courier>(
         for record in &records {
             queues.deferred.rows[state as usize].note(record.since_ms);
         }
+
         let mut by_key: Vec<_> = records
             .chunk_by(|first, second| first.key == second.key)
             .collect();
@@ -253,6 +264,8 @@ async fn pass<C: Courier>(
         for group in by_key.chunks(courier.pace()?.keys) {
             worker.wait_for_room().await;
             let place = places.acquire(1).await;
+
+            // Check the reservations again, because a key may have been reserved during the waits.
             let mut taken = Vec::new();
             for of_key in group {
                 if queues.reserved.borrow_mut().insert(of_key[0].key.clone()) {
@@ -263,9 +276,12 @@ async fn pass<C: Courier>(
                 courier.start_task(place, async move |courier| courier.retry(taken).await);
             }
         }
+
         let Some(mut next) = next else {
             return Ok(());
         };
+
+        // If order matters, a key's later rows are left to the task that has its first rows.
         if C::KEEPS_ORDER
             && let Some(last) = records.last()
         {

@@ -7,12 +7,13 @@ use engine::io::{Semaphore, yield_if_needed};
 use super::{Courier, Entry, Queues};
 use crate::changes::worker::{Forever, Stop};
 
-/// Hands each of the log's events to the task that has its key, or to a new one.
+/// Reads the change log, and passes each event to the task that is working on its key, or to a new task.
 pub(in crate::changes) async fn follow_log<C: Courier>(courier: &Rc<C>) -> Forever {
     let queues = courier.queues();
     let worker = &queues.worker;
     let mut signal = worker.metadata().log_signal(&worker.bucket);
     let places = Semaphore::new(C::PLACES);
+
     loop {
         let pace = courier.pace()?;
         queues.wait_for_fewer_than(pace.window).await;
@@ -22,6 +23,7 @@ pub(in crate::changes) async fn follow_log<C: Courier>(courier: &Rc<C>) -> Forev
         if !courier.review(&consumer, &log).await {
             continue;
         }
+
         let is_at_end = page.events.is_empty();
         let mut keys = Vec::new();
         for (sequence, event) in page.events {
@@ -32,17 +34,19 @@ pub(in crate::changes) async fn follow_log<C: Courier>(courier: &Rc<C>) -> Forev
             yield_if_needed().await;
         }
         queues.advance_cursor();
+
         for keys in keys.chunks(pace.keys).map(<[String]>::to_vec) {
             let place = places.acquire(1).await;
             courier.start_task(place, async move |courier| drain(courier, keys).await);
         }
+
         if is_at_end {
             signal.changed().await;
         }
     }
 }
 
-/// Works on some keys until their queues are empty.
+/// Handles the queued entries of these keys until their queues are empty.
 async fn drain(courier: &impl Courier, mut keys: Vec<String>) -> Result<(), Stop> {
     let queues = courier.queues();
     loop {
@@ -50,6 +54,7 @@ async fn drain(courier: &impl Courier, mut keys: Vec<String>) -> Result<(), Stop
         if entries.is_empty() {
             return Ok(());
         }
+
         let sequences: Vec<u64> = entries.iter().map(|entry| entry.record.sequence).collect();
         courier.handle(entries).await?;
         queues.finish(sequences);
@@ -57,7 +62,8 @@ async fn drain(courier: &impl Courier, mut keys: Vec<String>) -> Result<(), Stop
 }
 
 impl Queues {
-    /// Returns the entry's key if no task has it yet.
+    /// Adds an entry to its key's queue. Returns the key if no task is working on it yet, in which case the caller must
+    /// start one.
     fn enqueue(&self, entry: Entry) -> Option<String> {
         self.outstanding.borrow_mut().insert(entry.record.sequence);
         let key = entry.record.key.clone();
@@ -70,7 +76,8 @@ impl Queues {
         Some(key)
     }
 
-    /// Takes the entries of a task's keys. The task loses the keys that have none, or that another task has reserved.
+    /// Takes the queued entries of a task's keys. A key is removed from `keys` if it has no entries, or if another task
+    /// has reserved it. The entries of a reserved key are deferred.
     fn dequeue(&self, keys: &mut Vec<String>) -> Vec<Entry> {
         let mut queues = self.log_queues.borrow_mut();
         let mut entries = Vec::new();
@@ -88,11 +95,12 @@ impl Queues {
                 keys.push(key);
             }
         }
+
         self.finish(deferred);
         entries
     }
 
-    /// Lets the cursor pass entries that are done, or were set aside.
+    /// Marks entries as finished, because they are done or deferred. This lets the cursor pass them.
     pub(in crate::changes) fn finish(&self, sequences: impl IntoIterator<Item = u64>) {
         for sequence in sequences {
             self.outstanding.borrow_mut().remove(&sequence);
@@ -101,7 +109,7 @@ impl Queues {
         self.keys.changed();
     }
 
-    /// Waits until fewer entries of the log than this are unfinished.
+    /// Waits until fewer than `count` entries of the log are unfinished.
     pub(in crate::changes) async fn wait_for_fewer_than(&self, count: usize) {
         self.keys
             .wait_until(|| self.outstanding.borrow().len() < count)

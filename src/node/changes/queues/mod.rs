@@ -1,10 +1,17 @@
-//! The queues per key, through which notifications and replication take their work.
+//! The per-key queues from which notifications and replication take their work. A [`Courier`] does the work itself.
 //!
-//! - `log.rs` hands the change log's events to tasks, and advances the cursor.
-//! - `deferred.rs` retries the entries that were set aside in rows, so that the cursor could pass them.
+//! An entry that fails, or that would delay others, is *deferred*: it is stored as a *row* in the metadata, so that the
+//! cursor can pass it. Entries therefore come from two sources:
 //!
-//! Invariants: one task at a time works on a key, and the cursor passes only entries that are done or have a row. So a key that
-//! fails holds up no other, and a successor finds all that is owed. A [`Courier`] does the work itself.
+//! - `log.rs` passes the change log's events to *log tasks*, and advances the cursor.
+//! - `deferred.rs` retries the deferred entries. Its tasks *reserve* their keys, which takes those keys away from the
+//!   log tasks.
+//!
+//! Invariants:
+//!
+//! - Only one task at a time works on a key.
+//! - The cursor passes only entries that are done or have a row. So a failing key does not block other keys, and the
+//!   consumer's next owner finds all unfinished work.
 
 mod deferred;
 mod log;
@@ -21,12 +28,13 @@ use raft::state::record::{ChangeLog, ConsumerRecord, DeferredRecord, EventRecord
 
 use super::worker::{Condition, Forever, Stop, Worker};
 
-/// A version to look at, or a notification to deliver.
+/// A version to replicate, or a notification to deliver.
 #[derive(Clone)]
 pub(super) struct Entry {
-    /// Its `state` and `error` matter only if it was set aside.
+    /// The record's `state` and `error` matter only if the entry is deferred.
     pub(super) record: DeferredRecord,
-    /// Whether the change log has just announced the creation of the version, or the notification.
+    /// Whether the entry comes straight from the change log, and is a notification or announces the creation of a
+    /// version.
     pub(super) is_new: bool,
 }
 
@@ -38,7 +46,7 @@ pub(super) enum Effect {
     Failed(String),
 }
 
-/// The amounts in which a courier takes its work.
+/// The limits on how much work a courier takes at a time.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
     /// The number of events that are read at a time.
@@ -49,11 +57,11 @@ pub(super) struct Pace {
     pub(super) keys: usize,
 }
 
-/// Takes entries to a target. It gets the entries of each key together, oldest first.
+/// Carries entries to a target. It receives the entries of each key together, oldest first.
 pub(super) trait Courier: Sized + 'static {
-    /// The number of tasks that work on the log's entries at the same time.
+    /// The maximum number of log tasks that run concurrently. Each task occupies one *place*.
     const PLACES: usize;
-    /// Whether a row must wait for the earlier rows of its key. A pass then offers only the first ones.
+    /// Whether a row must wait for the earlier rows of its key. If so, a pass offers only the first rows of each key.
     const KEEPS_ORDER: bool;
 
     fn queues(&self) -> &Queues;
@@ -63,8 +71,8 @@ pub(super) trait Courier: Sized + 'static {
     /// Returns the entry for an event of the log.
     fn entry_of(&self, sequence: u64, event: EventRecord) -> Entry;
 
-    /// Is called after each read of the log, and moves the position past the events that the log has lost. Returns whether the
-    /// events that were read may be taken; if not, they are read again.
+    /// Called after each read of the log. It must advance the position past any events that were trimmed before they
+    /// were read. Returns whether the events just read may be processed; if not, they are read again.
     async fn review(&self, consumer: &ConsumerRecord, log: &ChangeLog) -> bool;
 
     /// Waits until a pass over the rows is worth making.
@@ -75,13 +83,14 @@ pub(super) trait Courier: Sized + 'static {
         false
     }
 
-    /// Finishes each of these entries of the log, or sets it aside.
+    /// Completes or defers each of these entries from the log.
     async fn handle(&self, entries: Vec<Entry>) -> Result<(), Stop>;
 
-    /// Works on rows whose keys are reserved, and releases the keys.
+    /// Retries deferred entries. The caller has reserved their keys, and this method releases them.
     async fn retry(&self, records: Vec<DeferredRecord>) -> Result<(), Stop>;
 
-    /// Runs a task in one of its source's places, until it or the worker ends.
+    /// Spawns a task that holds `place` until the task finishes or the worker stops. An error in the task stops the
+    /// worker.
     fn start_task(
         self: &Rc<Self>,
         place: Permit,
@@ -106,24 +115,24 @@ pub(super) trait Courier: Sized + 'static {
 /// The state that the tasks of one consumer share.
 pub(super) struct Queues {
     worker: Rc<Worker>,
-    /// The entries of the keys that the log's tasks work on.
+    /// The queued entries of each key that a log task is working on.
     log_queues: RefCell<BTreeMap<String, Vec<Entry>>>,
     /// The sequence numbers of the events that were read and are not done.
     outstanding: RefCell<BTreeSet<u64>>,
-    /// The last event that was read.
+    /// The sequence number of the last event that was read.
     pub(super) position: Cell<u64>,
-    /// The keys that the other tasks work on, or wait for.
+    /// The keys that tasks other than log tasks are working on, or are waiting to take over.
     reserved: RefCell<BTreeSet<String>>,
     /// Signals a change of the four fields above.
     pub(super) keys: Condition,
     deferred: deferred::State,
-    /// Set when the tasks must end, and then perhaps the reason that one of them has found.
+    /// Set when all tasks must stop. If a task caused the stop, `stop_reason` has its error.
     is_stopped: Cell<bool>,
     stop_reason: RefCell<Option<Stop>>,
     stopping: Condition,
 }
 
-/// Ends the tasks when it is dropped.
+/// Stops all tasks when it is dropped.
 struct StopGuard<'a>(&'a Queues);
 
 impl Drop for StopGuard<'_> {
@@ -149,7 +158,7 @@ impl Queues {
         }
     }
 
-    /// Runs the sources of work until one of them or of their tasks ends the worker, and then ends all tasks.
+    /// Runs the sources of work until a source or one of its tasks stops the worker, and then stops all tasks.
     pub(super) async fn run(&self, sources: impl Future<Output = Forever>) -> Forever {
         let _guard = StopGuard(self);
         let task_stops = async {
@@ -163,7 +172,8 @@ impl Queues {
         self.stopping.wait_until(|| self.is_stopped.get()).await;
     }
 
-    /// Reserves a key for a task that is not the log's. The log's task then sets the key's entries aside.
+    /// Reserves a key for a task that is not a log task, waiting for any earlier reservation to end. While the key is
+    /// reserved, log tasks defer its entries.
     pub(super) async fn reserve(&self, key: &str) {
         self.keys
             .wait_until(|| !self.reserved.borrow().contains(key))
@@ -171,7 +181,7 @@ impl Queues {
         self.reserved.borrow_mut().insert(key.to_owned());
     }
 
-    /// Waits until the log's task has left a reserved key.
+    /// Waits until no log task is working on a reserved key.
     pub(super) async fn take_over(&self, key: &str) {
         self.keys
             .wait_until(|| !self.log_queues.borrow().contains_key(key))

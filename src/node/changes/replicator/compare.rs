@@ -1,18 +1,20 @@
-//! Compares the versions of a key with a listing of the replica, so that only those that differ cost requests.
+//! Compares the versions of a key with a listing of the replica, so that requests are needed only for the versions that
+//! differ.
 //!
-//! Whatever the listing cannot tell counts as a difference. The step for that version then asks the replica.
+//! Anything that the listing does not show counts as a difference. The step for that version then queries the replica.
 
 use raft::state::record::{ReplicationRule, VersionRecord, VersionSummary};
 
 use crate::changes::destination::ReplicaKind;
 use crate::changes::versions::{Attributes, NULL, Version};
 
-/// What replication needs to know about a version. A key may have very many, so the rest of the record is left out.
+/// The fields of a local version that replication needs. A key may have very many versions, so the rest of the record
+/// is left out.
 pub(super) struct Original {
     pub(super) version: VersionSummary,
     /// See [`VersionRecord::sequence`].
     pub(super) sequence: u64,
-    /// When this cluster got it, milliseconds since 1970.
+    /// When this cluster received the version, in milliseconds since 1970.
     pub(super) written_ms: u64,
     modified_ms: u64,
     is_expiry: bool,
@@ -33,7 +35,7 @@ impl Original {
         }
     }
 
-    /// Whether the rule copies it, given that its key has the rule's prefix.
+    /// Whether the rule replicates this version, assuming that its key has the rule's prefix.
     pub(super) fn is_covered_by(&self, rule: &ReplicationRule) -> bool {
         !self.version.is_delete_marker || (rule.copies_markers && !self.is_expiry)
     }
@@ -48,7 +50,7 @@ pub(super) struct Copies<'a> {
 }
 
 impl Copies<'_> {
-    /// Whether the replica shows this version as its key's current one.
+    /// Whether the listing shows this version as the current version of its key.
     pub(super) fn shows(&self, original: &Original) -> bool {
         match self.versions.last() {
             Some(last) if !original.version.is_delete_marker => self.is_copy(last, original),
@@ -56,7 +58,7 @@ impl Copies<'_> {
         }
     }
 
-    /// Returns those of a key's versions, oldest first, that may need work.
+    /// Returns the versions among `originals` that may need work. Both lists are ordered oldest first.
     pub(super) fn outdated<'o>(&self, mut originals: Vec<&'o Original>) -> Vec<&'o Original> {
         if self.kind == ReplicaKind::Hamster {
             let mut by_id: Vec<&Version> = self.versions.iter().collect();
@@ -68,7 +70,9 @@ impl Copies<'_> {
             });
             return originals;
         }
-        // Other servers have their own ids, so the objects must appear in the same order, and the newest version on top.
+
+        // Other servers assign their own ids, so match by position: the objects must appear in the same order, and the
+        // newest version must be the current one.
         let kept = if self.kind == ReplicaKind::Unversioned {
             1
         } else {
@@ -81,6 +85,7 @@ impl Copies<'_> {
             .take(kept)
             .filter(|original| !original.version.is_delete_marker)
             .all(|original| copies.any(|copy| self.is_up_to_date(copy, original)));
+
         if has_objects && originals.last().is_none_or(|newest| self.shows(newest)) {
             originals.clear();
         }
@@ -97,7 +102,8 @@ impl Copies<'_> {
                     && copy.id == version.public_id()
                     && (copy.id != NULL || copy.modified_ms == original.modified_ms)
             }
-            // An earlier object with the same bytes may have other metadata.
+            // A copy must not be older than its original, because an earlier object with the same bytes may have
+            // different metadata.
             ReplicaKind::Versioned | ReplicaKind::Unversioned => {
                 has_bytes && copy.modified_ms / 1000 >= original.modified_ms / 1000
             }
@@ -113,7 +119,8 @@ impl Copies<'_> {
         let wanted = &original.attributes.tags;
         match &copy.tags {
             Some(tags) => tags == wanted,
-            // Most servers list no tags, and most objects never had any.
+            // Most servers do not list tags. Assume that they match if the object never had any, which is true of most
+            // objects.
             None => {
                 self.kind != ReplicaKind::Hamster && wanted.is_empty() && !original.was_retagged
             }

@@ -1,7 +1,8 @@
-//! Works out how far a scan has come, and when it will end. Nothing but reports depends on it.
+//! Estimates the progress of a scan, and when it will finish. Only reports depend on the estimate.
 //!
-//! The totals come from a listing of their own, beside the scan: the bucket's usage knows nothing of a rule's prefix, of delete
-//! markers or of a scan's range. Each owner lists again, so what it repeats of its predecessor's work is not counted twice.
+//! The totals come from a separate listing that runs alongside the scan. The bucket's usage counters cannot provide
+//! them, because they do not account for a rule's prefix, delete markers or the scan's range. Each new owner of the
+//! consumer lists again, so that work that it repeats after the previous owner is not counted twice.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::limits::SCANNED_COPY_CONCURRENCY;
 
 /// The time between two estimates.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The requests for a version are taken to last as long as the transfer of this many bytes.
+/// The requests for one version are assumed to take as long as transferring this many bytes.
 const VERSION_OVERHEAD_BYTES: u64 = 32 << 10;
 
 pub(super) fn count<'a>(
@@ -30,7 +31,8 @@ pub(super) fn count<'a>(
     }
 }
 
-/// Returns the seconds that `left` takes, if `handled` has taken `elapsed`. `bandwidth` is in bytes per second; 0 for no limit.
+/// Estimates the seconds needed for `left`, given that `handled` took `elapsed`. `bandwidth` is the limit in bytes per
+/// second, or 0 for no limit.
 fn seconds_left(
     left: VersionCount,
     handled: VersionCount,
@@ -39,10 +41,13 @@ fn seconds_left(
 ) -> Option<u64> {
     let work = |count: VersionCount| count.bytes + count.versions * VERSION_OVERHEAD_BYTES;
     let per_second = |amount: u64| amount as f64 / elapsed.as_secs_f64();
-    // A replica that has the versions already lets a scan exceed the limit.
+
+    // A scan can be faster than the limit if the replica already has the versions.
     let limit = (bandwidth > 0).then(|| per_second(handled.bytes).max(bandwidth as f64));
     let at_the_limit = limit.and_then(|limit| eta_seconds(left.bytes, limit));
-    // A copy counts only when it ends, so the pace means little while more is under way than done.
+
+    // A copy is counted only when it finishes, so the measured rate means little while more work is in progress than
+    // has finished.
     let under_way = work(left) / (left.versions / SCANNED_COPY_CONCURRENCY as u64).max(1);
     if work(handled) < under_way {
         if under_way <= bandwidth {
@@ -72,7 +77,7 @@ impl Replicator {
         }
     }
 
-    /// Estimates a scan, which this node takes up at its `after_key`, until it ends.
+    /// Publishes estimates for a scan until the scan finishes. This node continues the scan from its `after_key`.
     async fn estimate(&self, scan: Scan) -> Result<(), Stop> {
         let worker = &self.worker;
         if let Some(inherited) = worker.progress(|progress| progress.estimate) {
@@ -80,12 +85,14 @@ impl Replicator {
                 end_ms: None,
                 ..inherited
             }));
-            // In an outage the nodes take turns, and need not all list the bucket.
+            // Wait until the replica works. During an outage the nodes take turns as owner, and they need not all list
+            // the bucket.
             self.connection().await;
         }
+
         let (earlier, total) = self.count_range(&scan).await?;
         let mut estimate = ScanEstimate::default();
-        // The pace is measured from here, and anew after an outage or a change of the target.
+        // The rate is measured from this point. The measurement restarts after an outage or a change of the target.
         let mut start = (now(), self.scans.handled.get());
         let mut revision = worker.target_revision();
         while worker.progress(|progress| progress.scan.is_some()) {
@@ -93,6 +100,7 @@ impl Replicator {
             let handled = self.scans.handled.get();
             let done = earlier + handled;
             let left = total - done;
+
             let is_failing = worker.progress(|progress| progress.outage.is_some());
             if is_failing || revision != Some(target.revision) {
                 start = (now(), handled);
@@ -109,17 +117,19 @@ impl Replicator {
                 estimate.end_ms =
                     seconds.map(|seconds| unix_ms().saturating_add(seconds.saturating_mul(1000)));
             }
+
             estimate.done = done;
             // The scan may have copied versions that were deleted before they were counted.
             estimate.total = done + left;
             self.publish(Some(estimate));
             sleep(INTERVAL).await;
         }
+
         self.publish(None);
         Ok(())
     }
 
-    /// Counts a scan's versions: those up to its `after_key`, and all.
+    /// Counts a scan's versions. Returns the count up to its `after_key`, and the total.
     async fn count_range(&self, scan: &Scan) -> Result<(VersionCount, VersionCount), Stop> {
         let range = Scan {
             after_key: String::new(),
@@ -128,6 +138,7 @@ impl Replicator {
         let mut earlier = VersionCount::default();
         let mut total = VersionCount::default();
         let mut after = String::new();
+
         loop {
             let (histories, is_last) = self.read_keys(after.clone()).await?;
             for (key, history) in histories {

@@ -1,4 +1,4 @@
-//! Replicates the entries that the queues take from the change log, and those that were set aside.
+//! Replicates the entries that the queues take from the change log, and the deferred entries.
 
 use raft::state::record::{
     ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventKind, EventRecord,
@@ -44,12 +44,14 @@ impl Courier for Replicator {
         }
     }
 
-    /// Leaves the events that the log has lost to a scan. It cannot find deleted versions, so those count as missed.
+    /// If the log has lost unread events, starts a scan to make up for them. A scan cannot find deleted versions, so
+    /// the events count as missed if the rule replicates removals.
     async fn review(&self, consumer: &ConsumerRecord, log: &ChangeLog) -> bool {
         let from = self.queues.position.get();
         if log.trimmed <= from {
             return true;
         }
+
         engine::reach!("replication-resynchronises");
         self.queues.position.set(log.trimmed);
         let count = log.trimmed - from;
@@ -58,6 +60,7 @@ impl Courier for Replicator {
             count,
             "replication lists the bucket, because the change log was full"
         );
+
         self.rescan(Some(from), log.trimmed);
         let rule = consumer.rule.as_ref();
         if rule.is_some_and(ReplicationRule::follows_removals) {
@@ -70,7 +73,8 @@ impl Courier for Replicator {
         self.connection().await;
     }
 
-    /// Sets the key's entries aside if they would keep a place for long: they are large, or must wait for the scan.
+    /// Replicates the entries of one key. Defers them instead if they would occupy a place for a long time, because a
+    /// version is large or because the key has older versions that the scan has yet to copy.
     async fn handle(&self, entries: Vec<Entry>) -> Result<(), Stop> {
         let key = &entries[0].record.key;
         let is_large = |entry: &Entry| {
@@ -83,12 +87,13 @@ impl Courier for Replicator {
             }
             return Ok(());
         }
+
         let effects = self.replicate(key, &entries).await?;
         self.record_failures(&entries, &effects);
         Ok(())
     }
 
-    /// Works on the key's rows after its versions that a scan has yet to reach.
+    /// Replicates the key's deferred entries, after first replicating any of its versions that a scan has yet to reach.
     async fn retry(&self, records: Vec<DeferredRecord>) -> Result<(), Stop> {
         let key = records[0].key.clone();
         let scan = self.scans.number();
@@ -100,6 +105,7 @@ impl Courier for Replicator {
                 is_new: false,
             });
         }
+
         let effects = self.replicate_reserved(&key, &entries).await?;
         self.scans.note_caught_up(scan, &key);
         self.record_failures(&entries[..unscanned], &effects);

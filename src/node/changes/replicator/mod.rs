@@ -1,16 +1,20 @@
 //! Keeps a replica up to date with the versions that one rule covers.
 //!
-//! The unit of work is a version. An event only says which version to look at: each step reads the version as it is now, and
-//! makes the replica agree. So steps can be repeated, delayed and reordered. Nothing is ever deleted at the replica except by
-//! an event that says so, because the source may have lost versions that the replica should keep.
+//! The unit of work is a *step*, which handles one version. An event only says which version to look at: the step reads
+//! the version's current state, and makes the replica match it. Steps can therefore be repeated, delayed and reordered.
+//! A copy is deleted at the replica only because of an event for that deletion, never because its original is missing.
+//! The source may have lost versions that the replica should keep.
 //!
-//! Versions come from four sources, each with its own places, so that none holds up another:
-//! - The change log, through the [queues](super::queues). Large versions are set aside, so that the cursor keeps moving.
-//! - The versions that were set aside, and those whose copies have failed, through the queues too.
-//! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for `verify.rs`. It skips
-//!   what a listing of the replica shows to be up to date (`compare.rs`).
+//! Versions come from four sources. Each source has its own limit on concurrent tasks, so that none can block another:
 //!
-//! One task at a time works on a key. While the replica as a whole fails (`probe.rs`), all steps wait.
+//! - The change log, through the [queues](super::queues). Large versions are deferred, so that the cursor keeps moving.
+//! - The deferred versions that are waiting for their first attempt, also through the queues.
+//! - The deferred versions whose copies have failed, also through the queues.
+//! - A listing of the bucket (`scan.rs`). It is used for the versions that existed before the rule, after the change
+//!   log has overflowed, and for a verification (`verify.rs`). It skips the versions that a listing of the replica
+//!   shows to be up to date (`compare.rs`).
+//!
+//! Only one task at a time works on a key. While the replica as a whole is failing (`probe.rs`), all steps wait.
 
 mod compare;
 mod estimate;
@@ -37,7 +41,8 @@ use super::versions::AsOf;
 use super::worker::{Forever, Stop, Worker, persist};
 use crate::text::storable;
 
-/// How often a step is tried while the replica responds to probes. After that the version counts as failed.
+/// The number of times that a step is tried while the replica responds to probes. After that, the version counts as
+/// failed.
 const ATTEMPTS: u32 = 3;
 
 /// The version that a step works on.
@@ -59,12 +64,13 @@ struct Replicator {
     scans: scan::State,
 }
 
-/// Replicates until the worker ends.
+/// Replicates until the worker stops.
 pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
     let (consumer, _) = worker.read(0, 0).await?;
     if consumer.end.is_some() {
         return purge(&worker).await;
     }
+
     let replicator = Rc::new(Replicator {
         rule,
         prober: Prober::default(),
@@ -72,6 +78,7 @@ pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
         scans: scan::State::default(),
         worker,
     });
+
     let deferred = future::or(
         work_off(&replicator, DeferredState::Waiting),
         work_off(&replicator, DeferredState::Failed),
@@ -83,7 +90,7 @@ pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
 }
 
 impl Replicator {
-    /// Works on the entries of a reserved key, oldest first, and ends the reservation. Returns the effect of each entry.
+    /// Replicates the entries of a reserved key, oldest first, and releases the key. Returns the effect of each entry.
     async fn replicate_reserved(&self, key: &str, entries: &[Entry]) -> Result<Vec<Effect>, Stop> {
         self.queues.take_over(key).await;
         let effects = self.replicate(key, entries).await?;
@@ -91,19 +98,22 @@ impl Replicator {
         Ok(effects)
     }
 
-    /// Works on some entries of one key, in order. Returns the effect of each.
+    /// Replicates some entries of one key, in order. Returns the effect of each entry.
     async fn replicate(&self, key: &str, entries: &[Entry]) -> Result<Vec<Effect>, Stop> {
         let kind = self.connection().await.replica.kind;
         let mut effects = Vec::new();
         for entry in entries {
-            // Such a replica keeps only the current object, which is copied below.
+            // An unversioned replica keeps only the current object, which is copied below.
             if kind == ReplicaKind::Unversioned && !entry.record.is_deleted {
                 effects.push(Effect::Unchanged);
             } else {
                 effects.push(self.step(key, Subject::Entry(entry)).await?);
             }
         }
-        // At another server the last copy is the current object, so the current version must follow any late copy.
+
+        // At a server other than Hamster, the last copy to arrive becomes the current object. So check the current
+        // version again after any copy that may have been out of order, and at any server after a delete marker was
+        // removed.
         let is_in_order =
             kind == ReplicaKind::Versioned && entries.iter().all(|entry| entry.is_new);
         let is_restored = entries
@@ -118,10 +128,11 @@ impl Replicator {
                 *last = effect;
             }
         }
+
         Ok(effects)
     }
 
-    /// Makes the replica agree about one version.
+    /// Makes the replica match the current state of one version, with retries.
     async fn step(&self, key: &str, subject: Subject<'_>) -> Result<Effect, Stop> {
         let entry = match subject {
             Subject::Entry(entry) => Some(entry),
@@ -135,6 +146,7 @@ impl Replicator {
             if let Err(reason) = connection.replica.check_markers(&rule) {
                 return Ok(Effect::Failed(reason));
             }
+
             let action = match (version, entry) {
                 (Some(version), _) if check_customer_key(&version, None).is_err() => {
                     let reason = "it is encrypted with a client's key (SSE-C), which the cluster does not have";
@@ -161,6 +173,7 @@ impl Replicator {
                 }
                 (None, _) => return Ok(Effect::Unchanged),
             };
+
             let step = Step {
                 source: self.worker.bucket.clone(),
                 replica: connection.replica.clone(),
@@ -175,6 +188,8 @@ impl Replicator {
                 }
                 Err(error) => error,
             };
+
+            // A failure counts against the version only if the replica works. During an outage, wait and try again.
             if self.is_replica_working(&error).await {
                 failures += 1;
                 if failures == ATTEMPTS || !error.is_transient {
@@ -188,7 +203,8 @@ impl Replicator {
         self.worker.metadata().generation() >= FAILOVER_GENERATION
     }
 
-    /// Whether a version's copy must be encrypted. During the upgrade from 0.3, an operator could not consent to anything else.
+    /// Whether a version's copy must be encrypted. This is not required during the upgrade from 0.3, because the
+    /// operator cannot yet consent to unencrypted copies.
     fn needs_encryption(&self, version: &VersionRecord) -> Result<bool, Stop> {
         let (target, _) = self.worker.client()?;
         let has_consent =
@@ -198,8 +214,9 @@ impl Replicator {
             && version.blobs.iter().any(|blob| blob.key.is_some()))
     }
 
-    /// Whether the copy of a version that is gone must be deleted. A Hamster also follows the removal of a delete marker, unless
-    /// the key's objects are gone too: their copies would reappear.
+    /// Whether to delete the copy of a version that no longer exists. Even if the rule does not delete versions, the
+    /// removal of a delete marker is replicated to a Hamster. The exception is a key whose objects have all been
+    /// deleted too, because removing the marker would make their copies reappear.
     async fn follows_deletion(
         &self,
         record: &DeferredRecord,
@@ -212,13 +229,15 @@ impl Replicator {
         if kind != ReplicaKind::Hamster || !record.version.is_delete_marker {
             return Ok(false);
         }
+
         let history = self.history(&record.key).await?;
         Ok(history
             .iter()
             .any(|original| !original.version.is_delete_marker))
     }
 
-    /// Returns the rule and a version as they are now. The read barrier keeps a node that has lost its claim from acting.
+    /// Returns the current state of the rule and of a version. If `id` is `None`, the version is the newest that the
+    /// rule covers. The read passes the read barrier, which keeps a node that has lost its claim from acting.
     async fn read_version(
         &self,
         key: &str,
@@ -231,7 +250,7 @@ impl Replicator {
         Ok((consumer.rule.ok_or(Stop::Released)?, version))
     }
 
-    /// Sets aside the entries, which were not set aside before, whose copies have failed.
+    /// Defers the entries whose copies have failed. The entries must not have a `Failed` row yet.
     fn record_failures(&self, entries: &[Entry], effects: &[Effect]) {
         for (entry, effect) in entries.iter().zip(effects) {
             if let Effect::Failed(error) = effect {

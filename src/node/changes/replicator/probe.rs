@@ -1,4 +1,5 @@
-//! Tells a failing replica from a version that cannot be copied, and refuses a replica that is unfit.
+//! Probes the replica. Probes distinguish an outage of the replica from a single version that cannot be copied, and
+//! reject a replica that is unsuitable for the rule.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,9 +14,9 @@ use crate::changes::destination::{Replica, Site, SiteError};
 use crate::changes::worker::{Condition, Forever, Stop, persist};
 use crate::limits::{JOB_POLL_INTERVAL, REPLICA_PROBE_INTERVAL};
 
-/// The least time between two probes.
+/// The minimum time between two probes.
 const PAUSE: Duration = Duration::from_millis(100);
-/// For this long after a successful probe, a definite refusal counts against its version alone.
+/// For this long after a successful probe, a permanent error is attributed to its version without probing again.
 const TRUST: Duration = Duration::from_secs(1);
 
 /// A replica that has passed its last probe.
@@ -28,11 +29,11 @@ pub(super) struct Connection {
 /// The state of the probes.
 #[derive(Default)]
 pub(super) struct Prober {
-    /// `None` before the first success, and during an outage.
+    /// `None` before the first successful probe, and during an outage.
     connection: RefCell<Option<Rc<Connection>>>,
     begun: Cell<u64>,
     ended: Cell<u64>,
-    /// A step waits for the probe with this number.
+    /// The number of the latest probe that a step is waiting for.
     wanted: Cell<u64>,
     condition: Condition,
 }
@@ -52,7 +53,7 @@ impl Replicator {
         }
     }
 
-    /// Whether the replica works although a call has failed with this error.
+    /// Whether the replica works, although a call has failed with this error. May wait for a new probe to find out.
     pub(super) async fn is_replica_working(&self, error: &SiteError) -> bool {
         let prober = &self.prober;
         let probed_at = prober
@@ -63,6 +64,8 @@ impl Replicator {
         let Some(probed_at) = probed_at else {
             return false;
         };
+
+        // Wait for a probe that starts after the failure. A probe that is already running may predate the outage.
         if error.is_transient || probed_at.elapsed() > TRUST {
             let next = prober.begun.get() + 1;
             prober.wanted.set(next);
@@ -72,10 +75,11 @@ impl Replicator {
                 .wait_until(|| prober.ended.get() >= next)
                 .await;
         }
+
         prober.connection.borrow().is_some()
     }
 
-    /// Probes the replica from time to time, when a step asks for it, and when the target is changed.
+    /// Probes the replica periodically, whenever a step requests a probe, and whenever the target is changed.
     pub(super) async fn keep_probing(&self) -> Forever {
         let prober = &self.prober;
         let mut failures = 0;
@@ -83,6 +87,7 @@ impl Replicator {
             let (target, Client::Site(site)) = self.worker.client()? else {
                 return Err(Stop::Released);
             };
+
             prober.begun.update(|count| count + 1);
             let probed = self.probe(&site).await?;
             let connection = probed.as_ref().ok().map(|replica| Connection {
@@ -93,6 +98,7 @@ impl Replicator {
             prober.connection.replace(connection.map(Rc::new));
             prober.ended.set(prober.begun.get());
             prober.condition.changed();
+
             if let Err(error) = probed {
                 failures += 1;
                 self.worker.note_outage(&error);
@@ -101,6 +107,8 @@ impl Replicator {
             }
             failures = 0;
             self.worker.end_outage();
+
+            // Wait until the next probe is due or requested, or until the target changes.
             let due = now() + REPLICA_PROBE_INTERVAL;
             sleep(PAUSE).await;
             let is_wanted = || prober.wanted.get() > prober.ended.get();
@@ -115,20 +123,23 @@ impl Replicator {
         }
     }
 
-    /// Returns the replica, or the reason why it cannot be used now.
+    /// Probes the replica once. The inner result is the replica, or the reason why it cannot be used now.
     async fn probe(&self, site: &Arc<dyn Site>) -> Result<Result<Replica, String>, Stop> {
         let worker = &self.worker;
         let replica = match site.probe(Some(self.rule.bucket.clone())).await {
             Ok(replica) => replica.ok_or(Stop::Released)?,
             Err(error) => return Ok(Err(error.text)),
         };
+
         let metadata = worker.metadata();
         let bucket = persist(async || metadata.local_bucket(&worker.bucket).await).await?;
         let bucket = bucket.ok_or(Stop::Released)?;
         let (consumer, _) = worker.read(0, 0).await?;
         let rule = consumer.rule.ok_or(Stop::Released)?;
         let verdict = replica.check_source(&bucket, metadata.bucket_identity(&bucket), &rule);
-        // A refused rule announces no path, so the other rules of a loop go on.
+
+        // A rejected rule publishes no downstream buckets, so that the other rules of a replication loop continue to
+        // work.
         let mut downstream = Vec::new();
         if verdict.is_ok() {
             downstream.push(replica.identity);
@@ -137,6 +148,7 @@ impl Replicator {
         if worker.progress(|progress| progress.downstream != downstream) {
             worker.update(|progress| progress.downstream = downstream);
         }
+
         let known = worker.progress(|progress| progress.replica);
         if verdict.is_ok() && known != Some(replica.identity) {
             if known.is_some() {
@@ -149,6 +161,7 @@ impl Replicator {
             }
             worker.update(|progress| progress.replica = Some(replica.identity));
         }
+
         Ok(verdict.map(|()| replica))
     }
 }

@@ -1,4 +1,7 @@
-//! Feeds the replicator from listings: for the versions that the change log does not announce, and for a verification.
+//! Feeds the replicator from listings of the bucket.
+//!
+//! A *walk* is one pass over the bucket's keys, alongside a listing of the replica. It serves either a *scan*, which
+//! copies the versions that the change log does not announce, or a verification.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -38,12 +41,14 @@ pub(super) enum Purpose {
 /// The replicator's state for listings.
 #[derive(Default)]
 pub(super) struct State {
-    /// Increases whenever a scan begins anew, which ends any listing in progress.
+    /// The number of the current scan. It increases whenever a scan starts or restarts, which cancels any walk in
+    /// progress.
     number: Cell<u64>,
     requested: Condition,
-    /// Keys after the scan's position whose versions were copied early, because they have changed.
+    /// The keys beyond the scan's position that have no versions left for the scan, usually because a change of the key
+    /// caused them to be copied early.
     caught_up: RefCell<BTreeSet<String>>,
-    /// The versions of the present scan that this worker has handled.
+    /// The versions of the current scan that this worker has handled.
     pub(super) handled: Cell<VersionCount>,
 }
 
@@ -52,12 +57,12 @@ impl State {
         self.number.get()
     }
 
-    /// Waits until a scan begins after the one with this number.
+    /// Waits until a scan later than the one with this number starts.
     pub(super) async fn wait_for_next(&self, number: u64) {
         self.requested.wait_until(|| self.number() != number).await;
     }
 
-    /// Remembers that the scan with this number need not be waited for at a key.
+    /// Records that changes of `key` need not wait for the scan with this number.
     pub(super) fn note_caught_up(&self, number: u64, key: &str) {
         let mut keys = self.caught_up.borrow_mut();
         if keys.len() >= CAUGHT_UP_MAX {
@@ -69,14 +74,15 @@ impl State {
     }
 }
 
-/// One listing in progress.
+/// One pass over the bucket's keys.
 struct Walk {
-    /// The versions that it handles. `after_key` is where it has begun.
+    /// The versions that the walk handles. It started after `range.after_key`.
     range: Scan,
     purpose: Purpose,
-    /// The [`State::number`] at its start.
+    /// The value of [`State::number`] when the walk started.
     number: u64,
-    /// The keys that tasks work on, each with the key before it.
+    /// The keys that tasks are working on. Each maps to the preceding key, which is the position to save while it is
+    /// the first unfinished key.
     in_flight: RefCell<BTreeMap<String, String>>,
     /// The last key that was looked at.
     last_key: RefCell<String>,
@@ -85,15 +91,16 @@ struct Walk {
 /// The work on one key of a walk.
 struct Visit {
     entries: Vec<Entry>,
-    /// In a verification, the key's current object, if the replica's listing does not show it as current.
+    /// In a verification, the key's current object if the replica's listing does not show it as current. It is checked
+    /// again with a request.
     unconfirmed: Option<VersionSummary>,
 }
 
-/// The listing of the replica that runs beside a walk.
+/// The listing of the replica that runs alongside a walk.
 struct ReplicaListing {
     /// The last key that was listed.
     after: String,
-    /// The listed keys that the walk has not passed.
+    /// The listed keys that the walk has not yet passed.
     ahead: VecDeque<versions::History>,
     has_ended: bool,
 }
@@ -115,8 +122,8 @@ fn entries_of(range: &Scan, key: &str, originals: &[&Original]) -> Vec<Entry> {
 }
 
 impl Replicator {
-    /// Makes a scan handle the versions whose last changes follow `from`, up to `until`. A scan in progress begins again, and
-    /// keeps its own range too.
+    /// Starts a scan of the versions whose last change has a sequence number after `from`, up to and including `until`.
+    /// If a scan is already in progress, it restarts with a range that covers both.
     pub(super) fn rescan(&self, from: Option<u64>, until: u64) {
         self.worker.update(|progress| {
             let new = Scan {
@@ -136,13 +143,15 @@ impl Replicator {
             });
             progress.estimate = None;
         });
+
         self.scans.number.update(|number| number + 1);
         self.scans.caught_up.take();
         self.scans.handled.take();
         self.scans.requested.changed();
     }
 
-    /// Returns the entries of a key that the scan has yet to handle. They must be copied before the key's later versions.
+    /// Returns entries for the versions of a key that the scan has yet to handle. They must be copied before the key's
+    /// later versions.
     pub(super) async fn unscanned_entries(&self, key: &str) -> Result<Vec<Entry>, Stop> {
         let scan = self.worker.progress(|progress| progress.scan.clone());
         let Some(scan) = scan.filter(|scan| key > scan.after_key.as_str()) else {
@@ -151,6 +160,7 @@ impl Replicator {
         if self.scans.caught_up.borrow().contains(key) {
             return Ok(Vec::new());
         }
+
         let number = self.scans.number();
         let history = self.history(key).await?;
         let entries = entries_of(
@@ -175,7 +185,7 @@ impl Replicator {
         .await
     }
 
-    /// Returns the versions of a key that a walk is about.
+    /// Returns the versions of a key that a walk with this range and purpose must handle.
     pub(super) fn select<'h>(
         &self,
         range: &Scan,
@@ -184,7 +194,8 @@ impl Replicator {
         history: &'h [Original],
     ) -> Vec<&'h Original> {
         let is_selected = |original: &&Original| {
-            // A change of its tags or its lock gives a version a later sequence number.
+            // A verification also selects by time, because changing a version's tags or lock gives it a later sequence
+            // number.
             let existed_at_start =
                 purpose == Purpose::Verify && original.written_ms <= range.since_ms;
             (range.awaits(key, original.sequence) || existed_at_start)
@@ -193,7 +204,8 @@ impl Replicator {
         history.iter().filter(is_selected).collect()
     }
 
-    /// Runs the scan, or else the verification, whenever there is one. Between them it makes spot checks.
+    /// Runs the scan whenever there is one, and otherwise any pending verification. When there is neither, it makes
+    /// spot checks.
     pub(super) async fn keep_scanning(self: &Rc<Self>) -> Forever {
         let worker = &self.worker;
         let places = Semaphore::new(SCANNED_COPY_CONCURRENCY);
@@ -216,7 +228,7 @@ impl Replicator {
         }
     }
 
-    /// Handles the versions of a range. Returns false if a new scan has interrupted that.
+    /// Handles all versions in a range. Returns false if a new scan interrupted the walk.
     pub(super) async fn walk(
         self: &Rc<Self>,
         range: Scan,
@@ -231,13 +243,16 @@ impl Replicator {
             in_flight: RefCell::default(),
         });
         let is_current = || self.scans.number() == walk.number;
+
         let kind = self.connection().await.replica.kind;
         let mut listing = ReplicaListing {
             after: walk.range.after_key.clone(),
             ahead: VecDeque::new(),
-            // Other servers list no ids, so a copy is only likely. A verification accepts that, to be quick.
+            // Other servers do not list the ids of originals, so a match in their listing is only probably a copy. A
+            // verification accepts that for speed, but a scan does not use such a listing.
             has_ended: purpose == Purpose::Copy && kind != ReplicaKind::Hamster,
         };
+
         while is_current() {
             let after = walk.last_key.borrow().clone();
             let (histories, is_last) = self.read_keys(after).await?;
@@ -250,6 +265,7 @@ impl Replicator {
                     yield_if_needed().await;
                     continue;
                 };
+
                 self.worker.wait_for_room().await;
                 let place = places.acquire(1).await;
                 let previous = walk.last_key.replace(key.clone());
@@ -259,11 +275,14 @@ impl Replicator {
                     replicator.visit(&walk, &key, visit).await
                 });
             }
+
             self.save_position(&walk);
             if is_last {
+                // A verification lists the rest of the replica too, to count the keys that exist only there.
                 while purpose == Purpose::Verify && !listing.has_ended && is_current() {
                     self.list_next(&walk, &mut listing).await?;
                 }
+
                 self.queues
                     .keys
                     .wait_until(|| walk.in_flight.borrow().is_empty())
@@ -288,6 +307,7 @@ impl Replicator {
             return Ok(None);
         };
         let count = estimate::count(selected.iter().map(|original| &original.version));
+
         let copies = Copies {
             kind,
             rule: &self.rule,
@@ -301,6 +321,7 @@ impl Replicator {
         };
         let up_to_date = count - estimate::count(outdated.iter().map(|original| &original.version));
         self.note_handled(walk, up_to_date);
+
         let mut unconfirmed = None;
         if walk.purpose == Purpose::Verify {
             let is_current = history
@@ -310,6 +331,7 @@ impl Replicator {
                 unconfirmed = Some(newest.version);
             }
         }
+
         let entries = entries_of(&walk.range, key, &outdated);
         let has_work = !entries.is_empty() || unconfirmed.is_some();
         Ok(has_work.then_some(Visit {
@@ -318,7 +340,8 @@ impl Replicator {
         }))
     }
 
-    /// Returns the versions that the replica lists for a key, oldest first. Keys must be asked for in order.
+    /// Returns the versions that the replica lists for a key, oldest first. The caller must ask for keys in ascending
+    /// order.
     async fn listed_versions(
         &self,
         walk: &Walk,
@@ -334,6 +357,7 @@ impl Replicator {
             }
             self.list_next(walk, listing).await?;
         }
+
         while let Some(listed) = listing
             .ahead
             .pop_front_if(|listed| listed.key.as_str() <= key)
@@ -345,7 +369,8 @@ impl Replicator {
         Ok(Vec::new())
     }
 
-    /// Tries to replace the listed keys with the replica's next ones.
+    /// Replaces the buffered keys with the next page of the replica's listing. If that fails, a verification pauses,
+    /// and a scan continues without the listing.
     async fn list_next(&self, walk: &Walk, listing: &mut ReplicaListing) -> Result<(), Stop> {
         let page = match self.list_replica(&listing.after).await {
             Ok(page) => page,
@@ -353,12 +378,13 @@ impl Replicator {
                 self.pause_verification(&error).await;
                 return Ok(());
             }
-            // The steps of a scan can do without the listing, and report their own failures.
+            // The steps of a scan work without the listing, and report their own failures.
             Err(_) => {
                 listing.has_ended = true;
                 return Ok(());
             }
         };
+
         if walk.purpose == Purpose::Verify {
             self.count_surplus(&page, walk.range.until).await?;
         }
@@ -370,7 +396,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// Returns the next keys with their histories, and whether they are the last ones.
+    /// Returns the bucket's next keys after `after`, each with its versions, and whether they are the last keys.
     pub(super) async fn read_keys(
         &self,
         after: String,
@@ -384,6 +410,7 @@ impl Replicator {
         };
         let metadata = self.worker.metadata();
         let page = persist(async || metadata.scan_versions(query.clone(), None).await).await?;
+
         let mut keys: Vec<(String, History)> = Vec::new();
         for entry in page.entries {
             let Listed::Row(row) = entry else {
@@ -398,7 +425,8 @@ impl Replicator {
         for (_, history) in &mut keys {
             history.reverse();
         }
-        // The page may end within a key.
+
+        // The page may end in the middle of a key's versions, so read all versions of the last key.
         if page.next.is_some()
             && let Some((key, history)) = keys.last_mut()
         {
@@ -415,6 +443,7 @@ impl Replicator {
         if walk.purpose == Purpose::Verify {
             self.conclude_key(key, visit.unconfirmed, &effects).await?;
         }
+
         self.note_handled(
             walk,
             estimate::count(entries.iter().map(|entry| &entry.record.version)),
@@ -425,7 +454,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// Counts versions that a walk has done with.
+    /// Counts versions that a walk has finished with.
     fn note_handled(&self, walk: &Walk, count: VersionCount) {
         if walk.purpose == Purpose::Verify {
             self.update_verification(|verification| verification.compared += count.versions);
@@ -434,11 +463,12 @@ impl Replicator {
         }
     }
 
-    /// Saves the last key up to which a walk has handled all keys.
+    /// Saves the walk's position: the key up to which all keys have been handled.
     fn save_position(&self, walk: &Walk) {
         if self.scans.number() != walk.number {
             return;
         }
+
         let before_first_task = walk.in_flight.borrow().values().next().cloned();
         let after_key = before_first_task.unwrap_or_else(|| walk.last_key.borrow().clone());
         if walk.purpose == Purpose::Verify {

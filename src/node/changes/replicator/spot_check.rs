@@ -1,6 +1,8 @@
-//! Notices a replica that has lost objects, by looking for one page of the bucket after another in its listing.
+//! Detects a replica that has lost objects. Each *spot check* takes the next page of the bucket's current objects as a
+//! sample, and looks for them in the replica's listing.
 //!
-//! A loss is reported, and not repaired: after a failover, the replica's clients may have deleted the objects.
+//! A loss is reported but not repaired, because after a failover the replica's own clients may have deleted the
+//! objects.
 
 use std::sync::Arc;
 
@@ -15,9 +17,10 @@ use crate::changes::worker::{Stop, persist};
 
 /// The maximum number of pages that one check reads to find current objects.
 const PAGES_MAX: usize = 400;
-/// The maximum number of objects that one check asks the replica about.
+/// The maximum number of objects that one check looks up individually at the replica.
 const SUSPECTS_MAX: usize = 16;
-/// A loss is widespread if at least this many objects of a sample are gone, and at least three quarters of it.
+/// A loss is widespread if at least this many objects of a sample are missing, and they make up at least three quarters
+/// of the sample.
 const WIDESPREAD_MIN: usize = 5;
 
 /// A key with its current object.
@@ -27,15 +30,17 @@ type Object = (String, Original);
 struct Suspect {
     key: String,
     written_ms: u64,
-    /// Whether a delete marker hides it. A few of those are normal after a failover.
+    /// Whether a delete marker hides the object. A few hidden objects are normal after a failover.
     is_hidden: bool,
 }
 
-/// Returns the objects of a sample that a page of the replica lacks, and whether that is widespread.
+/// Returns the objects of a sample that are missing from a page of the replica's listing, and whether the loss is
+/// widespread. Objects beyond the end of the page are ignored.
 fn suspects(mut sample: Vec<Object>, page: &KeyPage) -> (Vec<Suspect>, bool) {
     if !page.is_last {
         sample.retain(|(key, _)| page.histories.last().is_some_and(|last| *key <= last.key));
     }
+
     let size = sample.len();
     let mut suspects = Vec::new();
     for (key, original) in sample {
@@ -53,17 +58,20 @@ fn suspects(mut sample: Vec<Object>, page: &KeyPage) -> (Vec<Suspect>, bool) {
             });
         }
     }
+
     let is_widespread = suspects.len() >= WIDESPREAD_MIN.max(size - size / 4);
     (suspects, is_widespread)
 }
 
 impl Replicator {
-    /// Checks some objects after a key. Returns the key after which the next check goes on.
+    /// Checks a sample of the objects whose keys follow `after`. Returns the key after which the next check continues.
     pub(super) async fn spot_check(&self, after: String) -> Result<String, Stop> {
         let worker = &self.worker;
         if !self.is_upgraded() {
             return Ok(after);
         }
+
+        // Keep reporting an unacknowledged loss for as long as its object is missing.
         let known = worker.progress(|progress| progress.loss.clone());
         if let Some(loss) = known.as_ref().filter(|loss| loss.acknowledged_ms.is_none()) {
             if self.is_lost(&loss.key).await? {
@@ -71,6 +79,7 @@ impl Replicator {
             }
             worker.update(|progress| progress.loss = None);
         }
+
         let (sample, next) = self.read_sample(after.clone()).await?;
         let Some((first, _)) = sample.first() else {
             return Ok(next);
@@ -82,13 +91,16 @@ impl Replicator {
                 return Ok(next);
             }
         };
+
         let (mut suspects, is_widespread) = suspects(sample, &page);
-        // An operator has accepted the loss of earlier objects, but only to the extent that was known.
+        // Ignore objects that were written before an operator acknowledged a loss, unless that loss was small and this
+        // one is widespread.
         let accepted = known.filter(|loss| loss.is_widespread || !is_widespread);
         let accepted_ms = accepted.and_then(|loss| loss.acknowledged_ms);
         suspects.retain(|suspect| {
             (is_widespread || !suspect.is_hidden) && Some(suspect.written_ms) > accepted_ms
         });
+
         for Suspect { key, .. } in suspects.into_iter().take(SUSPECTS_MAX) {
             if self.is_lost(&key).await? {
                 let loss = ReplicaLoss {
@@ -97,7 +109,7 @@ impl Replicator {
                     acknowledged_ms: None,
                 };
                 worker.update(|progress| progress.loss = Some(loss));
-                // If this key changes, the others of the sample may still be lost.
+                // Stay at this sample: if the reported key changes, its other objects may still be lost.
                 return Ok(after);
             }
         }
@@ -124,7 +136,8 @@ impl Replicator {
         Ok((sample, after))
     }
 
-    /// Returns a marker shortly before a key. MinIO refuses one that lacks the prefix.
+    /// Returns a listing marker that sorts shortly before a key. The marker is empty if it would not start with the
+    /// rule's prefix, because MinIO rejects such a marker.
     fn marker_before(&self, key: &str) -> String {
         let mut marker = key.to_owned();
         if let Some(last) = marker.pop()
@@ -138,7 +151,7 @@ impl Replicator {
         marker
     }
 
-    /// Whether the replica lacks a key's current object, although that was copied, and is not due to expire.
+    /// Whether a key's current object is missing at the replica, although it was copied and is not due to expire.
     async fn is_lost(&self, key: &str) -> Result<bool, Stop> {
         let metadata = self.worker.metadata();
         let bucket = persist(async || metadata.local_bucket(&self.worker.bucket).await).await?;
@@ -148,6 +161,7 @@ impl Replicator {
         let Some(current) = current.map(Arc::new) else {
             return Ok(false);
         };
+
         let position = Position::Current { is_only: false };
         let expiry = bucket
             .lifecycle
@@ -159,6 +173,7 @@ impl Replicator {
         if is_due || status != Some(ReplicationStatus::Completed) {
             return Ok(false);
         }
+
         self.differs(key, VersionSummary::from(&*current)).await
     }
 }

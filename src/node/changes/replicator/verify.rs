@@ -1,4 +1,5 @@
-//! Compares a bucket with its replica, in the phases of [`VerificationPhase`].
+//! Runs a verification, which compares a bucket with its replica and repairs the replica. [`VerificationPhase`]
+//! describes the phases.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,14 +15,14 @@ use crate::changes::destination::{KeyPage, SiteError};
 use crate::changes::queues::read_chunk;
 use crate::changes::worker::{Stop, persist};
 
-/// The maximum number of keys of each kind that a verification names.
+/// The maximum number of example keys that a verification reports for each kind of finding.
 const EXAMPLES_MAX: usize = 10;
-/// The interval at which the last phase looks at the cursor.
+/// The interval at which a verification polls the cursor while it waits for the log to be replicated.
 const CURSOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a listing of the replica has failed.
 const LISTING_PAUSE: Duration = Duration::from_secs(10);
 
-/// Returns the verification, unless it has ended.
+/// Returns the verification, unless it has finished.
 pub(super) fn running(progress: &ConsumerProgress) -> Option<Verification> {
     progress
         .verification
@@ -45,7 +46,8 @@ impl Replicator {
         });
     }
 
-    /// Returns when an operator last asked for a verification, and so for this cluster's attributes to prevail; 0 for never.
+    /// Returns the time at which an operator last requested a verification, or 0 if none has. A verification makes this
+    /// cluster's tags and legal holds override any that were set at the replica before that time.
     pub(super) fn verified_ms(&self) -> u64 {
         self.worker.progress(|progress| {
             progress
@@ -62,7 +64,7 @@ impl Replicator {
         });
     }
 
-    /// Does some of the work of a verification. Returns early for a scan, which comes first.
+    /// Does the next piece of work of a verification. Returns early if a scan starts, because scans take priority.
     pub(super) async fn continue_verification(
         self: &Rc<Self>,
         verification: Verification,
@@ -77,7 +79,8 @@ impl Replicator {
                     since_ms: verification.started_ms,
                 };
                 if self.walk(range, Purpose::Verify, places).await? {
-                    // The walk has left out the versions that have changed since the start, which may have existed then.
+                    // The walk has skipped versions that changed after the verification started, although they may have
+                    // existed at its start. So the next phase must wait for the log up to its current end.
                     let until = self.end_of_log().await?;
                     self.update_verification(|verification| verification.until = until);
                     self.begin_phase(VerificationPhase::Backlog);
@@ -94,7 +97,8 @@ impl Replicator {
         Ok(())
     }
 
-    /// Counts the effects of a key's entries, and checks that an `unconfirmed` current object is current at the replica too.
+    /// Adds the effects of a key's entries to the verification's counts. If the key has an `unconfirmed` current
+    /// object, checks that it is current at the replica too.
     pub(super) async fn conclude_key(
         &self,
         key: &str,
@@ -108,6 +112,7 @@ impl Replicator {
             Some(newest) if !has_failed => self.differs(key, newest).await?,
             _ => false,
         };
+
         self.update_verification(|verification| {
             verification.repaired += effects
                 .iter()
@@ -124,7 +129,8 @@ impl Replicator {
         Ok(())
     }
 
-    /// Whether the replica does not show a version that is current here, with no change of the key on its way there.
+    /// Whether a version is current here but not at the replica, even after the pending changes in the log have been
+    /// replicated.
     pub(super) async fn differs(&self, key: &str, version: VersionSummary) -> Result<bool, Stop> {
         let mut failures = 0;
         while failures < ATTEMPTS {
@@ -134,7 +140,7 @@ impl Replicator {
                 .shows(connection.replica.clone(), key.to_owned(), version);
             match shows.await {
                 Ok(true) => return Ok(false),
-                // The removal of a newer version or marker may be waiting in the log.
+                // The removal of a newer version or marker may still be waiting in the log.
                 Ok(false) if failures == 0 => {
                     failures += 1;
                     self.wait_for_log().await?;
@@ -143,6 +149,8 @@ impl Replicator {
                 Err(error) => failures += u32::from(self.is_replica_working(&error).await),
             }
         }
+
+        // The difference counts only if the version is still the newest here.
         let (_, newest) = self.read_version(key, None).await?;
         Ok(newest.is_some_and(|newest| newest.version_id == version.version_id))
     }
@@ -152,7 +160,7 @@ impl Replicator {
         Ok(page.log.ok_or(Stop::Released)?.last)
     }
 
-    /// Waits until the cursor has passed the present end of the log.
+    /// Waits until the cursor has reached the current end of the log.
     async fn wait_for_log(&self) -> Result<(), Stop> {
         let last = self.end_of_log().await?;
         while self.worker.progress(|progress| progress.cursor) < last {
@@ -161,7 +169,8 @@ impl Replicator {
         Ok(())
     }
 
-    /// Lists the replica's keys after this one. Waits through outages, and fails only if the replica works otherwise.
+    /// Lists one page of the replica's keys after `after`. Waits through outages, so it fails only if the listing fails
+    /// while the replica otherwise works.
     pub(super) async fn list_replica(&self, after: &str) -> Result<KeyPage, SiteError> {
         loop {
             let connection = self.connection().await;
@@ -177,7 +186,8 @@ impl Replicator {
         }
     }
 
-    /// Reports a failed listing, and waits. The next successful probe ends this outage, and the next failure begins another.
+    /// Reports a failed listing as an outage, and pauses. The next successful probe ends that outage, and the next
+    /// failed listing starts a new one.
     pub(super) async fn pause_verification(&self, error: &SiteError) {
         self.worker.note_outage(&format!(
             "the verification cannot list the replica: {error}"
@@ -185,7 +195,9 @@ impl Replicator {
         sleep(LISTING_PAUSE).await;
     }
 
-    /// Counts the listed keys that have a current object only at the replica, apart from deletions after the event `until`.
+    /// Counts the listed keys that have a current object at the replica, but not here. A key does not count if its
+    /// delete marker has a sequence number after `until` or after the cursor, because that marker may not have been
+    /// replicated yet.
     pub(super) async fn count_surplus(&self, page: &KeyPage, until: u64) -> Result<(), Stop> {
         let worker = &self.worker;
         let mut keys = Vec::new();
@@ -194,6 +206,7 @@ impl Replicator {
                 keys.push(history.key.clone());
             }
         }
+
         let metadata = worker.metadata();
         let originals = persist(async || {
             metadata
@@ -201,6 +214,7 @@ impl Replicator {
                 .await
         })
         .await?;
+
         let cursor = worker.progress(|progress| progress.cursor.min(until));
         self.update_verification(|verification| {
             for (key, original) in keys.into_iter().zip(originals) {
@@ -219,8 +233,10 @@ impl Replicator {
         Ok(())
     }
 
-    /// Tries each version that was set aside, counts those that fail, and ends the verification. The rows are left to their own
-    /// tasks. Those move a row only from waiting to failed, and the last state is counted.
+    /// Tries to copy each deferred version, counts the failures, and finishes the verification.
+    ///
+    /// Deleting rows is left to the passes over the deferred entries. A row only ever moves from `Waiting` to `Failed`,
+    /// so the `Failed` rows are tried last, and only their failures are counted.
     async fn try_backlog(&self) -> Result<(), Stop> {
         let mut failed = 0;
         for state in [DeferredState::Waiting, DeferredState::Failed] {
@@ -236,6 +252,7 @@ impl Replicator {
                     }];
                     self.queues.reserve(&key).await;
                     let effects = self.replicate_reserved(&key, &entries).await?;
+
                     match state {
                         DeferredState::Waiting => self.record_failures(&entries, &effects),
                         DeferredState::Failed => {
@@ -243,13 +260,16 @@ impl Replicator {
                         }
                     }
                 }
+
                 start = next;
                 if start.is_none() {
                     break;
                 }
             }
         }
-        // A scan may have taken over events from a full log meanwhile.
+
+        // Do not finish if the log has overflowed meanwhile, because the scan that replaces the lost events must run
+        // first.
         if self.worker.progress(|progress| progress.scan.is_none()) {
             self.update_verification(|verification| verification.failed = failed);
             self.worker.update(|progress| progress.loss = None);

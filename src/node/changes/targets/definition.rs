@@ -17,17 +17,19 @@ use crate::text::{bytes, quoted};
 use crate::tls::certificates;
 
 const BATCH_MAX: u32 = 1000;
-/// Many copies share the bandwidth, and servers drop a transfer that is much slower than 1 KiB per second.
+/// The lowest bandwidth limit, in bytes per second. Many copies share the bandwidth, and servers drop a transfer that
+/// is much slower than 1 KiB per second.
 const BANDWIDTH_MIN: u64 = 256 << 10;
-/// The maximum length of a URL, a secret or a name, bytes.
+/// The maximum length of a URL, a secret or a name, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
 /// The maximum number of brokers, and of buckets that a target is open to.
 const LIST_MAX: usize = 100;
 
-/// Returns the target after a request. `secrets` are empty if the target is new, or if they cannot be decrypted.
+/// Applies a request to a target, and returns the result. `secrets` are empty if the target is new, or if its secrets
+/// cannot be decrypted.
 ///
 /// # Errors
-/// What is wrong with the request, with the next step. The text has no secret.
+/// Returns what is wrong with the request, with the operator's next step. The text never contains a secret.
 pub(crate) fn change(
     mut record: TargetRecord,
     mut secrets: TargetSecrets,
@@ -45,9 +47,11 @@ pub(crate) fn change(
         (None, ..) => return Err("a target needs exactly one of --webhook, --kafka and --s3, and only the flags of that kind".to_owned()),
         (Some(_), ..) => return Err("a target keeps its kind, so give only the flags of that kind, or add another target".to_owned()),
     };
+
     match request.secret {
         Some(secret) => secrets.password = secret,
-        // Otherwise an administrator could read the secret, by having it sent to a server of their own.
+        // Require the secret again if its receiver changes. Otherwise an administrator could read it, by having it sent
+        // to a server of their own.
         None if !secrets.password.is_empty()
             && receiver_of_secret(Some(&server), &secrets) != old_receiver =>
         {
@@ -57,6 +61,7 @@ pub(crate) fn change(
     }
     check_secret(&server, &secrets.password)?;
     record.server = Some(server);
+
     if let Some(ca) = request.ca {
         if !ca.is_empty() {
             certificates(ca.as_bytes())
@@ -68,10 +73,12 @@ pub(crate) fn change(
         check_open_to(&record, &request.open_to, request.close)?;
         record.open_to = request.open_to;
     }
+
     Ok(Target { record, secrets })
 }
 
-/// Returns the settings that decide who can read a target's secret. An S3 server gets only signatures.
+/// Returns the settings that decide who receives a target's secret. An S3 server receives only signatures that are made
+/// with it.
 fn receiver_of_secret(server: Option<&TargetServer>, secrets: &TargetSecrets) -> String {
     match server {
         Some(TargetServer::Webhook(_)) => secrets.url.clone(),
@@ -123,6 +130,7 @@ fn check_open_to(record: &TargetRecord, buckets: &[String], closes: bool) -> Res
             "give either --close, or at most {LIST_MAX} buckets with --open-to"
         ));
     }
+
     match buckets
         .iter()
         .find(|bucket| *bucket != "*" && BucketName::parse(bucket).is_err())
@@ -145,10 +153,12 @@ fn webhook(
     }
     let origin = origin_of(&secrets.url).filter(|_| secrets.url.len() <= TEXT_BYTES_MAX);
     server.origin = origin.ok_or("--webhook needs an http or https URL without a user name, such as https://app.example.com/events")?;
+
     server.batch = settings.batch.unwrap_or(server.batch.max(1));
     if !(1..=BATCH_MAX).contains(&server.batch) {
         return Err(format!("--batch must be between 1 and {BATCH_MAX}"));
     }
+
     if settings.new_signing_key || secrets.signing_key.is_empty() {
         let mut key = [0; 32];
         engine::io::fill_random(&mut key);
@@ -179,6 +189,7 @@ fn kafka(mut server: KafkaServer, settings: KafkaSettings) -> Result<TargetServe
     server.topic = settings.topic.unwrap_or(server.topic);
     server.has_tls = settings.tls.unwrap_or(server.has_tls);
     server.user = settings.user.unwrap_or(server.user);
+
     let is_broker = |text: &String| {
         !text.contains('@')
             && text
@@ -190,12 +201,14 @@ fn kafka(mut server: KafkaServer, settings: KafkaSettings) -> Result<TargetServe
             "--kafka needs 1 to {LIST_MAX} brokers, each as HOST:PORT"
         ));
     }
+
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     if !(1..=249).contains(&server.topic.len()) || !server.topic.bytes().all(is_allowed) {
         return Err(
             "--topic needs 1 to 249 letters, digits, dots, hyphens and underscores".to_owned(),
         );
     }
+
     if server.sasl() == SaslMechanism::None {
         server.user.clear();
     } else {
@@ -209,6 +222,7 @@ fn s3(mut server: S3Server, settings: S3Settings) -> Result<TargetServer, String
     server.endpoint = endpoint
         .map_err(|why| format!("--s3 is not the URL of a server: {why}"))?
         .to_string();
+
     if server.region.is_empty() {
         REGION.clone_into(&mut server.region);
     }
@@ -218,6 +232,7 @@ fn s3(mut server: S3Server, settings: S3Settings) -> Result<TargetServer, String
     server.allows_unencrypted = settings
         .allow_unencrypted
         .unwrap_or(server.allows_unencrypted);
+
     check_text("--s3", &server.endpoint)?;
     check_text("--region", &server.region)?;
     check_text("--access-key-id", &server.access_key_id)?;

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::config::REGION;
 use crate::health::report::by_name;
 
-/// The request of [`AddTarget`](crate::admin::api::AddTarget) and [`UpdateTarget`](crate::admin::api::UpdateTarget). A new target
-/// needs one of `webhook`, `kafka` and `s3`. An update keeps the parts that are absent.
+/// The request of [`AddTarget`](crate::admin::api::AddTarget) and [`UpdateTarget`](crate::admin::api::UpdateTarget). A
+/// new target needs one of `webhook`, `kafka` and `s3`. An update leaves the absent fields unchanged.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[prost(skip_debug)]
 #[serde(default, deny_unknown_fields)]
@@ -36,14 +36,15 @@ pub struct TargetRequest {
     #[prost(string, optional, tag = "5")]
     #[serde(skip_serializing)]
     pub secret: Option<String>,
-    /// The CA certificates for the server's TLS, PEM; empty for those of the system.
+    /// The CA certificates for the server's TLS, as PEM; empty to trust the system's certificates.
     #[prost(string, optional, tag = "6")]
     pub ca: Option<String>,
-    /// The buckets whose notifications may be sent here by non-admin keys; `*` stands for all.
+    /// The buckets for which keys that are not administrators may add notification rules with this target; `*` stands
+    /// for all buckets.
     #[prost(string, repeated, tag = "7")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub open_to: Vec<String>,
-    /// Lets only administrators add rules for this target again.
+    /// Clears `open_to`, so that only administrators may add rules for this target.
     #[prost(bool, tag = "8")]
     pub close: bool,
 }
@@ -157,10 +158,10 @@ pub struct S3Settings {
     /// The access key id.
     #[prost(string, optional, tag = "3")]
     pub access_key_id: Option<String>,
-    /// The bytes per second that the cluster sends to it at most; 0 for no limit.
+    /// The maximum number of bytes per second that the cluster sends to the server; 0 for no limit.
     #[prost(uint64, optional, tag = "4")]
     pub bandwidth: Option<u64>,
-    /// Whether the copies of encrypted objects may be stored there in plain text; false by default.
+    /// Whether the copies of encrypted objects may be stored unencrypted at the server; false by default.
     #[prost(bool, optional, tag = "5")]
     pub allow_unencrypted: Option<bool>,
 }
@@ -184,10 +185,10 @@ pub struct TargetReport {
     /// `webhook`, `kafka` or `s3`.
     #[prost(string, tag = "2")]
     pub kind: String,
-    /// The ARN by which a bucket's configuration names it.
+    /// The ARN by which a bucket's configuration refers to the target.
     #[prost(string, tag = "3")]
     pub arn: String,
-    /// Where it is: the scheme, host and port, or the brokers.
+    /// The target's scheme, host and port, or its brokers.
     #[prost(string, tag = "4")]
     pub address: String,
     /// The maximum number of events in a request to a webhook.
@@ -208,7 +209,7 @@ pub struct TargetReport {
     /// The number of rules that use it.
     #[prost(uint32, tag = "10")]
     pub rules: u32,
-    /// The key that signs a webhook's requests. It is present only in the response that creates it.
+    /// The key that signs a webhook's requests. It is present only in the response to the request that created the key.
     #[prost(string, optional, tag = "11")]
     pub signing_key: Option<String>,
 }
@@ -231,6 +232,7 @@ impl TargetReport {
             rules: record.consumers,
             ..TargetReport::default()
         };
+
         let kind = match record.server.clone() {
             Some(TargetServer::Webhook(webhook)) => {
                 report.address = webhook.origin;
@@ -262,6 +264,7 @@ impl TargetReport {
             }
             None => "unknown",
         };
+
         report.kind = kind.to_owned();
         report
     }
@@ -282,7 +285,7 @@ pub struct TestRequest {
     /// The target's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// A bucket at an S3 target, which is examined too.
+    /// A bucket at an S3 target that the test should examine too.
     #[prost(string, optional, tag = "2")]
     pub bucket: Option<String>,
 }
@@ -290,10 +293,10 @@ pub struct TestRequest {
 /// The response of [`TestTarget`](crate::admin::api::TestTarget).
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct TestReport {
-    /// Whether the target works for the node that was asked.
+    /// Whether the target works from the node that handled the request.
     #[prost(bool, tag = "1")]
     pub is_working: bool,
-    /// What was found, or the error.
+    /// What the test found, or its error.
     #[prost(string, tag = "2")]
     pub result: String,
 }
