@@ -1,5 +1,5 @@
-//! The clients of targets: webhooks, Kafka and S3 servers. They block, so each target has threads of its own, and no call runs on
-//! a core. A target that hangs can use up only its own threads.
+//! The clients of targets: webhooks, Kafka and S3 servers. These clients block, so no call runs on a core. Each target
+//! has its own threads, so a target that hangs cannot block the threads of other targets.
 
 mod kafka;
 mod pool;
@@ -18,12 +18,12 @@ use ureq::typestate::AgentScope;
 pub use self::kafka::run_if_kafka_producer;
 use crate::web::Gateway;
 
-/// A copy fails if no byte moves for this long.
+/// A copy fails if it transfers no data for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Makes the real clients.
+/// Creates the real clients of targets, which the simulator replaces with models.
 pub(crate) struct Outbound {
-    /// Carries replication's reads of this cluster to the cores.
+    /// Forwards the connections with which replication reads this cluster to the cores.
     pub gateway: Gateway,
 }
 

@@ -1,9 +1,10 @@
-//! The threads of one target, and the account of the memory that their calls hold.
+//! The threads of one target, and the account for the memory that their calls hold.
 
 use engine::io::ThreadPool;
 use hamster_client::net::replies::Account;
 
-/// The pool. Its callers bound its queue: each waits for its call.
+/// A thread pool with a memory account. Its queue needs no limit of its own, because each caller waits for its call to
+/// finish.
 pub struct Pool {
     threads: ThreadPool,
     account: Account,
@@ -20,7 +21,7 @@ impl Pool {
     /// Runs a call as [`ThreadPool::run_cancellable`] does, and charges its replies to the account.
     ///
     /// # Errors
-    /// No thread can be started, or the call has panicked.
+    /// Fails if no thread can be started, or if the call panics.
     pub fn run<T, F>(&self, call: F) -> impl Future<Output = Result<T, String>> + use<T, F>
     where
         T: Send + 'static,

@@ -19,9 +19,9 @@ use super::records_document;
 
 const THREADS: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// This much of a response is read, so that its connection can be used again, bytes.
+/// At most this many bytes of a response body are read and discarded, so that its connection can be reused.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
-/// The size of each buffer of a connection, bytes. Nothing else of a response is kept.
+/// The size of each buffer of a connection, in bytes. A response needs no memory beyond these buffers.
 const BUFFER_BYTES: usize = 32 << 10;
 
 /// The client of one webhook.
@@ -32,7 +32,7 @@ pub struct Webhook {
 
 struct Receiver {
     target: Target,
-    /// Made on first use, because that reads the system's certificates.
+    /// The HTTP client. It is created on first use, because creating it reads the system's certificates.
     agent: OnceLock<Result<ureq::Agent, String>>,
 }
 
@@ -73,8 +73,8 @@ impl Sink for Webhook {
     }
 }
 
-/// Returns a request's `webhook-id`. Receivers drop a request whose id they know, so it must depend on all messages. The
-/// specification forbids dots, which bucket names may have.
+/// Returns a request's `webhook-id`. Receivers drop a request whose id they have seen before, so the id must depend on
+/// all messages in the request. It is a hash, because the specification forbids dots, which bucket names may contain.
 fn request_id(messages: &[Message]) -> String {
     let mut digest = <Sha256 as sha2::Digest>::new();
     for message in messages {
@@ -104,7 +104,8 @@ fn signature(
 }
 
 impl Receiver {
-    /// The errors name neither the URL nor anything from the response, because read-only administrators see them.
+    /// Posts one document. Errors contain neither the URL nor any text from the response, because read-only
+    /// administrators can see them.
     fn post(&self, id: &str, document: &str) -> Result<(), SinkError> {
         let Target { record, secrets } = &self.target;
         let agent = self
@@ -118,6 +119,7 @@ impl Receiver {
             })
             .as_ref()
             .map_err(String::clone)?;
+
         let timestamp_s = unix_ms() / 1000;
         let mut request = agent
             .post(&secrets.url)
@@ -135,12 +137,14 @@ impl Receiver {
             .config()
             .timeout_global(Some(REQUEST_TIMEOUT))
             .build();
+
         let response = request.send(document).map_err(post_failed)?;
         let status = response.status();
         let mut body = response.into_body().into_reader().take(RESPONSE_BYTES_MAX);
         if let Err(error) = std::io::copy(&mut body, &mut std::io::sink()) {
             tracing::debug!(%error, "cannot read the rest of a webhook's response");
         }
+
         let fault = match status.as_u16() {
             200..300 => return Ok(()),
             400 | 409 | 413 | 415 | 422 => Fault::Refused,

@@ -1,7 +1,8 @@
-//! Writes notifications to a Kafka topic, one record for each, and waits for all in-sync replicas.
+//! Writes notifications to a Kafka topic, one record per notification, and waits for all in-sync replicas to
+//! acknowledge them.
 //!
-//! A broker decides how much the client library allocates and computes, and the library has no limits for that. So each
-//! [producer] runs in a child [process], which the node measures and can kill.
+//! A broker's responses determine how much the client library allocates and computes, and the library has no limits on
+//! either. Each [producer] therefore runs in a child [process], which the node measures and can kill.
 
 mod process;
 mod producer;
@@ -22,24 +23,26 @@ use self::producer::{Entry, Settings};
 use super::pool::Pool;
 use super::records_document;
 
-/// A target runs one producer at a time for each such part of the memory for replies, bytes.
+/// A target may run one concurrent producer for every this many bytes of the node's memory for replies.
 const BYTES_PER_THREAD: usize = 10 << 20;
 const THREADS_MAX: usize = 4;
 /// The time limit for connecting, and for writing one batch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time limit of the wait for a thread and of all calls of a delivery.
+/// The time limit of a whole delivery, including the wait for a thread and all calls to the producer.
 const DELIVERY_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(3);
-/// Connections are made anew after this time, which finds new partitions, and precedes a broker's closing of idle ones.
+/// A producer is replaced after this time. Reconnecting discovers new partitions, and happens before a broker would
+/// close an idle connection.
 const CONNECTION_TTL: Duration = Duration::from_secs(300);
-/// The maximum size of a batch, bytes. A producer holds several copies of it.
+/// The maximum size of a batch, in bytes. A producer holds several copies of a batch in memory.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 const IDLE_MAX: usize = 16;
 
-/// The producers of all topics that no thread uses now, oldest first. They read nothing, so they do not grow.
+/// The idle producers of all topics, oldest first. An idle producer reads nothing from its brokers, so its memory does
+/// not grow.
 static IDLE: Mutex<Vec<Idle>> = Mutex::new(Vec::new());
 
 struct Idle {
-    /// The settings of its topic, whose address identifies it.
+    /// The settings of the producer's topic. The address of this `Arc` identifies the topic.
     settings: Arc<Settings>,
     process: Process,
 }
@@ -110,7 +113,8 @@ fn no_response(limit: Duration) -> String {
 }
 
 impl Topic {
-    /// Writes records. After a failure the producer is killed, so that no request of it can follow the next attempt.
+    /// Writes records. After a failure the producer is killed, so that none of its requests can reach a broker after
+    /// the next attempt.
     fn produce(
         &self,
         entries: impl Iterator<Item = Entry>,
@@ -121,6 +125,7 @@ impl Topic {
             Some(process) => process.resume()?,
             None => Process::start(&self.0, is_abandoned)?,
         };
+
         for batch in batches(entries) {
             process.call(&batch, is_abandoned)?;
         }
@@ -140,23 +145,26 @@ impl Topic {
         process.is_usable().then_some(process)
     }
 
-    /// Keeps a producer, and ends the oldest ones until all fit into half as much memory as there is for replies.
+    /// Adds a producer to the idle list. Then kills the oldest idle producers until there are at most [`IDLE_MAX`], and
+    /// they fit into half of the memory for replies.
     fn keep_idle(&self, process: Process) {
         let mut idle = idle();
         let settings = self.0.clone();
         idle.push(Idle { settings, process });
+
         let bytes = |idle: &[Idle]| idle.iter().map(|one| one.process.bytes()).sum::<usize>();
         let mut surplus = Vec::new();
         while idle.len() > IDLE_MAX || bytes(&idle) > replies::limit() / 2 {
             surplus.push(idle.remove(0));
         }
-        // A core may need the lock while the surplus ends.
+
+        // Release the lock before `surplus` is dropped. Killing its processes blocks, and a core may need the lock.
         drop(idle);
     }
 }
 
 impl Drop for Topic {
-    /// Ends the topic's producers on a thread, because this may run on a core.
+    /// Kills the topic's idle producers. That blocks and this may run on a core, so it uses a separate thread.
     fn drop(&mut self) {
         let own: Vec<Idle> = idle().extract_if(.., |one| self.owns(one)).collect();
         if !own.is_empty()

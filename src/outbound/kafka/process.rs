@@ -1,4 +1,5 @@
-//! The node's side of a producer's process: starts it, calls it, charges its memory to the call, and kills it.
+//! The node's handle on a producer process. It starts the process, calls it, charges its memory to the current call,
+//! and kills it.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
@@ -18,18 +19,20 @@ use super::producer::{ARGUMENT, Answer, PANIC_CODE, Settings};
 use super::{CALL_TIMEOUT, CONNECTION_TTL, no_response};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The least charge for a process, bytes. It is about what a healthy one takes, so that no more of them start than can finish.
+/// The minimum memory that is charged for a process, in bytes. A healthy process needs about this much, so no more
+/// processes start than have enough memory to finish.
 const BYTES_MIN: usize = 4 << 20;
-/// The beginnings of the environment variables that a process gets: those of TLS, the loader and the resolver. Others may be secret.
+/// The prefixes of the environment variables that a process inherits: those for TLS, the dynamic loader and the
+/// resolver. Other variables may contain secrets.
 const VARIABLES: [&str; 4] = ["SSL_CERT_", "LD_", "RES_OPTIONS", "LOCALDOMAIN"];
 
-/// A running producer. Dropping it kills the process and waits for its end.
+/// A running producer. Dropping it kills the process and waits for it to exit.
 pub struct Process {
     child: Child,
-    /// Its standard input, output and error.
+    /// The socket that is connected to the process's standard input, output and error.
     socket: UnixStream,
     started_at: Instant,
-    /// Until its first answer, the kernel may report the node's memory as the child's.
+    /// Whether the process has answered once. Until then, the kernel may report the node's memory as the child's.
     has_answered: bool,
     bytes: usize,
 }
@@ -53,6 +56,7 @@ impl Process {
         socket.set_read_timeout(Some(POLL_INTERVAL))?;
         socket.set_write_timeout(Some(POLL_INTERVAL))?;
         let other_end = OwnedFd::from(other_end);
+
         let variables = std::env::vars_os().filter(|(name, _)| {
             let name = name.to_string_lossy();
             VARIABLES.iter().any(|start| name.starts_with(start))
@@ -62,15 +66,17 @@ impl Process {
             .arg(ARGUMENT)
             .env_clear()
             .envs(variables)
-            // Huge pages, and freed pages that the allocator keeps, would multiply the size of a process this small.
+            // Huge pages, and freed pages that the allocator keeps, would make such a small process several times
+            // larger.
             .env("MIMALLOC_ALLOW_THP", "0")
             .env("MIMALLOC_PURGE_DELAY", "0")
-            // Ctrl-C is meant for the node alone.
+            // Use a separate process group, so that Ctrl-C reaches only the node.
             .process_group(0)
             .stdin(other_end.try_clone()?)
             .stdout(other_end.try_clone()?)
             .stderr(other_end)
             .spawn()?;
+
         Ok(Process {
             child,
             socket,
@@ -80,7 +86,7 @@ impl Process {
         })
     }
 
-    /// Returns the most anonymous memory that the process was seen to have, bytes.
+    /// Returns the peak anonymous memory that was measured for the process, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -90,7 +96,8 @@ impl Process {
         self.started_at.elapsed() < CONNECTION_TTL && matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Charges a process that was idle to the call on this thread.
+    /// Charges the memory of a process that was idle to the call on this thread. [`wait_for_memory`] has already
+    /// charged the first [`BYTES_MIN`].
     pub fn resume(self) -> Result<Process, String> {
         charge(self.bytes.saturating_sub(BYTES_MIN))?;
         Ok(self)
@@ -119,10 +126,12 @@ impl Process {
                 Ok(1..) | Err(ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
                 Ok(0) | Err(_) => return Err(self.failure(&output).into()),
             }
+
             if self.has_answered {
                 self.charge_growth()?;
             }
-            // Any other line is from standard error.
+
+            // Look for the answer. Lines that are not valid answers come from the process's standard error.
             let lines = output.split_inclusive(|byte| *byte == b'\n');
             let mut lines = lines.filter(|line| line.ends_with(b"\n"));
             if let Some(answer) = lines.find_map(|line| serde_json::from_slice(line).ok()) {
@@ -130,6 +139,7 @@ impl Process {
                 return answer;
             }
         }
+
         Err(no_response(CALL_TIMEOUT).into())
     }
 
@@ -137,12 +147,13 @@ impl Process {
         let path = format!("/proc/{}/status", self.child.id());
         let status = std::fs::read_to_string(&path)
             .map_err(|error| format!("cannot measure a Kafka producer in {path}: {error}"))?;
-        // The line is absent once the process has ended.
+        // The line is absent once the process has exited.
         let kib = status.lines().find_map(|line| {
             let number = line.strip_prefix("RssAnon:")?.strip_suffix("kB")?;
             number.trim().parse::<usize>().ok()
         });
         let bytes = kib.unwrap_or(0) << 10;
+
         let charged = self.bytes.max(BYTES_MIN);
         if bytes > charged {
             charge(bytes - charged)?;
@@ -151,17 +162,19 @@ impl Process {
         Ok(())
     }
 
-    /// Logs why the process has hung up, and returns the error for the call.
+    /// Logs why the process closed its socket, and returns the error for the call.
     fn failure(&mut self, output: &[u8]) -> String {
         let status = match self.end() {
             Ok(status) => status,
             Err(error) => return unreachable_producer(error),
         };
+
         let output = hamster_node::text::storable(&String::from_utf8_lossy(output));
         if status.code() == Some(PANIC_CODE) || matches!(status.signal(), Some(SIGABRT | SIGSEGV)) {
             fatal::report_contained(&format!("{output} ({status})"));
             return fatal::PANICKED.to_owned();
         }
+
         tracing::warn!(%status, output, "a Kafka producer has ended during a call");
         format!("the Kafka producer has ended ({status}): see the node's log")
     }
@@ -180,7 +193,8 @@ impl Drop for Process {
     }
 }
 
-/// Charges [`BYTES_MIN`] to the call on this thread, before it starts or resumes a process. Targets take turns if memory is short.
+/// Charges [`BYTES_MIN`] to the call on this thread, before the call starts or resumes a process. Waits if memory is
+/// short, so that targets take turns.
 pub fn wait_for_memory(is_abandoned: &dyn Fn() -> bool) -> Result<(), String> {
     let began_at = now();
     loop {

@@ -1,10 +1,11 @@
 //! The child process that talks to the brokers.
 //!
-//! It reads lines of JSON: first its [`Settings`], and then lists of [`Entry`]. It writes an [`Answer`] when it has started, and
-//! one for each line.
+//! The process reads lines of JSON: first its [`Settings`], and then lists of [`Entry`]. It writes one [`Answer`] when
+//! it has started, and one for each line.
 //!
-//! A record's key is `BUCKET/KEY`, and its CRC-32 chooses the partition, as in librdkafka's partitioner `consistent`. So the events
-//! of an object stay in order for as long as the topic keeps its number of partitions.
+//! A record's key is `BUCKET/KEY`, and the CRC-32 of that key chooses the partition, as in librdkafka's `consistent`
+//! partitioner. The events of an object therefore stay in order as long as the topic's number of partitions does not
+//! change.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -33,9 +34,9 @@ use super::CALL_TIMEOUT;
 pub(super) const ARGUMENT: &str = "--internal-kafka-producer";
 /// The exit code after a panic.
 pub(super) const PANIC_CODE: i32 = 101;
-/// The client repeats a request for this long, which outlasts a change of a partition's leader.
+/// The client retries a request for this long, which is longer than a change of a partition's leader takes.
 const RETRY_TIME: Duration = Duration::from_secs(2);
-/// The watchdog ends a call after this many seconds, which leaves the node time to do so first.
+/// The watchdog exits the process if a call lasts this many seconds. The margin lets the node kill the process first.
 const WATCHDOG_S: u64 = CALL_TIMEOUT.as_secs() + 5;
 
 /// The seconds since the current call began; `u64::MAX` between calls.
@@ -63,16 +64,20 @@ pub(super) struct Entry {
 
 pub(super) type Answer = Result<(), SinkError>;
 
-/// Runs a Kafka producer if a node has started this process as one, and returns its exit code. Otherwise returns `None` at once.
+/// Runs a Kafka producer if a node started this process as one, and returns its exit code. Otherwise returns `None`
+/// immediately.
 pub fn run_if_kafka_producer() -> Option<ExitCode> {
     if std::env::args_os().nth(1)? != ARGUMENT {
         return None;
     }
-    // If standard error is closed, the node is gone, and nobody is left to tell.
+
+    // Errors from writing to standard error are ignored: if it is closed, the node has exited, and nobody would read
+    // the message.
     std::panic::set_hook(Box::new(|panic| {
         let _ = writeln!(io::stderr(), "{}", storable(&panic.to_string()));
         exit(PANIC_CODE);
     }));
+
     if let Err(error) = serve() {
         let _ = writeln!(io::stderr(), "{error}");
         return Some(ExitCode::FAILURE);
@@ -81,18 +86,21 @@ pub fn run_if_kafka_producer() -> Option<ExitCode> {
 }
 
 fn serve() -> io::Result<()> {
-    // A broker can make the process abort, and a core dump would contain the password.
+    // Disable core dumps. A broker can make the process abort, and the dump would contain the password.
     let nothing = Rlimit {
         current: Some(0),
         maximum: Some(0),
     };
     setrlimit(Resource::Core, nothing)?;
+
     spawn_thread("watchdog", watch)?;
-    // Its tasks run only during a call.
+    // The runtime's tasks run only during a call.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     answer(Ok(()))?;
+
+    // The first line has the settings, and each later line has a batch.
     let mut partitions = Vec::new();
     for line in io::stdin().lines() {
         let line = line?;
@@ -116,7 +124,7 @@ fn answer(mut answer: Answer) -> io::Result<()> {
     writeln!(io::stdout(), "{}", serde_json::to_string(&answer)?)
 }
 
-/// Ends the process when the node hangs up, or fails to end a call that takes too long.
+/// Exits the process if the node closes its socket, or if the node fails to kill it during a call that takes too long.
 fn watch() {
     let input = io::stdin();
     let second = Timespec {
@@ -124,7 +132,7 @@ fn watch() {
         tv_nsec: 0,
     };
     loop {
-        // A hang-up is reported without being asked for.
+        // `poll` reports a hang-up even if no events are requested.
         let events = poll(
             &mut [PollFd::new(&input, PollFlags::empty())],
             Some(&second),
@@ -138,17 +146,19 @@ fn watch() {
     }
 }
 
-/// Connects to the leaders of all partitions, of which there is at least one.
+/// Connects to the leaders of all the topic's partitions. On success, the result has at least one partition.
 async fn connect(settings: Settings) -> Result<Vec<Arc<PartitionClient>>, SinkError> {
     let name = &settings.topic;
     let cannot_connect = |error| format!("cannot connect to Kafka: {error}");
     let client = builder(&settings)?.build().await.map_err(cannot_connect)?;
+
     let topics = client.list_topics().await.map_err(cannot_connect)?;
     let topic = topics
         .into_iter()
         .find(|topic| topic.name == *name && !topic.partitions.is_empty());
     let topic = topic
         .ok_or_else(|| format!("Kafka has no topic {name} that this user may see: create it"))?;
+
     let mut partitions = Vec::new();
     for number in topic.partitions {
         let partition = client
@@ -172,6 +182,7 @@ fn builder(settings: &Settings) -> Result<ClientBuilder, String> {
     if let Some(ca) = &settings.ca {
         builder = builder.tls_config(tls_client::config(ca)?);
     }
+
     let credentials = Credentials::new(settings.user.clone(), settings.password.clone());
     let mechanism = SaslMechanism::try_from(settings.sasl).map_err(|_| {
         format!(
@@ -187,7 +198,7 @@ fn builder(settings: &Settings) -> Result<ClientBuilder, String> {
     })
 }
 
-/// Writes a batch to all partitions at the same time.
+/// Writes a batch, to all its partitions concurrently.
 async fn write(partitions: &[Arc<PartitionClient>], entries: Vec<Entry>) -> Answer {
     let timestamp = chrono::DateTime::from_timestamp_millis(unix_ms() as i64).unwrap_or_default();
     let mut by_partition: BTreeMap<usize, Vec<Record>> = BTreeMap::new();
@@ -202,6 +213,7 @@ async fn write(partitions: &[Arc<PartitionClient>], entries: Vec<Entry>) -> Answ
             timestamp,
         });
     }
+
     let mut tasks = Vec::new();
     for (index, records) in by_partition {
         let partition = partitions[index].clone();
@@ -209,6 +221,7 @@ async fn write(partitions: &[Arc<PartitionClient>], entries: Vec<Entry>) -> Answ
             partition.produce(records, Compression::NoCompression).await
         }));
     }
+
     for task in tasks {
         let written = task
             .await

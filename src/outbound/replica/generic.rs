@@ -1,8 +1,12 @@
 //! Replicates to a server other than Hamster.
 //!
-//! Such a server chooses its own version ids, and the last copy is its current object. So each copy carries its original's id in
-//! its metadata, and ids grow with time. A version that is newer than the replica's last object is appended. An older one is
-//! appended only if no copy of it is found, and the replicator then has the current version appended again.
+//! Such a server chooses its own version ids, and the last copy to arrive becomes its current object. So each copy
+//! carries its original's version id in its user metadata. Hamster's ids increase with time, which allows comparing
+//! ages:
+//!
+//! - A version that is newer than the replica's last object is appended.
+//! - An older version is appended only if the replica has no copy of it. The replicator then appends the current
+//!   version again, so that it stays current.
 
 use hamster_client::copier::client::{Failure, Result, header};
 use hamster_client::copier::copy::ENCRYPTION;
@@ -19,14 +23,15 @@ use super::{CopyTask, IGNORES_ENCRYPTION, PAGES_MAX, not_encrypted};
 /// An object of the replica.
 struct Object {
     version: Version,
-    /// The id of its original; `None` if replication did not write it.
+    /// The version id of the object's original; `None` if replication did not write the object.
     original: Option<Bytes16>,
-    /// Whether the server has ignored the request to encrypt it.
+    /// Whether the server ignored the request to encrypt the object.
     lacks_encryption: bool,
 }
 
 impl Object {
-    /// Reads the response to a HEAD. A guess at its size or time could have a newer object replaced.
+    /// Parses the response to a HEAD. Fails if the size or the time is missing, because guessing them could cause a
+    /// newer object to be replaced.
     fn of(headers: &HeaderMap) -> Result<Object> {
         let text = |name| header(headers, name).unwrap_or_default();
         let size = text("content-length").parse().ok();
@@ -38,6 +43,7 @@ impl Object {
                     .to_owned(),
             ));
         };
+
         Ok(Object {
             version: Version {
                 id: header(headers, "x-amz-version-id")
@@ -58,7 +64,7 @@ impl Object {
         self.original == Some(original.version_id) && self.version.size == original.size
     }
 
-    /// Whether another tool has copied this version, for example to seed the replica.
+    /// Whether the object has this version's bytes, but was written by another tool, for example to seed the replica.
     fn has_bytes_of(&self, original: &VersionSummary) -> bool {
         self.original.is_none()
             && self.version.size == original.size
@@ -66,13 +72,13 @@ impl Object {
     }
 }
 
-/// Whether the headers of an object of the replica are those of a version's copy.
+/// Whether the headers of an object at the replica describe a copy of this version.
 pub(super) fn describes_copy(headers: &HeaderMap, original: &VersionSummary) -> Result<bool> {
     let object = Object::of(headers)?;
     Ok(object.is_copy_of(original) || object.has_bytes_of(original))
 }
 
-/// The end of a key's history at the replica.
+/// The newest versions of a key at the replica.
 #[derive(Default)]
 struct Top {
     /// The last object.
@@ -107,7 +113,8 @@ impl Key<'_> {
         })
     }
 
-    /// Returns the top. A key that is presumed absent counts as empty, although not every server names its marker.
+    /// Returns the key's last object, and the marker that hides it. With [`Absence::Presumed`], a 404 counts as a key
+    /// without versions, although it may be a delete marker that the server does not report as one.
     fn top(&self, absence: Absence) -> Result<Top> {
         match self.replica.head(self.key, None, absence)? {
             Head::Object(headers) => {
@@ -121,6 +128,8 @@ impl Key<'_> {
             _ if !self.replica.is_versioned => return Ok(Top::default()),
             Head::Nothing | Head::Marker => {}
         }
+
+        // A HEAD does not show what a delete marker hides, so list the newest versions.
         let newest = self.lister().newest_of(self.key)?;
         let object = newest.iter().rfind(|version| !version.is_marker);
         Ok(Top {
@@ -129,7 +138,8 @@ impl Key<'_> {
         })
     }
 
-    /// Returns the versions that may be copies of an original: newest first, and those with its ETag before the others.
+    /// Returns the versions that may be copies of an original. Those with the original's ETag come first, and each
+    /// group is ordered newest first.
     fn candidates(&self, original: &VersionSummary) -> Result<Vec<Version>> {
         let mut versions = self.lister().versions_of(self.key)?;
         versions.retain(|version| !version.is_marker && version.size == original.size);
@@ -150,7 +160,7 @@ impl Key<'_> {
     }
 }
 
-/// Carries out a copy. Returns whether the replica was changed.
+/// Copies a version or a delete marker, or updates its existing copy. Returns whether the replica was changed.
 pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     let replica = task.copier.target;
     let key = Key {
@@ -158,6 +168,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
         key: task.key,
     };
     let original = VersionSummary::from(task.record);
+
     let absence = if task.is_new && !original.is_delete_marker {
         Absence::Presumed
     } else {
@@ -167,9 +178,10 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     if original.is_delete_marker && (object.is_none() || marker.is_some()) {
         return Ok(false);
     }
+
     if let Some(last) = object {
         let is_late = last.original > Some(original.version_id);
-        // It may have been written while the replica stood in for this cluster.
+        // A client may have written such an object at the replica during a failover.
         let is_foreign_and_newer =
             last.original.is_none() && last.version.modified_ms > task.version.modified_ms;
         let is_hidden_wrongly = task.is_restored && marker.is_some();
@@ -177,6 +189,8 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
         if (original.is_delete_marker && is_superseded) || (is_late && !replica.is_versioned) {
             return Ok(false);
         }
+
+        // If the replica already has a copy, as its last object or as an older version, only update that copy.
         let is_visible_seed = marker.is_none() && last.has_bytes_of(&original);
         if !original.is_delete_marker
             && !is_hidden_wrongly
@@ -191,6 +205,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
         {
             return update(task, &copy);
         }
+
         if is_foreign_and_newer {
             return Err(Failure::Invalid(
                 "its copy would replace a newer object that replication did not write: copy that object to this bucket, or delete \
@@ -199,14 +214,16 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
             ));
         }
     }
-    // Other servers refuse a retention that has ended.
+
+    // Servers other than Hamster reject a retention that has expired.
     let attributes = task.attributes.clone().without_ended_retention();
     let id = original.version_id.to_hex();
     task.send(&attributes, CopyMode::Plain { original_id: &id })?;
     Ok(true)
 }
 
-/// Like [`CopyTask::update`], but a server without tags is not a failure.
+/// Like [`CopyTask::update`], but does not fail merely because the server does not support tags. Fails if the copy
+/// should be encrypted but is not.
 fn update(task: &CopyTask<'_>, copy: &Object) -> Result<bool> {
     let is_changed = match task.update(&copy.version) {
         Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => false,
@@ -218,7 +235,7 @@ fn update(task: &CopyTask<'_>, copy: &Object) -> Result<bool> {
     Ok(is_changed)
 }
 
-/// Deletes the copies of a version. Returns whether there was one.
+/// Deletes the copies of a version. Returns whether there were any.
 pub(super) fn delete(
     replica: RemoteBucket<'_>,
     key: &str,
@@ -227,7 +244,8 @@ pub(super) fn delete(
     let key = Key { replica, key };
     let mut copies = Vec::new();
     if deleted.is_delete_marker {
-        // Markers carry no id, so only the one that hides an older object can be told.
+        // A marker cannot carry its original's id, so it can be identified only if it is current and hides an older
+        // object.
         let Top { object, marker } = key.top(Absence::Confirmed)?;
         if object.is_some_and(|object| object.original < Some(deleted.version_id)) {
             copies.extend(marker);
@@ -245,6 +263,7 @@ pub(super) fn delete(
     {
         copies.push(object.version);
     }
+
     for copy in &copies {
         if deleted.is_hold_off {
             replica.release_hold((key.key, copy), None)?;

@@ -1,4 +1,5 @@
-//! Replicates to another Hamster. A copy has its original's id, so finding it takes one request, and a second copy is refused.
+//! Replicates to another Hamster cluster. A copy has its original's version id, so one request finds it, and the
+//! replica rejects a second copy of the same version.
 
 use hamster_client::copier::client::{Failure, Result, header};
 use hamster_client::copier::copy_mode::CopyMode;
@@ -17,7 +18,7 @@ use super::CopyTask;
 enum Found {
     Nothing,
     Copy,
-    /// Another version. That is most likely the replica's own null version.
+    /// A different version with the same id, most likely the replica's own null version.
     Other,
 }
 
@@ -32,7 +33,9 @@ fn find(
             let etag = header(&headers, "etag")
                 .unwrap_or_default()
                 .trim_matches('"');
-            // Another null version may have the same bytes. The time of a deleted version is not known.
+
+            // For a null version, compare the time too, because a different null version may have the same bytes. The
+            // time of a deleted version is unknown, and is given as 0.
             let modified_s =
                 header(&headers, "last-modified").and_then(|date| parse_http_date(date.as_bytes()));
             let has_same_time = version.id != NULL
@@ -43,18 +46,21 @@ fn find(
         Head::Marker => version.is_marker,
         Head::Nothing => return Ok(Found::Nothing),
     };
+
     Ok(if is_copy { Found::Copy } else { Found::Other })
 }
 
-/// Carries out a copy. Returns whether the replica was changed.
+/// Copies a version or a delete marker, or updates its existing copy. Returns whether the replica was changed.
 pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     let version = &task.version;
     let replica = task.copier.target;
+
     let is_worth_looking = !task.is_new || version.size >= LARGE_COPY_BYTES;
     let mut found = Found::Nothing;
     if is_worth_looking {
         found = find(replica, task.key, version, Absence::Presumed)?;
     }
+
     if found == Found::Nothing {
         let mode = CopyMode::Replica {
             original: task.record,
@@ -67,11 +73,13 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
             Err(failure) => return Err(failure),
         }
     }
+
     match found {
         Found::Copy if version.is_marker => Ok(false),
         Found::Copy => {
             let is_updated = task.update(version)?;
-            // An earlier attempt may have changed the tags, and then have failed.
+            // Check any version that was ever retagged, because an earlier attempt may have changed the copy's tags and
+            // then failed.
             let may_be_live_again = (is_updated || task.is_restored || task.record.tagged_ms > 0)
                 && task.record.newer.is_none();
             Ok((may_be_live_again && undo_expiry(task)?) || is_updated)
@@ -86,8 +94,9 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     }
 }
 
-/// Removes the marker with which the replica's own lifecycle rules have expired the copy, before it was restored or got other
-/// tags. They add it again if it is still due. Returns whether there was one.
+/// Removes the delete marker with which the replica's own lifecycle rules expired the copy before the version was
+/// restored or retagged. The rules add the marker again if the copy is still due to expire. Returns whether there was
+/// such a marker.
 fn undo_expiry(task: &CopyTask<'_>) -> Result<bool> {
     let replica = task.copier.target;
     if !matches!(
@@ -96,6 +105,7 @@ fn undo_expiry(task: &CopyTask<'_>) -> Result<bool> {
     ) {
         return Ok(false);
     }
+
     let newest = Lister::new(replica.client, replica.name, true)
         .with_identity(replica.identity)
         .newest_of(task.key)?;
@@ -105,6 +115,7 @@ fn undo_expiry(task: &CopyTask<'_>) -> Result<bool> {
     else {
         return Ok(false);
     };
+
     replica.delete((task.key, marker), Some((REPLICA_HEADER, "marker")))?;
     Ok(true)
 }
@@ -120,9 +131,11 @@ pub(super) fn delete(
     if find(replica, key, &version, Absence::Confirmed)? != Found::Copy {
         return Ok(false);
     }
+
     if deleted.is_hold_off {
         replica.release_hold((key, &version), hold_as_of_ms)?;
     }
+
     let is_marker = version.is_marker && version.id != NULL;
     match replica.delete((key, &version), is_marker.then_some((REPLICA_HEADER, "marker"))) {
         Ok(()) => Ok(true),

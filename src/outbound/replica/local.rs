@@ -1,4 +1,5 @@
-//! The client with which replication reads this cluster: its connections are socket pairs that a core serves.
+//! The S3 client with which replication reads from this cluster. Each of its connections is a socket pair, whose other
+//! end is served by a core.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -65,6 +66,7 @@ impl Connector for LocalConnector {
         if !self.0.try_forward(Forwarded { socket, peer }) {
             return Err(io::Error::other("the node has too many requests").into());
         }
+
         let config = details.config;
         let buffers = LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size());
         Ok(Some(LocalTransport { stream, buffers }))

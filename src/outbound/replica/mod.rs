@@ -38,14 +38,15 @@ use crate::web::Gateway;
 
 const SMALL_COPY_THREADS: usize = 48;
 const LARGE_COPY_THREADS: usize = 8;
-/// A listing needs much memory for its reply, which the copies must not lack.
+/// Listings get few threads, because their replies need much memory, and enough must remain for the copies.
 const LISTING_THREADS: usize = 2;
 /// A page of a listing has about this many bytes.
 const PAGE_BYTES: usize = 512 << 10;
-/// Probes have threads of their own, because copies that hang would hide an outage.
+/// Probes have their own threads. Otherwise hanging copies could block the probes, and hide an outage.
 const PROBE_THREADS: usize = 4;
-/// The replicator repeats failed steps. A limit on bandwidth may slow a transfer down to any rate that a server accepts, and a
-/// transfer that stalls fails by the client's own limit.
+/// Requests are not retried, because the replicator retries failed steps. The minimum rate is low, because a bandwidth
+/// limit may slow a transfer down to any rate that a server accepts. A stalled transfer still fails by the client's
+/// read and write timeouts.
 const RETRY_POLICY: RetryPolicy = RetryPolicy {
     rate_min: 1024,
     retries: 0,
@@ -53,13 +54,14 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
 /// The maximum number of pages that one listing of a replica may have.
 pub(super) const PAGES_MAX: u64 = 100;
 
-/// The cause of a failure at a server that has stored a copy in plain text.
+/// The cause that is reported if a server has stored a copy unencrypted.
 pub(super) const IGNORES_ENCRYPTION: &str =
     "the server has ignored a request for encryption, so delete the plain copies there";
-/// Such a server gets no encrypted objects for this long.
+/// After a server has stored a copy unencrypted, it is sent no encrypted objects for this long.
 const UNENCRYPTED_PAUSE_MS: u64 = 3600 * 1000;
 
-/// The root elements of the responses to a probe. A server that ignores its parameter lists the bucket.
+/// The root elements of valid responses to a probe's queries for settings. A server that ignores the query parameter
+/// answers with a listing of the bucket.
 const S3_DOCUMENTS: [&str; 3] = [
     "<VersioningConfiguration",
     "<ObjectLockConfiguration",
@@ -78,12 +80,12 @@ pub struct S3Site {
 struct Server {
     target: Target,
     local: Client,
-    /// Made on first use, because that reads the system's certificates.
+    /// The client of the server. It is created on first use, because creating it reads the system's certificates.
     remote: OnceLock<Result<Client, String>>,
-    /// A rate of 0 stands for no limit.
+    /// The bandwidth limit. A rate of 0 means no limit.
     limiter: RateLimiter,
     listing_warning: Once,
-    /// When the server last stored a copy in plain text without consent, milliseconds since 1970.
+    /// When the server last stored a copy unencrypted without the operator's consent, in milliseconds since 1970.
     unencrypted_ms: AtomicU64,
 }
 
@@ -150,7 +152,8 @@ impl Site for S3Site {
     ) -> BoxedLocal<Result<KeyPage, SiteError>> {
         self.call(&self.listings, move |server, _| {
             let page = server.list(&replica, &prefix, &after)?;
-            // A server that ignores the marker would keep a comparison at its first page.
+
+            // Check the order. A server that ignores the marker would return its first page forever.
             let keys = page.histories.iter().map(|history| &history.key);
             if ![&after]
                 .into_iter()
@@ -179,6 +182,7 @@ impl Site for S3Site {
             else {
                 return Ok(false);
             };
+
             Ok(match replica.kind {
                 ReplicaKind::Hamster => {
                     header(&headers, "x-amz-version-id") == Some(&version.public_id())
@@ -235,13 +239,15 @@ impl Server {
         let RemoteBucket {
             client, identity, ..
         } = self.bucket(replica)?;
-        // A key with more versions than that is looked up instead. The memory must also suffice for the second listing.
+        // A key whose versions need more pages than this is looked up instead. The limit leaves enough memory for the
+        // fallback listing below.
         let pages_max = PAGES_MAX.min((replies::limit() / 8 / PAGE_BYTES) as u64);
         let page = |lister: Lister<'_>| {
             let lister = lister.under(prefix).after(after).within_pages(pages_max);
             let (histories, is_last) = lister.with_identity(identity).page()?;
             Ok(KeyPage { histories, is_last })
         };
+
         let name = &replica.name;
         let has_versions = replica.kind != ReplicaKind::Unversioned;
         let listed: Result<KeyPage> = page(match replica.software {
@@ -251,6 +257,8 @@ impl Server {
             Software::Minio => Lister::new(client, name, has_versions).with_tags(ServerKind::Minio),
             Software::Aws | Software::Other => Lister::new(client, name, has_versions),
         });
+
+        // If the versions cannot be listed, fall back to listing the current objects.
         match listed {
             Err(failure) if !failure.is_transient() => {
                 self.listing_warning.call_once(|| {
@@ -266,7 +274,7 @@ impl Server {
         }
     }
 
-    /// Checks that the server knows the key, which need not be allowed to list buckets.
+    /// Checks that the server accepts the access key. The key need not have permission to list buckets.
     fn check_key(&self) -> Result<()> {
         match self
             .remote()?
@@ -290,6 +298,8 @@ impl Server {
         let headers = head
             .fetch_headers()
             .map_err(|failure| explain_probe(failure, bucket))?;
+
+        // A Hamster describes its bucket in a header of the response.
         if let Some(text) = header(&headers, REPLICA_HEADER) {
             let described = ReplicaBucket::parse(text).ok_or_else(|| {
                 Failure::Invalid("the replica's description is malformed".to_owned())
@@ -315,6 +325,8 @@ impl Server {
                 "the target is a Hamster without replication: upgrade it".to_owned(),
             ));
         }
+
+        // Any other server must be queried for the bucket's settings.
         let setting = |name| match client.call("GET", bucket, "", &[(name, "")]).fetch() {
             Ok((_, document)) if S3_DOCUMENTS.iter().any(|root| document.contains(root)) => {
                 Ok(document)
@@ -322,13 +334,14 @@ impl Server {
             Ok(_) => Err(Failure::Invalid(
                 "the response is not that of an S3 server".to_owned(),
             )),
-            // A 404 without a code is a proxy's.
+            // A 404 without an S3 error code comes from a proxy.
             Err(failure) if failure.status() == Some(404) && failure.is("") => Err(failure),
             Err(failure) if matches!(failure.status(), Some(400 | 404 | 405 | 501)) => {
                 Ok(String::new())
             }
             Err(failure) => Err(failure),
         };
+
         let versioning = setting("versioning")?;
         if versioning.contains("<Status>Suspended<") {
             return Err(Failure::Invalid(format!(
@@ -336,6 +349,7 @@ impl Server {
             )));
         }
         let is_versioned = versioning.contains("<Status>Enabled<");
+
         let endpoint = &self.settings().map_err(Failure::Invalid)?.endpoint;
         let identity: [u8; 16] = Md5::digest(format!("{endpoint} {bucket} {is_versioned}")).into();
         Ok(Replica {
@@ -361,6 +375,7 @@ impl Server {
         let replica = &step.replica;
         let key = &step.key;
         let mut target = self.bucket(replica)?;
+
         let is_ambiguous =
             matches!(replica.software, Software::Minio | Software::Other) && is_ambiguous(key);
         let request = match &step.action {
@@ -378,6 +393,7 @@ impl Server {
             }
             Action::Copy(request) => request,
         };
+
         let record = &request.version;
         if replica.kind == ReplicaKind::Hamster
             && !replica.is_current_hamster()
@@ -387,6 +403,7 @@ impl Server {
                 "the replica's cluster cannot keep the id of a slow copy: upgrade it".to_owned(),
             ));
         }
+
         let before_sending = |bytes| {
             if is_abandoned() {
                 return Err(io::Error::other("the copy was cancelled"));
@@ -407,9 +424,10 @@ impl Server {
             target,
             has_opaque_etags: &AtomicBool::new(false),
             before_sending: &before_sending,
-            // AWS encrypts everything, and the request would override a bucket's choice of KMS.
+            // AWS encrypts every object anyway, and requesting SSE-S3 would override a bucket's choice of KMS.
             asks_for_encryption: needs_encryption && replica.software != Software::Aws,
         };
+
         let task = CopyTask {
             copier: &copier,
             key,
@@ -430,6 +448,7 @@ impl Server {
                 None
             },
         };
+
         match replica.kind {
             ReplicaKind::Hamster => hamster::copy(&task),
             ReplicaKind::Versioned | ReplicaKind::Unversioned => generic::copy(&task),
@@ -437,7 +456,7 @@ impl Server {
     }
 }
 
-/// Whether a server that treats keys as paths may take a key for another one, and overwrite the copy of that.
+/// Whether a server that treats keys as paths might confuse this key with another, and overwrite the other key's copy.
 fn is_ambiguous(key: &str) -> bool {
     let path = key.strip_suffix('/').unwrap_or(key);
     path.split('/')
@@ -445,7 +464,7 @@ fn is_ambiguous(key: &str) -> bool {
         .any(|segment| matches!(segment, "" | "." | "..") || segment.ends_with("__XLDIR__"))
 }
 
-/// Returns the failure of a version that is encrypted here, and would not be at the replica.
+/// Returns the failure for a version that is encrypted here, but would be unencrypted at the replica.
 pub(super) fn not_encrypted(cause: impl std::fmt::Display) -> Failure {
     Failure::Invalid(format!(
         "it is encrypted at rest, so turn on encryption at the replica, or consent with `hamster target update \
@@ -453,7 +472,7 @@ pub(super) fn not_encrypted(cause: impl std::fmt::Display) -> Failure {
     ))
 }
 
-/// Gives the refusal of a HEAD, which has no message, its likely cause.
+/// Adds the likely remedy to the failure of a probe. The response to a HEAD has no error message of its own.
 fn explain_probe(failure: Failure, bucket: &str) -> Failure {
     let cause = match failure.status() {
         Some(404) => format!("create the bucket {bucket} there"),
@@ -476,7 +495,7 @@ pub(super) struct CopyTask<'a> {
     releases_hold: bool,
     pub(super) needs_encryption: bool,
     unencrypted_ms: &'a AtomicU64,
-    /// `None` if the replica cannot compare the ages of attributes.
+    /// `None` if the replica cannot compare the times at which attributes were set.
     as_of: Option<AsOf>,
 }
 
@@ -487,6 +506,7 @@ impl CopyTask<'_> {
         if self.needs_encryption && unix_ms() < paused_until_ms {
             return Err(not_encrypted(IGNORES_ENCRYPTION));
         }
+
         let mut parts = Vec::new();
         for blob in &self.record.blobs {
             parts.extend(blob.md5.map(|md5| (blob.size, md5.to_bytes())));
@@ -499,9 +519,11 @@ impl CopyTask<'_> {
             attributes: Some(attributes),
             parts: has_parts.then_some(&parts),
         };
+
         match self.copier.copy(&original, mode) {
             Ok(copied) if self.needs_encryption && copied.has_lost_encryption => {
-                // Not every server mentions encryption when it completes an upload. The retry looks at the copy.
+                // Stop sending encrypted objects for a while, except after a multipart upload: not every server reports
+                // encryption when it completes an upload. In that case, the retry checks the copy itself.
                 if !has_parts {
                     self.unencrypted_ms.store(unix_ms(), Ordering::Relaxed);
                 }
@@ -514,19 +536,21 @@ impl CopyTask<'_> {
         }
     }
 
-    /// Gives an existing copy the version's tags and lock. Returns whether it had others.
+    /// Gives an existing copy the version's tags and lock. Returns whether the copy was changed.
     pub(super) fn update(&self, copy: &Version) -> Result<bool> {
         let target = self.copier.target;
         let current = target
             .attributes((self.key, copy))?
             .without_ended_retention();
         let mut desired = self.attributes.clone().without_ended_retention();
-        // Whoever takes over the source must not be able to unlock the replica.
+        // Never weaken the copy's lock, so that an attacker who takes over the source cannot unlock the replica.
         desired.keep_stronger_lock(&current);
         if self.releases_hold {
             desired.has_hold = self.attributes.has_hold;
         }
-        // Even a change to the stricter mode needs the bypass. The date is no earlier, or it would have been kept above.
+
+        // Changing the mode needs the bypass, even to the stricter mode. The bypass cannot shorten the retention,
+        // because a later date of the copy was kept above.
         let modes = current.retention.as_ref().zip(desired.retention.as_ref());
         let governance = if modes.is_some_and(|((old, _), (new, _))| old != new) {
             Governance::Bypassed
@@ -540,6 +564,8 @@ impl CopyTask<'_> {
             governance,
             self.as_of,
         )?;
+
+        // Fail if keeping the copy's retention has left it weaker than the version's, in its mode or in its date.
         let wanted = self.attributes.clone().without_ended_retention().retention;
         if let (Some((mode, until_ms)), Some((copy_mode, copy_until_ms))) =
             (wanted, desired.retention)
