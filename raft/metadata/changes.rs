@@ -296,7 +296,7 @@ impl Metadata {
     ///
     /// # Errors
     /// The bucket name or key is invalid, or the store can't be read.
-    pub async fn history<T: Send + 'static>(
+    pub async fn key_versions<T: Send + 'static>(
         &self,
         bucket: &str,
         key: &str,

@@ -13,7 +13,7 @@ use hamster_node::changes::destination::{
     Action, Connector, Fault, KeyPage, Message, Replica, ReplicaKind, Sink, SinkError, Site,
     SiteError, Software, Step, Target,
 };
-use hamster_node::changes::versions::{History, Version};
+use hamster_node::changes::versions::{KeyVersions, Version};
 use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 
 /// The copy of a version.
@@ -249,13 +249,16 @@ impl Site for Model {
                 .copies
                 .iter()
                 .filter(|(key, copies)| **key > after && !copies.is_empty());
-            let history = |(key, copies): (&String, &Vec<Copy>)| History {
+            let to_key_versions = |(key, copies): (&String, &Vec<Copy>)| KeyVersions {
                 key: key.clone(),
                 versions: copies.iter().map(Copy::listed).collect(),
             };
-            let histories: Vec<History> = later.take(2).map(history).collect();
-            let is_last = histories.len() < 2;
-            Ok(KeyPage { histories, is_last })
+            let key_versions: Vec<KeyVersions> = later.take(2).map(to_key_versions).collect();
+            let is_last = key_versions.len() < 2;
+            Ok(KeyPage {
+                key_versions,
+                is_last,
+            })
         })
     }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
-use hamster_node::changes::versions::{History, Lock, NULL, Tag, Version};
+use hamster_node::changes::versions::{KeyVersions, Lock, NULL, Tag, Version};
 use raft::state::record::Bytes16;
 use s3::http::time::parse_iso8601_ms;
 use s3::http::uri::{Plus, decode_str};
@@ -230,15 +230,15 @@ impl<'a> Lister<'a> {
     }
 
     /// Returns the next keys, using as few requests as possible, and whether they are the last keys of the listing.
-    pub fn page(mut self) -> Result<(Vec<History>, bool)> {
-        let mut histories = Vec::new();
-        while let Some(history) = self.next() {
-            histories.push(history?);
+    pub fn page(mut self) -> Result<(Vec<KeyVersions>, bool)> {
+        let mut keys = Vec::new();
+        while let Some(key_versions) = self.next() {
+            keys.push(key_versions?);
             if self.next.is_some() && self.needs_next_page() {
-                return Ok((histories, false));
+                return Ok((keys, false));
             }
         }
-        Ok((histories, true))
+        Ok((keys, true))
     }
 
     /// Returns the versions of one key, oldest first.
@@ -251,8 +251,8 @@ impl<'a> Lister<'a> {
         .next()
         .transpose()?;
         Ok(first
-            .filter(|history| history.key == key)
-            .map(|history| history.versions)
+            .filter(|key_versions| key_versions.key == key)
+            .map(|key_versions| key_versions.versions)
             .unwrap_or_default())
     }
 
@@ -359,9 +359,9 @@ impl<'a> Lister<'a> {
 }
 
 impl Iterator for Lister<'_> {
-    type Item = Result<History>;
+    type Item = Result<KeyVersions>;
 
-    fn next(&mut self) -> Option<Result<History>> {
+    fn next(&mut self) -> Option<Result<KeyVersions>> {
         let mut pages = 0;
         while self.needs_next_page()
             && let Some(markers) = self.next.take()
@@ -383,13 +383,13 @@ impl Iterator for Lister<'_> {
             .iter()
             .take_while(|listed| listed.key == key)
             .count();
-        let mut key_versions: Vec<_> = self.listed.drain(..count).collect();
+        let mut versions: Vec<_> = self.listed.drain(..count).collect();
 
         // Some servers list all delete markers of a page after its versions.
-        key_versions.sort_by_key(|listed| Reverse((listed.is_latest, listed.version.modified_ms)));
-        Some(Ok(History {
+        versions.sort_by_key(|listed| Reverse((listed.is_latest, listed.version.modified_ms)));
+        Some(Ok(KeyVersions {
             key,
-            versions: key_versions
+            versions: versions
                 .into_iter()
                 .rev()
                 .map(|listed| listed.version)
@@ -474,7 +474,7 @@ mod tests {
             entries.concat()
         );
         lister.add_page(&page).unwrap();
-        let History { key, versions } = lister.next().unwrap().unwrap();
+        let KeyVersions { key, versions } = lister.next().unwrap().unwrap();
         let order: Vec<_> = versions
             .iter()
             .map(|version| (version.id.as_str(), version.is_marker))

@@ -85,7 +85,7 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
 
 /// Whether two listings show the same versions of a key. Both are ordered oldest first. With `needs_proof`, both
 /// listings must also include the tags.
-pub fn is_same_history(source: &[Version], target: &[Version], needs_proof: bool) -> bool {
+pub fn has_same_versions(source: &[Version], target: &[Version], needs_proof: bool) -> bool {
     let is_same = |(original, copy): (&Version, &Version)| {
         let has_same_tags = match (&original.tags, &copy.tags) {
             (Some(original_tags), Some(copy_tags)) => original_tags == copy_tags,
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     /// Each word is a version: its time, then its ETag, or `-` for a delete marker.
-    fn history(text: &str) -> Vec<Version> {
+    fn parse_versions(text: &str) -> Vec<Version> {
         let version = |word: &str| {
             let modified_ms = word[..1].parse().unwrap();
             let etag = word[1..].to_owned();
@@ -138,8 +138,8 @@ mod tests {
             ("1a 2b", "1x", ["2b", "", ""]),
             ("", "1a", ["", "", "1a"]),
         ] {
-            let source = history(source);
-            let target = history(target);
+            let source = parse_versions(source);
+            let target = parse_versions(target);
             let Comparison {
                 new, gaps, extra, ..
             } = compare(&source, &target);

@@ -25,7 +25,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use engine::FixedState;
-use hamster_node::changes::versions::{History, Version};
+use hamster_node::changes::versions::{KeyVersions, Version};
 use hamster_node::error::Error;
 use parking_lot::Mutex;
 pub use report::{Event, Summary};
@@ -184,8 +184,8 @@ impl Importer {
                 return;
             }
 
-            for history in bucket.list_source() {
-                let Ok(History { versions, .. }) = history else {
+            for key_versions in bucket.list_source() {
+                let Ok(KeyVersions { versions, .. }) = key_versions else {
                     return;
                 };
                 if has_ended.load(Ordering::Relaxed) {
@@ -268,15 +268,15 @@ impl Copies<'_> {
     /// Advances the listing to `key`, and returns that key's versions. The result is empty if the key is not at this
     /// position in the listing.
     fn take(&mut self, key: &str) -> Result<Vec<Version>> {
-        let is_due = |listed: &Result<History>| {
+        let is_due = |listed: &Result<KeyVersions>| {
             !listed
                 .as_ref()
-                .is_ok_and(|history| history.key.as_str() > key)
+                .is_ok_and(|key_versions| key_versions.key.as_str() > key)
         };
         while let Some(listed) = self.listing.next_if(is_due) {
-            let history = listed?;
-            if history.key == key {
-                return Ok(history.versions);
+            let key_versions = listed?;
+            if key_versions.key == key {
+                return Ok(key_versions.versions);
             }
             self.has_passed_keys = true;
         }
@@ -354,28 +354,29 @@ impl<'a> Bucket<'a> {
             listing: self.list_target().with_tags(ServerKind::Hamster).peekable(),
             has_passed_keys: false,
         };
-        let mut keep_if_changed = |listed: Result<History>| {
-            let history = listed?;
-            source_key_hashes.insert(FixedState.hash_one(&history.key));
-            let is_skipped = self.skip_if_unchanged(&history.versions, &copies.take(&history.key)?);
-            Ok((!is_skipped).then_some(history))
+        let mut keep_if_changed = |listed: Result<KeyVersions>| {
+            let key_versions = listed?;
+            source_key_hashes.insert(FixedState.hash_one(&key_versions.key));
+            let is_skipped =
+                self.skip_if_unchanged(&key_versions.versions, &copies.take(&key_versions.key)?);
+            Ok((!is_skipped).then_some(key_versions))
         };
         let source_keys = self.list_source().with_tags(self.source_kind);
         let changed_keys = source_keys.filter_map(|listed| keep_if_changed(listed).transpose());
-        self.for_each(changed_keys, |history| {
-            self.import_key(&history.key, Some(history.versions))
+        self.for_each(changed_keys, |key_versions| {
+            self.import_key(&key_versions.key, Some(key_versions.versions))
         })?;
 
         if copies.may_have_other_keys() {
             // Hamster may have keys that the source does not. The source is queried again for each of them before
             // anything is reported or deleted.
             let target_only_keys = self.list_target().filter(|listed| {
-                !listed.as_ref().is_ok_and(|history| {
-                    source_key_hashes.contains(&FixedState.hash_one(&history.key))
+                !listed.as_ref().is_ok_and(|key_versions| {
+                    source_key_hashes.contains(&FixedState.hash_one(&key_versions.key))
                 })
             });
-            self.for_each(target_only_keys, |history| {
-                self.import_key(&history.key, None)
+            self.for_each(target_only_keys, |key_versions| {
+                self.import_key(&key_versions.key, None)
             })?;
         }
 
@@ -407,7 +408,8 @@ impl<'a> Bucket<'a> {
     /// so in a bucket with Object Lock only a quick import skips keys.
     fn skip_if_unchanged(&self, source: &[Version], target: &[Version]) -> bool {
         let needs_proof = !self.importer.options.is_quick;
-        if (self.has_lock && needs_proof) || !compare::is_same_history(source, target, needs_proof)
+        if (self.has_lock && needs_proof)
+            || !compare::has_same_versions(source, target, needs_proof)
         {
             return false;
         }
@@ -472,28 +474,28 @@ impl<'a> Bucket<'a> {
     /// Calls `work` for each key, on several threads.
     fn for_each(
         &self,
-        keys: impl Iterator<Item = Result<History>>,
-        work: impl Fn(History) + Sync,
+        keys: impl Iterator<Item = Result<KeyVersions>>,
+        work: impl Fn(KeyVersions) + Sync,
     ) -> Result<()> {
-        let (queue, histories) = flume::bounded(self.importer.options.jobs);
+        let (queue, queued_keys) = flume::bounded(self.importer.options.jobs);
         std::thread::scope(|scope| {
             for _ in 0..self.importer.options.jobs {
                 scope.spawn(|| {
-                    for history in histories.iter() {
+                    for key_versions in queued_keys.iter() {
                         // After an outage the queue is still drained, so that the sender cannot block.
                         if self.outage.get().is_none() {
-                            work(history);
+                            work(key_versions);
                         }
                     }
                 });
             }
 
-            for history in keys {
+            for key_versions in keys {
                 if self.outage.get().is_some() {
                     break;
                 }
                 // Sending cannot fail, because the receiver outlives the scope.
-                let _ = queue.send(history?);
+                let _ = queue.send(key_versions?);
             }
 
             // Close the queue, so that the workers exit. An early return drops the queue too.

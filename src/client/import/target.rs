@@ -234,14 +234,14 @@ impl Bucket<'_> {
 
     fn target_contents(&self) -> Result<Contents> {
         let mut contents = Contents::Nothing;
-        for history in self.list_target().under("").take(SAMPLE_KEYS) {
-            let history = history?;
-            let originals = match self.list_source().versions_of(&history.key) {
+        for key_versions in self.list_target().under("").take(SAMPLE_KEYS) {
+            let key_versions = key_versions?;
+            let originals = match self.list_source().versions_of(&key_versions.key) {
                 // MinIO rejects a request for a key that it could not store.
                 Err(failure) if matches!(failure.status(), Some(400 | 403)) => Vec::new(),
                 listed => listed?,
             };
-            if !compare(&originals, &history.versions).pairs.is_empty() {
+            if !compare(&originals, &key_versions.versions).pairs.is_empty() {
                 return Ok(Contents::Copies);
             }
             contents = Contents::OtherObjects;

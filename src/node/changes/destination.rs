@@ -15,7 +15,7 @@ use raft::state::record::{
 use s3::auth::sigv4::keys::CredentialTable;
 use serde::{Deserialize, Serialize};
 
-use super::versions::{AsOf, History};
+use super::versions::{AsOf, KeyVersions};
 pub use crate::target_secrets::TargetSecrets;
 
 /// A target with its secrets.
@@ -279,7 +279,7 @@ pub struct CopyRequest {
 /// One page of a replica's listing.
 pub struct KeyPage {
     /// The keys with their versions, in order.
-    pub histories: Vec<History>,
+    pub key_versions: Vec<KeyVersions>,
     /// Whether this was the last page at the time of the listing.
     pub is_last: bool,
 }

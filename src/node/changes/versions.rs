@@ -52,7 +52,7 @@ impl From<&VersionSummary> for Version {
 }
 
 /// All versions of a key.
-pub struct History {
+pub struct KeyVersions {
     /// The key.
     pub key: String,
     /// Its versions, oldest first.

@@ -154,7 +154,7 @@ impl Site for S3Site {
             let page = server.list(&replica, &prefix, &after)?;
 
             // Check the order. A server that ignores the marker would return its first page forever.
-            let keys = page.histories.iter().map(|history| &history.key);
+            let keys = page.key_versions.iter().map(|listed| &listed.key);
             if ![&after]
                 .into_iter()
                 .chain(keys)
@@ -244,8 +244,11 @@ impl Server {
         let pages_max = PAGES_MAX.min((replies::limit() / 8 / PAGE_BYTES) as u64);
         let page = |lister: Lister<'_>| {
             let lister = lister.under(prefix).after(after).within_pages(pages_max);
-            let (histories, is_last) = lister.with_identity(identity).page()?;
-            Ok(KeyPage { histories, is_last })
+            let (key_versions, is_last) = lister.with_identity(identity).page()?;
+            Ok(KeyPage {
+                key_versions,
+                is_last,
+            })
         };
 
         let name = &replica.name;

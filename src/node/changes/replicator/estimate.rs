@@ -140,9 +140,9 @@ impl Replicator {
         let mut after = String::new();
 
         loop {
-            let (histories, is_last) = self.read_keys(after.clone()).await?;
-            for (key, history) in histories {
-                let selected = self.select(&range, Purpose::Copy, &key, &history);
+            let (keys, is_last) = self.read_keys(after.clone()).await?;
+            for (key, versions) in keys {
+                let selected = self.select(&range, Purpose::Copy, &key, &versions);
                 total = total + count(selected.iter().map(|original| &original.version));
                 if key <= scan.after_key {
                     earlier = total;

@@ -230,8 +230,8 @@ impl Replicator {
             return Ok(false);
         }
 
-        let history = self.history(&record.key).await?;
-        Ok(history
+        let versions = self.read_key_versions(&record.key).await?;
+        Ok(versions
             .iter()
             .any(|original| !original.version.is_delete_marker))
     }

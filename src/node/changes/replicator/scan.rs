@@ -19,15 +19,15 @@ use super::{Entry, Replicator, estimate, verify};
 use crate::changes::PAUSE_FACTOR;
 use crate::changes::destination::ReplicaKind;
 use crate::changes::queues::Courier;
-use crate::changes::versions::{self, Version};
+use crate::changes::versions::{KeyVersions, Version};
 use crate::changes::worker::{Condition, Forever, Stop, persist};
 use crate::limits::{REPLICA_PROBE_INTERVAL, SCANNED_COPY_CONCURRENCY};
 
 /// The maximum number of keys that are remembered as copied ahead of the scan.
 const CAUGHT_UP_MAX: usize = 1024;
 
-/// The versions of a key, oldest first.
-type History = Vec<Original>;
+/// The versions of a key in this cluster, oldest first.
+type LocalVersions = Vec<Original>;
 
 /// Why the bucket is listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -101,7 +101,7 @@ struct ReplicaListing {
     /// The last key that was listed.
     after: String,
     /// The listed keys that the walk has not yet passed.
-    ahead: VecDeque<versions::History>,
+    ahead: VecDeque<KeyVersions>,
     has_ended: bool,
 }
 
@@ -162,11 +162,11 @@ impl Replicator {
         }
 
         let number = self.scans.number();
-        let history = self.history(key).await?;
+        let versions = self.read_key_versions(key).await?;
         let entries = entries_of(
             &scan,
             key,
-            &self.select(&scan, Purpose::Copy, key, &history),
+            &self.select(&scan, Purpose::Copy, key, &versions),
         );
         if entries.is_empty() {
             self.scans.note_caught_up(number, key);
@@ -174,25 +174,25 @@ impl Replicator {
         Ok(entries)
     }
 
-    pub(super) async fn history(&self, key: &str) -> Result<History, Stop> {
+    pub(super) async fn read_key_versions(&self, key: &str) -> Result<LocalVersions, Stop> {
         let worker = &self.worker;
         persist(async || {
             worker
                 .metadata()
-                .history(&worker.bucket, key, Original::of)
+                .key_versions(&worker.bucket, key, Original::of)
                 .await
         })
         .await
     }
 
     /// Returns the versions of a key that a walk with this range and purpose must handle.
-    pub(super) fn select<'h>(
+    pub(super) fn select<'v>(
         &self,
         range: &Scan,
         purpose: Purpose,
         key: &str,
-        history: &'h [Original],
-    ) -> Vec<&'h Original> {
+        versions: &'v [Original],
+    ) -> Vec<&'v Original> {
         let is_selected = |original: &&Original| {
             // A verification also selects by time, because changing a version's tags or lock gives it a later sequence
             // number.
@@ -201,7 +201,7 @@ impl Replicator {
             (range.awaits(key, original.sequence) || existed_at_start)
                 && original.is_covered_by(&self.rule)
         };
-        history.iter().filter(is_selected).collect()
+        versions.iter().filter(is_selected).collect()
     }
 
     /// Runs the scan whenever there is one, and otherwise any pending verification. When there is neither, it makes
@@ -255,10 +255,10 @@ impl Replicator {
 
         while is_current() {
             let after = walk.last_key.borrow().clone();
-            let (histories, is_last) = self.read_keys(after).await?;
-            for (key, history) in histories {
+            let (keys, is_last) = self.read_keys(after).await?;
+            for (key, versions) in keys {
                 let Some(visit) = self
-                    .plan_visit(&walk, &mut listing, kind, &key, &history)
+                    .plan_visit(&walk, &mut listing, kind, &key, &versions)
                     .await?
                 else {
                     walk.last_key.replace(key);
@@ -300,9 +300,9 @@ impl Replicator {
         listing: &mut ReplicaListing,
         kind: ReplicaKind,
         key: &str,
-        history: &[Original],
+        versions: &[Original],
     ) -> Result<Option<Visit>, Stop> {
-        let selected = self.select(&walk.range, walk.purpose, key, history);
+        let selected = self.select(&walk.range, walk.purpose, key, versions);
         let Some(&newest) = selected.last() else {
             return Ok(None);
         };
@@ -324,7 +324,7 @@ impl Replicator {
 
         let mut unconfirmed = None;
         if walk.purpose == Purpose::Verify {
-            let is_current = history
+            let is_current = versions
                 .last()
                 .is_some_and(|last| last.version == newest.version);
             if is_current && !newest.version.is_delete_marker && !copies.shows(newest) {
@@ -388,11 +388,11 @@ impl Replicator {
         if walk.purpose == Purpose::Verify {
             self.count_surplus(&page, walk.range.until).await?;
         }
-        if let Some(last) = page.histories.last() {
+        if let Some(last) = page.key_versions.last() {
             listing.after.clone_from(&last.key);
         }
         listing.has_ended = page.is_last;
-        listing.ahead = page.histories.into();
+        listing.ahead = page.key_versions.into();
         Ok(())
     }
 
@@ -400,7 +400,7 @@ impl Replicator {
     pub(super) async fn read_keys(
         &self,
         after: String,
-    ) -> Result<(Vec<(String, History)>, bool), Stop> {
+    ) -> Result<(Vec<(String, LocalVersions)>, bool), Stop> {
         let query = ListQuery {
             bucket: self.worker.bucket.clone(),
             prefix: self.rule.prefix.clone(),
@@ -411,26 +411,26 @@ impl Replicator {
         let metadata = self.worker.metadata();
         let page = persist(async || metadata.scan_versions(query.clone(), None).await).await?;
 
-        let mut keys: Vec<(String, History)> = Vec::new();
+        let mut keys: Vec<(String, LocalVersions)> = Vec::new();
         for entry in page.entries {
             let Listed::Row(row) = entry else {
                 continue;
             };
             let version = Original::of(&row.version);
             match keys.last_mut() {
-                Some((key, history)) if *key == row.key => history.push(version),
+                Some((key, versions)) if *key == row.key => versions.push(version),
                 _ => keys.push((row.key, vec![version])),
             }
         }
-        for (_, history) in &mut keys {
-            history.reverse();
+        for (_, versions) in &mut keys {
+            versions.reverse();
         }
 
         // The page may end in the middle of a key's versions, so read all versions of the last key.
         if page.next.is_some()
-            && let Some((key, history)) = keys.last_mut()
+            && let Some((key, versions)) = keys.last_mut()
         {
-            *history = self.history(key).await?;
+            *versions = self.read_key_versions(key).await?;
         }
         Ok((keys, page.next.is_none()))
     }

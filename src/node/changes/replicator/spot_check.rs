@@ -38,18 +38,22 @@ struct Suspect {
 /// widespread. Objects beyond the end of the page are ignored.
 fn suspects(mut sample: Vec<Object>, page: &KeyPage) -> (Vec<Suspect>, bool) {
     if !page.is_last {
-        sample.retain(|(key, _)| page.histories.last().is_some_and(|last| *key <= last.key));
+        sample.retain(|(key, _)| {
+            page.key_versions
+                .last()
+                .is_some_and(|last| *key <= last.key)
+        });
     }
 
     let size = sample.len();
     let mut suspects = Vec::new();
     for (key, original) in sample {
         let place = page
-            .histories
+            .key_versions
             .binary_search_by(|listed| listed.key.cmp(&key));
         let top = place
             .ok()
-            .and_then(|place| page.histories[place].versions.last());
+            .and_then(|place| page.key_versions[place].versions.last());
         if top.is_none_or(|top| top.is_marker && !top.expires(original.version.version_id)) {
             suspects.push(Suspect {
                 key,
@@ -121,9 +125,9 @@ impl Replicator {
         let mut sample = Vec::new();
         for _ in 0..PAGES_MAX {
             let (keys, is_last) = self.read_keys(after.clone()).await?;
-            for (key, mut history) in keys {
+            for (key, mut versions) in keys {
                 after.clone_from(&key);
-                let current = history.pop().filter(|last| !last.version.is_delete_marker);
+                let current = versions.pop().filter(|last| !last.version.is_delete_marker);
                 sample.extend(current.map(|current| (key, current)));
             }
             if is_last {

@@ -201,9 +201,9 @@ impl Replicator {
     pub(super) async fn count_surplus(&self, page: &KeyPage, until: u64) -> Result<(), Stop> {
         let worker = &self.worker;
         let mut keys = Vec::new();
-        for history in &page.histories {
-            if history.versions.last().is_some_and(|last| !last.is_marker) {
-                keys.push(history.key.clone());
+        for listed in &page.key_versions {
+            if listed.versions.last().is_some_and(|last| !last.is_marker) {
+                keys.push(listed.key.clone());
             }
         }
 
