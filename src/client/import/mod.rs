@@ -258,13 +258,13 @@ fn total_bytes(versions: &[Version]) -> u64 {
 ///
 /// If the source lists its keys in a different order, some copies are not found here. Those keys are then compared one
 /// by one.
-struct Copies<'a> {
+struct TargetListing<'a> {
     listing: Peekable<Lister<'a>>,
     /// Set if a key in Hamster's listing was skipped, because the source had not listed it by then.
     has_passed_keys: bool,
 }
 
-impl Copies<'_> {
+impl TargetListing<'_> {
     /// Advances the listing to `key`, and returns that key's versions. The result is empty if the key is not at this
     /// position in the listing.
     fn take(&mut self, key: &str) -> Result<Vec<Version>> {
@@ -350,15 +350,17 @@ impl<'a> Bucket<'a> {
 
         // Import the source's keys, except for those that the two listings show to be unchanged.
         let mut source_key_hashes = BTreeSet::new();
-        let mut copies = Copies {
+        let mut target_listing = TargetListing {
             listing: self.list_target().with_tags(ServerKind::Hamster).peekable(),
             has_passed_keys: false,
         };
         let mut keep_if_changed = |listed: Result<KeyVersions>| {
             let key_versions = listed?;
             source_key_hashes.insert(FixedState.hash_one(&key_versions.key));
-            let is_skipped =
-                self.skip_if_unchanged(&key_versions.versions, &copies.take(&key_versions.key)?);
+            let is_skipped = self.skip_if_unchanged(
+                &key_versions.versions,
+                &target_listing.take(&key_versions.key)?,
+            );
             Ok((!is_skipped).then_some(key_versions))
         };
         let source_keys = self.list_source().with_tags(self.source_kind);
@@ -367,7 +369,7 @@ impl<'a> Bucket<'a> {
             self.import_key(&key_versions.key, Some(key_versions.versions))
         })?;
 
-        if copies.may_have_other_keys() {
+        if target_listing.may_have_other_keys() {
             // Hamster may have keys that the source does not. The source is queried again for each of them before
             // anything is reported or deleted.
             let target_only_keys = self.list_target().filter(|listed| {

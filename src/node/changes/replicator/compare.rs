@@ -42,14 +42,14 @@ impl Original {
 }
 
 /// The versions that a replica has listed for one key.
-pub(super) struct Copies<'a> {
+pub(super) struct ListedCopies<'a> {
     pub(super) kind: ReplicaKind,
     pub(super) rule: &'a ReplicationRule,
     /// Oldest first.
     pub(super) versions: Vec<Version>,
 }
 
-impl Copies<'_> {
+impl ListedCopies<'_> {
     /// Whether the listing shows this version as the current version of its key.
     pub(super) fn shows(&self, original: &Original) -> bool {
         match self.versions.last() {

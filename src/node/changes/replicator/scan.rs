@@ -14,7 +14,7 @@ use raft::metadata::ListQuery;
 use raft::state::catalog::list::Listed;
 use raft::state::record::{DeferredRecord, DeferredState, Scan, VersionCount, VersionSummary};
 
-use super::compare::{Copies, Original};
+use super::compare::{ListedCopies, Original};
 use super::{Entry, Replicator, estimate, verify};
 use crate::changes::PAUSE_FACTOR;
 use crate::changes::destination::ReplicaKind;
@@ -308,7 +308,7 @@ impl Replicator {
         };
         let count = estimate::count(selected.iter().map(|original| &original.version));
 
-        let copies = Copies {
+        let copies = ListedCopies {
             kind,
             rule: &self.rule,
             versions: self.listed_versions(walk, listing, key).await?,
