@@ -71,7 +71,7 @@ pub struct Importer {
     /// Receives the progress and the findings.
     events: flume::Sender<Event>,
     /// The messages that appear only once in a run, and have already been reported.
-    said: Mutex<BTreeSet<&'static str>>,
+    reported_messages: Mutex<BTreeSet<&'static str>>,
 }
 
 /// The import of one bucket.
@@ -123,7 +123,7 @@ impl Importer {
             target: target.observed_by(observer(events.clone())),
             options,
             events,
-            said: Mutex::default(),
+            reported_messages: Mutex::default(),
         }
     }
 
@@ -222,7 +222,7 @@ impl Importer {
 
     /// Returns true the first time that it is called with a sentence.
     fn is_first_mention(&self, sentence: &'static str) -> bool {
-        self.said.lock().insert(sentence)
+        self.reported_messages.lock().insert(sentence)
     }
 
     fn note_once(&self, sentence: &'static str) {

@@ -97,9 +97,9 @@ pub enum Signing<'a> {
 
 impl Signer {
     /// Creates a signer. `token` is the session token of temporary credentials.
-    pub fn new(pair: &Credentials, token: Option<&str>, region: &str) -> Signer {
-        let id = pair.access_key_id.as_str();
-        let secret = pair.secret_access_key.as_str();
+    pub fn new(credentials: &Credentials, token: Option<&str>, region: &str) -> Signer {
+        let id = credentials.access_key_id.as_str();
+        let secret = credentials.secret_access_key.as_str();
         let credentials = aws_credential_types::Credentials::new(
             id,
             secret,

@@ -242,18 +242,19 @@ impl Consumers {
             claim: random_u64(),
         };
 
-        let is_awaited = Rc::new(Cell::new(true));
+        let needs_heartbeat = Rc::new(Cell::new(true));
         self.shared
             .workers
             .borrow_mut()
-            .insert(id, is_awaited.clone());
+            .insert(id, needs_heartbeat.clone());
 
         let shared = self.shared.clone();
         let shutdown = self.outlets.shutdown.clone();
         let progress = progress.clone();
         spawn(async move {
             let work = async {
-                let worker = worker::claim(shared.clone(), id, revision, owner, is_awaited).await?;
+                let worker =
+                    worker::claim(shared.clone(), id, revision, owner, needs_heartbeat).await?;
                 let consume = async {
                     match worker.rule.clone() {
                         Some(rule) => replicator::run(worker.clone(), rule).await,
@@ -322,8 +323,8 @@ impl Job for Consumers {
             let observation = Observation::next(earlier.remove(&id), state, now());
             self.observations.insert(id, observation);
 
-            if let Some(is_awaited) = self.shared.workers.borrow().get(&id) {
-                is_awaited.set(claim::has_work(state));
+            if let Some(needs_heartbeat) = self.shared.workers.borrow().get(&id) {
+                needs_heartbeat.set(claim::has_work(state));
                 continue;
             }
 

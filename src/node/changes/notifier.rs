@@ -23,8 +23,8 @@ use s3::events::{EventMessage, Origin};
 
 use super::Client;
 use super::destination::{Fault, Message, SinkError};
-use super::queues::{Courier, Effect, Entry, Pace, Queues, follow_log, work_off};
-use super::worker::{Forever, Stop, Worker, persist};
+use super::queues::{Courier, Effect, Entry, Pace, Queues, follow_log, retry_deferred};
+use super::worker::{Forever, Stop, Worker, with_retries};
 use crate::limits::{
     JOB_POLL_INTERVAL, NOTIFICATION_CONCURRENCY, NOTIFICATION_PAGE_EVENTS, TARGET_BACKOFF,
 };
@@ -47,7 +47,7 @@ struct Notifier {
     /// The number of new events that were deferred with an error since the target last accepted a request.
     refusals: Cell<u32>,
     /// The sum of the steps that were added to the pause since the target last accepted a request.
-    strain: Cell<Duration>,
+    added_pause: Cell<Duration>,
 }
 
 /// Delivers events until the worker stops.
@@ -59,12 +59,12 @@ pub(super) async fn run(worker: Rc<Worker>) -> Forever {
         epoch: page.epoch,
         discarded: consumer.discarded,
         refusals: Cell::new(0),
-        strain: Cell::default(),
+        added_pause: Cell::default(),
     });
 
     let sources = future::or(
         follow_log(&notifier),
-        work_off(&notifier, DeferredState::Failed),
+        retry_deferred(&notifier, DeferredState::Failed),
     );
     notifier.queues.run(sources).await
 }
@@ -112,7 +112,7 @@ impl Courier for Notifier {
     }
 
     fn may_be_down(&self) -> bool {
-        !self.strain.get().is_zero()
+        !self.added_pause.get().is_zero()
     }
 
     fn entry_of(&self, sequence: u64, mut event: EventRecord) -> Entry {
@@ -231,14 +231,14 @@ impl Notifier {
         };
 
         let unsaved: Vec<bool> = keys.iter().map(|key| worker.is_unsaved(key)).collect();
-        let rows = persist(read).await?;
+        let rows = with_retries(read).await?;
         let mut by_key = rows.iter().zip(unsaved);
         if by_key.all(|(rows, is_unsaved)| !is_unsaved || suffices(rows)) {
             return Ok(rows);
         }
 
         worker.flush().await;
-        persist(read).await
+        with_retries(read).await
     }
 
     /// Delivers entries in order, except for those whose keys are in `held`. A key whose event fails is added to
@@ -316,10 +316,12 @@ impl Notifier {
             Fault::Failed => PAUSE_STEP,
             Fault::Overloaded | Fault::Unavailable => OVERLOAD_PAUSE_STEP,
         };
-        let pause = TARGET_BACKOFF.longest.min(PAUSE_MIN + self.strain.get());
-        self.strain.update(|strain| strain.saturating_add(step));
+        let pause = TARGET_BACKOFF
+            .longest
+            .min(PAUSE_MIN + self.added_pause.get());
+        self.added_pause.update(|added| added.saturating_add(step));
         self.worker
-            .pause(pause, revision, || self.strain.get().is_zero())
+            .pause(pause, revision, || self.added_pause.get().is_zero())
             .await;
     }
 
@@ -382,7 +384,7 @@ impl Notifier {
 
     fn note_accepted(&self, batch: Vec<Entry>) {
         self.refusals.set(0);
-        self.strain.take();
+        self.added_pause.take();
         self.worker.end_outage();
 
         self.worker

@@ -104,7 +104,7 @@ pub(super) struct Worker {
     saved_changes: Cell<u64>,
     saving: Condition,
     /// Whether other nodes would take over the consumer if this worker saved nothing.
-    is_awaited: Rc<Cell<bool>>,
+    needs_heartbeat: Rc<Cell<bool>>,
 }
 
 /// Claims a consumer, provided that its record still has this revision.
@@ -113,7 +113,7 @@ pub(super) async fn claim(
     id: u64,
     revision: u64,
     owner: Owner,
-    is_awaited: Rc<Cell<bool>>,
+    needs_heartbeat: Rc<Cell<bool>>,
 ) -> Result<Rc<Worker>, Stop> {
     let metadata = &shared.metadata;
     let command = CommandKind::ClaimConsumer(ClaimConsumer {
@@ -123,8 +123,8 @@ pub(super) async fn claim(
     });
     // Read the outcome from the record. The command's own outcome would be misleading if the command had to be
     // repeated.
-    persist(async || metadata.commit(command.clone()).await).await?;
-    let found = persist(async || metadata.consumer_events(id, 0, 0).await).await?;
+    with_retries(async || metadata.commit(command.clone()).await).await?;
+    let found = with_retries(async || metadata.consumer_events(id, 0, 0).await).await?;
     let Some((record, _)) = found.filter(|(record, _)| record.owner == Some(owner)) else {
         return Err(Stop::Released);
     };
@@ -147,13 +147,15 @@ pub(super) async fn claim(
         changes: Cell::new(0),
         saved_changes: Cell::new(0),
         saving: Condition::default(),
-        is_awaited,
+        needs_heartbeat,
     }))
 }
 
 /// Retries a metadata operation for as long as the cluster is unavailable, which the health checks report. Stopping the
 /// worker instead would cancel its long copies at every election.
-pub(super) async fn persist<T>(operation: impl AsyncFn() -> raft::Result<T>) -> Result<T, Stop> {
+pub(super) async fn with_retries<T>(
+    operation: impl AsyncFn() -> raft::Result<T>,
+) -> Result<T, Stop> {
     loop {
         match operation().await {
             Ok(value) => return Ok(value),
@@ -192,7 +194,7 @@ impl Worker {
 
     /// Passes on the result of a read that included the consumer's record. Fails with [`Stop::Released`] if the
     /// consumer is gone, or if this worker no longer holds its claim.
-    pub(super) fn keep<T>(
+    pub(super) fn require_claim<T>(
         &self,
         found: Option<(ConsumerRecord, T)>,
     ) -> Result<(ConsumerRecord, T), Stop> {
@@ -207,8 +209,9 @@ impl Worker {
         after: u64,
         max: usize,
     ) -> Result<(ConsumerRecord, EventPage), Stop> {
-        self.keep(
-            persist(async || self.metadata().consumer_events(self.id, after, max).await).await?,
+        self.require_claim(
+            with_retries(async || self.metadata().consumer_events(self.id, after, max).await)
+                .await?,
         )
     }
 
@@ -334,7 +337,7 @@ impl Worker {
             // Send no heartbeats during an outage. The nodes then take turns anyway, and thousands of consumers need
             // not write only to say that they are waiting.
             let is_heartbeat_due =
-                self.is_awaited.get() && self.progress(|progress| progress.outage.is_none());
+                self.needs_heartbeat.get() && self.progress(|progress| progress.outage.is_none());
             if has_changed || is_heartbeat_due {
                 self.save().await?;
                 sleep(SAVE_INTERVAL).await;
@@ -381,7 +384,7 @@ impl Worker {
             deferred,
             resolved,
         }));
-        match persist(async || self.metadata().commit(command.clone()).await).await? {
+        match with_retries(async || self.metadata().commit(command.clone()).await).await? {
             Outcome::Done => Ok(()),
             Outcome::RecordChanged => Err(Stop::Released),
             other => Err(Stop::Failed(format!(

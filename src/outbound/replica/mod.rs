@@ -210,11 +210,11 @@ impl Server {
     fn remote(&self) -> Result<&Client> {
         let client = self.remote.get_or_init(|| {
             let settings = self.settings()?;
-            let pair = Credentials {
+            let credentials = Credentials {
                 access_key_id: settings.access_key_id.clone(),
                 secret_access_key: Zeroizing::new(self.target.secrets.password.clone()),
             };
-            let signer = Signer::new(&pair, None, &settings.region);
+            let signer = Signer::new(&credentials, None, &settings.region);
             let agent = tls_client::agent(client_config().build(), &self.target.record.ca)?;
             let mut client = Client::new(settings.endpoint.parse()?, agent, Some(signer));
             client.allow_writes();

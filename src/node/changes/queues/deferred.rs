@@ -11,7 +11,7 @@ use raft::state::key;
 use raft::state::record::{ConsumerRecord, DeferredRecord, DeferredState};
 
 use super::{Courier, Effect, Queues};
-use crate::changes::worker::{Condition, Forever, Stop, Worker, persist};
+use crate::changes::worker::{Condition, Forever, Stop, Worker, with_retries};
 use crate::limits::{
     COPY_BACKOFF, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY, TARGET_BACKOFF,
 };
@@ -77,7 +77,7 @@ pub(in crate::changes) async fn read_chunk(
 ) -> Result<Chunk<DeferredRecord>, Stop> {
     let metadata = worker.metadata();
     let consumer = worker.id;
-    persist(async || {
+    with_retries(async || {
         let start = start.clone();
         metadata
             .read_in_background(move |rows| {
@@ -179,7 +179,7 @@ impl Queues {
 }
 
 /// Makes passes over the rows in one state whenever there are any, until the worker stops.
-pub(in crate::changes) async fn work_off(
+pub(in crate::changes) async fn retry_deferred(
     courier: &Rc<impl Courier>,
     state: DeferredState,
 ) -> Forever {

@@ -20,7 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-pub(super) use deferred::{purge, read_chunk, work_off};
+pub(super) use deferred::{purge, read_chunk, retry_deferred};
 use engine::io::{Permit, spawn};
 use futures_lite::future;
 pub(super) use log::follow_log;

@@ -36,9 +36,9 @@ use raft::state::record::{
 use s3::request::encryption::check_customer_key;
 
 use super::destination::{Action, CopyRequest, ReplicaKind, Step};
-use super::queues::{Effect, Entry, Queues, follow_log, purge, work_off};
+use super::queues::{Effect, Entry, Queues, follow_log, purge, retry_deferred};
 use super::versions::AsOf;
-use super::worker::{Forever, Stop, Worker, persist};
+use super::worker::{Forever, Stop, Worker, with_retries};
 use crate::text::storable;
 
 /// The number of times that a step is tried while the replica responds to probes. After that, the version counts as
@@ -80,8 +80,8 @@ pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
     });
 
     let deferred = future::or(
-        work_off(&replicator, DeferredState::Waiting),
-        work_off(&replicator, DeferredState::Failed),
+        retry_deferred(&replicator, DeferredState::Waiting),
+        retry_deferred(&replicator, DeferredState::Failed),
     );
     let scans = future::or(replicator.keep_estimating(), replicator.keep_scanning());
     let sources = future::or(future::or(follow_log(&replicator), scans), deferred);
@@ -245,8 +245,9 @@ impl Replicator {
     ) -> Result<(ReplicationRule, Option<VersionRecord>), Stop> {
         let worker = &self.worker;
         let found =
-            persist(async || worker.metadata().consumer_version(worker.id, key, id).await).await?;
-        let (consumer, version) = worker.keep(found)?;
+            with_retries(async || worker.metadata().consumer_version(worker.id, key, id).await)
+                .await?;
+        let (consumer, version) = worker.require_claim(found)?;
         Ok((consumer.rule.ok_or(Stop::Released)?, version))
     }
 

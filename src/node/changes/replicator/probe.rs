@@ -11,7 +11,7 @@ use engine::io::{Instant, now, sleep, timeout};
 use super::Replicator;
 use crate::changes::Client;
 use crate::changes::destination::{Replica, Site, SiteError};
-use crate::changes::worker::{Condition, Forever, Stop, persist};
+use crate::changes::worker::{Condition, Forever, Stop, with_retries};
 use crate::limits::{JOB_POLL_INTERVAL, REPLICA_PROBE_INTERVAL};
 
 /// The minimum time between two probes.
@@ -132,7 +132,7 @@ impl Replicator {
         };
 
         let metadata = worker.metadata();
-        let bucket = persist(async || metadata.local_bucket(&worker.bucket).await).await?;
+        let bucket = with_retries(async || metadata.local_bucket(&worker.bucket).await).await?;
         let bucket = bucket.ok_or(Stop::Released)?;
         let (consumer, _) = worker.read(0, 0).await?;
         let rule = consumer.rule.ok_or(Stop::Released)?;

@@ -20,7 +20,7 @@ use crate::changes::PAUSE_FACTOR;
 use crate::changes::destination::ReplicaKind;
 use crate::changes::queues::Courier;
 use crate::changes::versions::{KeyVersions, Version};
-use crate::changes::worker::{Condition, Forever, Stop, persist};
+use crate::changes::worker::{Condition, Forever, Stop, with_retries};
 use crate::limits::{REPLICA_PROBE_INTERVAL, SCANNED_COPY_CONCURRENCY};
 
 /// The maximum number of keys that are remembered as copied ahead of the scan.
@@ -176,7 +176,7 @@ impl Replicator {
 
     pub(super) async fn read_key_versions(&self, key: &str) -> Result<LocalVersions, Stop> {
         let worker = &self.worker;
-        persist(async || {
+        with_retries(async || {
             worker
                 .metadata()
                 .key_versions(&worker.bucket, key, Original::of)
@@ -409,7 +409,7 @@ impl Replicator {
             max: JOB_BATCH,
         };
         let metadata = self.worker.metadata();
-        let page = persist(async || metadata.scan_versions(query.clone(), None).await).await?;
+        let page = with_retries(async || metadata.scan_versions(query.clone(), None).await).await?;
 
         let mut keys: Vec<(String, LocalVersions)> = Vec::new();
         for entry in page.entries {

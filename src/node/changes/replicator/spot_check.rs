@@ -13,7 +13,7 @@ use raft::state::record::{Position, ReplicaLoss, VersionSummary};
 use super::Replicator;
 use super::compare::Original;
 use crate::changes::destination::KeyPage;
-use crate::changes::worker::{Stop, persist};
+use crate::changes::worker::{Stop, with_retries};
 
 /// The maximum number of pages that one check reads to find current objects.
 const PAGES_MAX: usize = 400;
@@ -158,7 +158,8 @@ impl Replicator {
     /// Whether a key's current object is missing at the replica, although it was copied and is not due to expire.
     async fn is_lost(&self, key: &str) -> Result<bool, Stop> {
         let metadata = self.worker.metadata();
-        let bucket = persist(async || metadata.local_bucket(&self.worker.bucket).await).await?;
+        let bucket =
+            with_retries(async || metadata.local_bucket(&self.worker.bucket).await).await?;
         let bucket = bucket.ok_or(Stop::Released)?;
         let (_, newest) = self.read_version(key, None).await?;
         let current = newest.filter(|newest| !newest.is_delete_marker() && newest.newer.is_none());
@@ -173,7 +174,8 @@ impl Replicator {
             .and_then(|rules| rules.expiry(key, &current, position));
         let is_due = expiry.is_some_and(|(due_ms, _)| due_ms <= unix_ms());
         let status =
-            persist(async || metadata.replication_status(&bucket, key, &current).await).await?;
+            with_retries(async || metadata.replication_status(&bucket, key, &current).await)
+                .await?;
         if is_due || status != Some(ReplicationStatus::Completed) {
             return Ok(false);
         }

@@ -13,7 +13,7 @@ use super::scan::Purpose;
 use super::{ATTEMPTS, Effect, Entry, Replicator};
 use crate::changes::destination::{KeyPage, SiteError};
 use crate::changes::queues::read_chunk;
-use crate::changes::worker::{Stop, persist};
+use crate::changes::worker::{Stop, with_retries};
 
 /// The maximum number of example keys that a verification reports for each kind of finding.
 const EXAMPLES_MAX: usize = 10;
@@ -208,7 +208,7 @@ impl Replicator {
         }
 
         let metadata = worker.metadata();
-        let originals = persist(async || {
+        let originals = with_retries(async || {
             metadata
                 .newest_covered(&worker.bucket, &self.rule, &keys)
                 .await
