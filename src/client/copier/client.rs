@@ -367,7 +367,8 @@ impl Call<'_> {
 
         if !may_write && !matches!(self.method, "GET" | "HEAD" | "OPTIONS") {
             return Err(Failure::Invalid(format!(
-                "a {} to {endpoint} was withheld, because this run only reads there: please report this bug",
+                "a {} to {endpoint} was not sent, because this run may only read from that server: please report \
+                 this bug",
                 self.method
             )));
         }
@@ -401,7 +402,8 @@ impl Call<'_> {
             .map_err(|error| {
                 if is_certificate_error(&error) {
                     return Failure::Invalid(format!(
-                        "the certificate of {endpoint} is not trusted ({error}): give {ca_flag} a file with it or its CA"
+                        "the certificate of {endpoint} is not trusted ({error}): give {ca_flag} a file with that \
+                         certificate or its CA"
                     ));
                 }
                 self.transport_failure(&error)

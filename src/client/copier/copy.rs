@@ -66,8 +66,8 @@ const EXPECT_BYTES: u64 = 256 << 10;
 /// limit.
 const PIECE_BYTES: usize = 64 << 10;
 
-const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is not a digest of its bytes: either the source computes none, as \
-                           MinIO with --no-compat, or the object is damaged there";
+const OPAQUE_ETAG: &str = "its ETag is not a digest of its bytes, although two reads agree: either the source does \
+                           not compute digests, like MinIO with --no-compat, or the object is damaged at the source";
 
 /// Splits an ETag into its digest and its number of parts.
 fn split_etag(etag: &str) -> Option<([u8; 16], Option<u32>)> {
@@ -462,7 +462,7 @@ impl VersionCopy<'_> {
                 .map(|why| format!(", and the copy {id} cannot be deleted: {why}"))
                 .unwrap_or_default();
             return Err(Failure::Invalid(format!(
-                "the bytes were damaged on their way{cleanup_note}"
+                "the bytes were damaged in transit{cleanup_note}"
             )));
         }
 
@@ -581,7 +581,7 @@ impl VersionCopy<'_> {
         // AWS, "CompleteMultipartUpload": a response with the status 200 can contain an error.
         if !document.contains("CompleteMultipartUploadResult") {
             return Err(Failure::Transport(
-                "the target has not confirmed the end of an upload".to_owned(),
+                "the target has not confirmed that an upload was completed".to_owned(),
             ));
         }
         Ok(CopyResult {
@@ -675,7 +675,7 @@ impl VersionCopy<'_> {
             }
             if parts.len() == known || parts.len() > PARTS_MAX {
                 return Err(Failure::Invalid(
-                    "a listing of parts does not end".to_owned(),
+                    "the target's listing of an upload's parts does not end".to_owned(),
                 ));
             }
         }
@@ -738,7 +738,7 @@ impl VersionCopy<'_> {
         if !self.has_arrived(&target_headers, md5, expected) {
             self.copier.target.abort(self.key, upload_id)?;
             return Err(Failure::Invalid(format!(
-                "part {number} was damaged on its way"
+                "part {number} was damaged in transit"
             )));
         }
         Ok(((length, md5), etag_of(&target_headers).to_owned()))

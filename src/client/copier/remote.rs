@@ -262,7 +262,7 @@ impl<'a> RemoteBucket<'a> {
 
         if received != length {
             return Err(Failure::Invalid(format!(
-                "a GET of {length} bytes has returned another number of bytes"
+                "a GET of {length} bytes returned a different number of bytes"
             )));
         }
         Ok(())

@@ -139,8 +139,9 @@ impl Bucket<'_> {
                 "the source has this key but does not list it, so Hamster's copy was left as it is"
             } else {
                 self.has_own_versions.store(true, Ordering::Relaxed);
-                "the source has this key but does not list it, and Hamster has versions of it that may be its own: they were \
-                 left as they are, even with --delete, so a new policy or new lifecycle rules must be set by hand"
+                "the source has this key but does not list it, and Hamster has versions of it that may not be \
+                 copies: they are kept even with --delete, so a new policy or new lifecycle rules must be set by \
+                 hand"
             };
             attempt
                 .findings

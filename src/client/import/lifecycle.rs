@@ -78,8 +78,9 @@ pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Result<Adap
         if source == ServerKind::Minio && !version_limits.applies_as_written(&parts)? {
             parts.retain(|part| part.name != "NoncurrentVersionExpiration");
             differences.push(format!(
-                "its lifecycle rule {label} has lost its NoncurrentVersionExpiration, which could delete more than at MinIO: \
-                 that applies only the first rule with NewerNoncurrentVersions, and not every one that filters by tag or size"
+                "its lifecycle rule {label} was carried over without its NoncurrentVersionExpiration, which could \
+                 delete more than at MinIO: MinIO applies only the first rule with NewerNoncurrentVersions, and does \
+                 not always apply a rule that filters by tag or size"
             ));
         }
 

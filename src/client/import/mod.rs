@@ -166,7 +166,8 @@ impl Importer {
                     return;
                 }
                 format!(
-                    "the source's key does not see these buckets of Hamster, which stay as they are: {}",
+                    "these buckets in Hamster were left as they are, because the source does not list them for this \
+                     access key: {}",
                     names.join(", ")
                 )
             }
@@ -456,8 +457,9 @@ impl<'a> Bucket<'a> {
 
         if info.objects > listed {
             let reason = format!(
-                "MinIO counts {} objects, but lists {listed}. Unless the others were deleted since its last scan, it hides them \
-                 below the name of another object, and no run can find them: see \"Hidden objects\" in docs/how-to/migrate-from-minio.md",
+                "MinIO counts {} objects, but lists {listed}. Unless the others were deleted since its last scan, \
+                 it hides them because another object has the name of their folder, and no import can find \
+                 them: see \"Hidden objects\" in docs/how-to/migrate-from-minio.md",
                 info.objects
             );
             self.report(Severity::Differs, None, reason);

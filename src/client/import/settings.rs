@@ -119,11 +119,11 @@ impl Bucket<'_> {
             self.importer.note_once("the source encrypts a bucket, but its copies are encrypted only if `hamster encrypt` was run before");
         }
         if self.name != self.target_name && self.importer.options.merges {
-            self.report_difference("the policies of users still name this bucket, and its objects now fall under those for the new one: correct them by hand");
+            self.report_difference("the policies of users still name this bucket, but its objects now fall under the policies for the new bucket: correct the policies by hand");
         } else if self.name != self.target_name {
             self.report_difference(format!(
-                "the policies of users still name this bucket, so their Allows and Denies miss the new one: give \
-                 `hamster key import-minio` --rename {}={}",
+                "the policies of users still name this bucket, so they do not apply to the new bucket: run `hamster \
+                 key import-minio` with --rename {}={}",
                 self.name, self.target_name
             ));
         }
@@ -150,7 +150,8 @@ impl Bucket<'_> {
     fn create(&mut self) -> Result<()> {
         if s3::name::BucketName::parse(self.target_name).is_err() {
             return Err(Failure::Invalid(
-                "Hamster takes only names that are valid at AWS: import it alone, with --to-bucket"
+                "Hamster accepts only bucket names that are valid at AWS: import this bucket alone, and rename it \
+                 with --to-bucket"
                     .to_owned(),
             ));
         }
@@ -229,8 +230,9 @@ impl Bucket<'_> {
 
     /// Reports a difference if the source allows cross-origin requests although the bucket has no CORS rule.
     fn report_implicit_cors(&self) -> Result<()> {
-        const ANY_ORIGIN: &str = "the source allows browsers from any origin without a CORS rule, and Hamster does not; for \
-                                  this bucket and all others, run `hamster tune --default-cors '*'`, or name your origins there";
+        const ANY_ORIGIN: &str = "the source allows browsers from any origin without a CORS rule, and Hamster does \
+                                  not; for this bucket and all others, run `hamster tune --default-cors '*'`, or \
+                                  give that flag your origins";
 
         if self
             .setting(Side::Source, ("cors", "<CORSRule>"))?
@@ -276,14 +278,13 @@ impl Bucket<'_> {
             }
             Some(_) if name == "lifecycle" && self.is_incomplete.load(Ordering::Relaxed) => {
                 return Ok(Some(
-                    "its rules would treat the incomplete histories as complete",
+                    "some versions are still missing, and its rules would act as if all had been copied",
                 ));
             }
             Some(_) if setting == PUBLIC_ACCESS_BLOCK => {
                 let blocks_more = self.tighten_block()?;
-                return Ok(
-                    blocks_more.then_some("Hamster's blocks more, and an import never loosens it")
-                );
+                return Ok(blocks_more
+                    .then_some("Hamster's setting blocks more, and an import never loosens it"));
             }
             Some(original) if setting == OWNERSHIP && self.may_revive_grants(&original)? => {
                 return Ok(Some(

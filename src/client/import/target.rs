@@ -198,7 +198,7 @@ impl Bucket<'_> {
             && lifecycle::expires_more(&current, self.adapted_setting(LIFECYCLE)?.as_deref())
         {
             return Err(self.stale_setting(
-                "lifecycle rules that the source lacks, and that go on deleting objects",
+                "lifecycle rules that the source lacks, and that would keep deleting objects",
                 "remove those rules",
             ));
         }
@@ -306,8 +306,8 @@ impl Bucket<'_> {
         }
 
         Err(Failure::Invalid(format!(
-            "{} has objects already, and the source's {name} setting would change it for all of them: make that setting the \
-             same by hand, or import into an empty bucket",
+            "{} has objects already, and the source's different {name} setting would apply to all of them: make \
+             that setting the same by hand, or import into an empty bucket",
             self.target_name
         )))
     }
@@ -348,7 +348,8 @@ impl Bucket<'_> {
             return Ok(());
         }
         Err(Failure::Invalid(
-            "the source's would also apply to the versions that only Hamster has; remove those with --delete, or set it by hand".to_owned(),
+            "the source's setting would also apply to the versions that only Hamster has; remove those versions \
+             with --delete, or change the setting by hand".to_owned(),
         ))
     }
 }

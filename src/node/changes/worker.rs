@@ -132,7 +132,7 @@ pub(super) async fn claim(
     tracing::debug!(
         bucket = record.bucket,
         target = record.target,
-        "this node works on a consumer"
+        "this node has claimed a consumer"
     );
     Ok(Rc::new(Worker {
         shared,
@@ -281,7 +281,7 @@ impl Worker {
             bucket = self.bucket,
             target = self.target,
             error,
-            "a target fails and will be retried"
+            "a target is failing, and will be retried"
         );
         let since_ms = known.map_or_else(unix_ms, |outage| outage.since_ms);
         self.update(|progress| progress.outage = Some(TargetOutage { since_ms, error }));

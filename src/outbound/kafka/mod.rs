@@ -170,7 +170,7 @@ impl Drop for Topic {
         if !own.is_empty()
             && let Err(error) = spawn_thread("kafka", move || drop(own))
         {
-            tracing::warn!(%error, "cannot start a thread, so a Kafka producer was ended without one");
+            tracing::warn!(%error, "cannot start a thread, so a Kafka producer was killed on the calling thread");
         }
     }
 }

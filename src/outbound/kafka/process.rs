@@ -175,8 +175,8 @@ impl Process {
             return fatal::PANICKED.to_owned();
         }
 
-        tracing::warn!(%status, output, "a Kafka producer has ended during a call");
-        format!("the Kafka producer has ended ({status}): see the node's log")
+        tracing::warn!(%status, output, "a Kafka producer has exited during a call");
+        format!("the Kafka producer has exited ({status}): see the node's log")
     }
 
     fn end(&mut self) -> io::Result<ExitStatus> {
@@ -188,7 +188,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            tracing::warn!(%error, "cannot end a Kafka producer");
+            tracing::warn!(%error, "cannot kill a Kafka producer");
         }
     }
 }

@@ -104,7 +104,8 @@ impl Key<'_> {
                 .head(self.key, Some(version), Absence::Presumed)?
         else {
             return Err(Failure::Transport(
-                "the replica has listed a version that it does not find".to_owned(),
+                "the replica has listed a version, but then reported that it does not exist"
+                    .to_owned(),
             ));
         };
         Ok(Object {
@@ -208,8 +209,8 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
 
         if is_foreign_and_newer {
             return Err(Failure::Invalid(
-                "its copy would replace a newer object that replication did not write: copy that object to this bucket, or delete \
-                 it there"
+                "its copy would replace a newer object that replication did not write: copy that object to this \
+                 bucket, or delete it at the replica"
                     .to_owned(),
             ));
         }

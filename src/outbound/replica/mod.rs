@@ -55,8 +55,7 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
 pub(super) const PAGES_MAX: u64 = 100;
 
 /// The cause that is reported if a server has stored a copy unencrypted.
-pub(super) const IGNORES_ENCRYPTION: &str =
-    "the server has ignored a request for encryption, so delete the plain copies there";
+pub(super) const IGNORES_ENCRYPTION: &str = "the server has ignored a request for encryption, so delete the unencrypted copies that it has stored";
 /// After a server has stored a copy unencrypted, it is sent no encrypted objects for this long.
 const UNENCRYPTED_PAUSE_MS: u64 = 3600 * 1000;
 
@@ -161,7 +160,7 @@ impl Site for S3Site {
                 .is_sorted_by(|first, second| first < second)
             {
                 return Err(Failure::Invalid(
-                    "the server lists its keys in another order than S3".to_owned(),
+                    "the server lists its keys in a different order from S3".to_owned(),
                 ));
             }
             Ok(page)
@@ -403,7 +402,8 @@ impl Server {
             && record.alias.is_some()
         {
             return Err(Failure::Invalid(
-                "the replica's cluster cannot keep the id of a slow copy: upgrade it".to_owned(),
+                "the replica's cluster cannot keep the version id that a slow CopyObject gave this version: upgrade \
+                 that cluster".to_owned(),
             ));
         }
 
@@ -575,8 +575,8 @@ impl CopyTask<'_> {
             && (copy_until_ms < until_ms || (mode == "COMPLIANCE" && copy_mode != mode))
         {
             return Err(Failure::Invalid(format!(
-                "its copy is retained in the mode {copy_mode} until {}, and cannot get this version's retention without losing \
-                 some of that: give the version the stricter mode and the later date",
+                "its copy is retained in the mode {copy_mode} until {}, and this version's retention would weaken \
+                 that mode or date: give the version the stricter mode and the later date",
                 iso8601_string(copy_until_ms)
             )));
         }

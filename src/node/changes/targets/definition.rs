@@ -45,7 +45,7 @@ pub(crate) fn change(
         (Some(TargetServer::Kafka(old)), None, settings, None) => kafka(old, settings.unwrap_or_default())?,
         (Some(TargetServer::S3(old)), None, None, settings) => s3(old, settings.unwrap_or_default())?,
         (None, ..) => return Err("a target needs exactly one of --webhook, --kafka and --s3, and only the flags of that kind".to_owned()),
-        (Some(_), ..) => return Err("a target keeps its kind, so give only the flags of that kind, or add another target".to_owned()),
+        (Some(_), ..) => return Err("the kind of a target cannot be changed: give only the flags of its kind, or add another target".to_owned()),
     };
 
     match request.secret {
@@ -112,7 +112,7 @@ fn check_secret(server: &TargetServer, secret: &str) -> Result<(), String> {
         (true, true) => Err("this target needs a secret: give it with --secret-file".to_owned()),
         (true, false) => check_text("the secret", secret),
         (false, false) => {
-            Err("Kafka uses a secret only with --sasl: give that, or --no-secret".to_owned())
+            Err("Kafka uses a secret only with --sasl: give --sasl or --no-secret".to_owned())
         }
         (false, true) => Ok(()),
     }
