@@ -133,6 +133,7 @@ impl Replicator {
     /// replicated.
     pub(super) async fn differs(&self, key: &str, version: VersionSummary) -> Result<bool, Stop> {
         let mut failures = 0;
+        let mut has_waited_for_log = false;
         while failures < ATTEMPTS {
             let connection = self.connection().await;
             let shows = connection
@@ -141,8 +142,8 @@ impl Replicator {
             match shows.await {
                 Ok(true) => return Ok(false),
                 // The removal of a newer version or marker may still be waiting in the log.
-                Ok(false) if failures == 0 => {
-                    failures += 1;
+                Ok(false) if !has_waited_for_log => {
+                    has_waited_for_log = true;
                     self.wait_for_log().await?;
                 }
                 Ok(false) => break,
