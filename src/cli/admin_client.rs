@@ -4,17 +4,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::transport::wire;
+use engine::transport::wire::HEAD_BYTES;
 use hamster_client::net::http::{Signer, Signing, may_have_arrived};
 use hamster_node::admin::api;
-use hamster_node::admin::api::{Level, Operation, PROTOBUF, SERVICE};
-use hamster_node::cluster::REPLY_BYTES_MAX;
+use hamster_node::admin::api::{Encoding, Level, MALFORMED_REQUEST, Operation, SERVICE};
 use hamster_node::cluster::client::{Effect, call_at, is_closed};
+use hamster_node::cluster::{CALL_BYTES_MAX, REPLY_BYTES_MAX};
 use hamster_node::endpoint::Endpoint;
 use hamster_node::error::{Error, Result};
 use hamster_node::limits::CONNECT_TIMEOUT;
 use hamster_node::{data_dir, identity};
-use prost::Message;
 
 use crate::web::API_RESPONSE_TIME;
 
@@ -37,16 +36,51 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
     let identity = identity::load(data_dir)?;
     let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
     let address = listening.unwrap_or(identity.record.listen_address());
-    let effect = effect_of::<O>(request);
-    let request = wire::encode(O::KIND, |out| request.encode_raw(out));
-    call_at(
+
+    let message = O::Encoding::request_message(O::NAME, request);
+    check_size(&message[HEAD_BYTES..])?;
+    decode::<O>(call_at(
         &identity,
         address,
-        &request,
-        O::KIND + 1,
+        &message,
+        O::Encoding::RESPONSE_KIND,
         O::RESPONSE_TIME,
-        effect,
-    )
+        effect_of::<O>(request),
+    ))
+}
+
+/// Checks that a node would accept the body of a request. The cluster port closes the connection if it is too large.
+fn check_size(body: &[u8]) -> Result<()> {
+    if body.len() > CALL_BYTES_MAX {
+        return Err(Error::usage(format!(
+            "the request takes {} bytes, and the limit is {CALL_BYTES_MAX}: shorten it",
+            body.len()
+        )));
+    }
+    Ok(())
+}
+
+/// Decodes the result of a call. The CLI and a node of the same version always understand each other, so a malformed
+/// request or response means that their versions differ.
+fn decode<O: Operation>(body: Result<Vec<u8>>) -> Result<O::Response> {
+    const ADVICE: &str = "use the same version of hamster as the node";
+
+    match body {
+        Ok(body) => O::Encoding::decode_response(&body).map_err(|error| {
+            Error::failed(format!(
+                "cannot decode the node's response to {} ({error}): {ADVICE}",
+                O::NAME
+            ))
+        }),
+        // Version 0.4 has no separate error code for a malformed request.
+        Err(Error::Usage(cause)) if cause.starts_with(MALFORMED_REQUEST) => {
+            Err(Error::usage(format!(
+                "the node does not understand {} ({cause}): {ADVICE}",
+                O::NAME
+            )))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether no process listens at the address of the node in `data_dir`.
@@ -87,24 +121,21 @@ impl HttpClient {
     /// # Errors
     /// As [`call_at`]. A refused credential is `Error::Failed`.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
-        let response = self.post(
+        let body = O::Encoding::request_body(request);
+        check_size(&body)?;
+        decode::<O>(self.post(
             &api::path(O::NAME),
-            &request.encode_to_vec(),
+            O::Encoding::CONTENT_TYPE,
+            &body,
             effect_of::<O>(request),
-        )?;
-        O::Response::decode(&response[..]).map_err(|error| {
-            Error::failed(format!(
-                "cannot decode the response of {}: {error}",
-                self.endpoint
-            ))
-        })
+        ))
     }
 
-    fn post(&self, path: &str, body: &[u8], effect: Effect) -> Result<Vec<u8>> {
+    fn post(&self, path: &str, content_type: &str, body: &[u8], effect: Effect) -> Result<Vec<u8>> {
         let endpoint = &self.endpoint;
         let request = endpoint
             .request("POST", path)
-            .header("content-type", PROTOBUF)
+            .header("content-type", content_type)
             .body(body);
         let mut request = request.map_err(|error| Error::usage(error.to_string()))?;
         self.signer
@@ -129,8 +160,9 @@ impl HttpClient {
                 ))
             })?;
         let status = response.status().as_u16();
-        let content_type = response.headers().get("content-type");
-        if status == 200 && content_type.is_some_and(|content_type| content_type == PROTOBUF) {
+        let response_type = response.headers().get("content-type");
+        if status == 200 && response_type.is_some_and(|response_type| response_type == content_type)
+        {
             return Ok(body);
         }
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();

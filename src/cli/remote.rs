@@ -197,7 +197,7 @@ impl Remote {
                     }
                     previous_left = Some(progress.left);
                     let is_stuck = last_progress_at.elapsed() > STUCK_TIMEOUT;
-                    if progress.state() != ProgressState::Running || is_stuck {
+                    if progress.state != ProgressState::Running || is_stuck {
                         return Ok(response);
                     }
                     let is_line_due = shown_at.is_none_or(|time| now() - time >= LINE_INTERVAL);
@@ -230,7 +230,7 @@ impl Remote {
         success_text: &str,
     ) -> Result<()> {
         let progress = report.as_ref();
-        if self.json || progress.state() == ProgressState::Done {
+        if self.json || progress.state == ProgressState::Done {
             self.print(out, value, success_text)?;
         }
         let remaining_work = if progress.left.blobs > 0 {
@@ -238,7 +238,7 @@ impl Remote {
         } else {
             String::new()
         };
-        match progress.state() {
+        match progress.state {
             ProgressState::Done => Ok(()),
             ProgressState::Cancelled => Err(Error::failed(format!(
                 "{operation} was cancelled by another command{remaining_work}"

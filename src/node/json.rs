@@ -1,19 +1,12 @@
-//! The JSON forms of protobuf fields that have no natural representation in JSON.
+//! The JSON forms of fields that have no natural representation in JSON.
 
 use serde::{Deserialize, Deserializer};
 
-/// Reads an enum field by its name.
+/// Reads a protobuf enum field by its name.
 pub fn named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(
     input: D,
 ) -> Result<i32, D::Error> {
     E::deserialize(input).map(Into::into)
-}
-
-/// Like [`named`], for a field that may be null.
-pub fn optional_named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(
-    input: D,
-) -> Result<Option<i32>, D::Error> {
-    Ok(Option::<E>::deserialize(input)?.map(Into::into))
 }
 
 /// Bytes as a string in base64.

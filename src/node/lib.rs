@@ -5,7 +5,7 @@
 //!
 //! Each module imports only those listed after it: `startup`, `admin`, `changes`, `health`, `jobs`, `cluster`, `recovery`,
 //! `identity`, `checks`, `tls`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`,
-//! `limits`, `minio` and `text`.
+//! `limits`, `minio`, `secret` and `text`.
 
 #![forbid(unsafe_code)]
 
@@ -28,6 +28,7 @@ pub mod latch;
 pub mod limits;
 pub mod minio;
 pub mod recovery;
+mod secret;
 pub mod startup;
 mod target_secrets;
 pub mod telemetry;

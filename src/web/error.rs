@@ -2,6 +2,7 @@
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use hamster_node::admin::api::MALFORMED_REQUEST;
 use hamster_node::cluster::{ErrorCode, RpcError};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -57,7 +58,7 @@ impl ApiError {
 
     pub(super) fn invalid(why: impl std::fmt::Display) -> ApiError {
         ErrorCode::InvalidRequest
-            .with(format!("the request is not valid: {why}"))
+            .with(format!("{MALFORMED_REQUEST}: {why}"))
             .into()
     }
 

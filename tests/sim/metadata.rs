@@ -336,11 +336,11 @@ pub async fn scrub(machine: &Machine) -> Result<(), String> {
     let began = now();
     while began.elapsed() < CONVERGE_TIMEOUT {
         let request = JobRequest {
-            action: action.into(),
+            action,
             confirmed: false,
         };
         if let Ok(report) = operator::call::<Scrub>(machine, &request).await {
-            if report.progress.state() == ProgressState::Done {
+            if report.progress.state == ProgressState::Done {
                 return Ok(());
             }
             action = JobAction::Show;

@@ -9,7 +9,7 @@ use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
 use engine::io::sim::{Random, control};
 use engine::io::{Stream, now, sleep, timeout};
 use engine::transport::wire;
-use hamster_node::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
+use hamster_node::admin::api::{ChangeEncryption, Encoding, EncryptionRequest, Operation};
 use hamster_node::cluster::{
     ErrorCode, Hello, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls,
 };
@@ -79,12 +79,14 @@ pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult
     let exchange = async {
         let mut stream = connect(at, PURPOSE_CONTROL).await?;
         stream
-            .write_all(&wire::encode(O::KIND, |out| request.encode_raw(out)))
+            .write_all(&O::Encoding::request_message(O::NAME, request))
             .await?;
         wire::receive(&mut stream, RESPONSE_BYTES_MAX).await
     };
     let answer = match timeout(REQUEST_TIMEOUT, exchange).await {
-        Ok(Ok((kind, body))) if kind == O::KIND + 1 => Ok(O::Response::decode(&body[..])?),
+        Ok(Ok((kind, body))) if kind == O::Encoding::RESPONSE_KIND => {
+            Ok(O::Encoding::decode_response(&body).expect("the response is well formed"))
+        }
         Ok(Ok((_, body))) => Err(RpcError::decode(&body[..])?),
         Ok(Err(error)) => Err(ErrorCode::Unavailable.with(error.to_string())),
         Err(_) => Err(ErrorCode::Unavailable.with("no response")),

@@ -121,7 +121,16 @@ pub struct KeyPair {
 }
 
 /// The OpenID Connect tokens whose holders may assume a role.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Deserialize, schemars::JsonSchema)]
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Hash,
+    prost::Message,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebIdentity {
     /// The required `iss` claim.

@@ -298,9 +298,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             let request = settings.request()?;
             let pair = Some(Pair {
                 access_key_id,
-                secret_access_key: read(&secret_file)?
-                    .trim_end_matches(['\n', '\r'])
-                    .to_owned(),
+                secret_access_key: read(&secret_file)?.trim_end_matches(['\n', '\r']).into(),
             });
             import(
                 &remote,

@@ -367,7 +367,7 @@ fn request(name: &str, id: &str, plan: &PlannedKey, revive: bool) -> KeyRequest 
         web_identity: None,
         pair: Some(Pair {
             access_key_id: id.to_owned(),
-            secret_access_key: plan.secret.to_string(),
+            secret_access_key: plan.secret.as_str().into(),
         }),
         is_disabled: plan.is_disabled.then_some(true),
         revive,

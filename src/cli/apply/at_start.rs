@@ -174,7 +174,7 @@ pub struct SpentCredentials {
 impl SpentCredentials {
     /// Whether the key with this name was given these credentials.
     pub fn contains(&self, name: &str, pair: &Pair) -> bool {
-        let text = format!("{} {}", pair.access_key_id, pair.secret_access_key);
+        let text = format!("{} {}", pair.access_key_id, pair.secret_access_key.expose());
         let digest = hex::encode(Sha256::digest(text));
         self.keys
             .get(name)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::block_on;
 use hamster_node::admin::api::{
-    BucketReport, BucketSetting, KeyReport, Sasl, TargetReport, UsageReport, VERSIONING_ENABLED,
+    BucketReport, BucketSetting, KeyReport, TargetReport, UsageReport, VERSIONING_ENABLED,
 };
 use hamster_node::error::{Error, Result};
 use s3::request::tags::BUCKET_TAGS_MAX;
@@ -158,7 +158,7 @@ fn target(report: &TargetReport) -> Target {
         kafka: unless_empty(&kafka.brokers),
         topic: kafka.topic,
         tls: kafka.tls,
-        sasl: kafka.sasl.and_then(|number| Sasl::try_from(number).ok()),
+        sasl: kafka.sasl,
         user: kafka.user,
         s3: server.endpoint,
         access_key_id: server.access_key_id.map(Text::Literal),

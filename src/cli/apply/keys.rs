@@ -163,7 +163,7 @@ fn request(
     let pair = match (id, place.secret(key.secret.as_ref())?) {
         (Some(access_key_id), Some(secret_access_key)) => Some(Pair {
             access_key_id,
-            secret_access_key,
+            secret_access_key: secret_access_key.into(),
         }),
         (None, Some(_)) => return Err(place.error(INCOMPLETE_CREDENTIALS)),
         (_, None) => None,

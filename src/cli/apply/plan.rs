@@ -173,7 +173,9 @@ fn target_request(place: &Place<'_>, name: &str, target: &Target) -> Result<Targ
     Ok(TargetRequest {
         name: name.to_owned(),
         webhook: if_given(WebhookSettings {
-            url: place.text("webhook", target.webhook.as_ref())?,
+            url: place
+                .text("webhook", target.webhook.as_ref())?
+                .map(Into::into),
             batch: target.batch,
             new_signing_key: false,
         }),
@@ -181,7 +183,7 @@ fn target_request(place: &Place<'_>, name: &str, target: &Target) -> Result<Targ
             brokers: target.kafka.clone().unwrap_or_default(),
             topic: target.topic.clone(),
             tls: target.tls,
-            sasl: target.sasl.map(Into::into),
+            sasl: target.sasl,
             user: target.user.clone(),
         }),
         s3: if_given(S3Settings {
@@ -191,7 +193,7 @@ fn target_request(place: &Place<'_>, name: &str, target: &Target) -> Result<Targ
             bandwidth: place.size("bandwidth", target.bandwidth.as_ref())?,
             allow_unencrypted: target.allow_unencrypted,
         }),
-        secret: place.secret(target.secret.as_ref())?,
+        secret: place.secret(target.secret.as_ref())?.map(Into::into),
         ca: place.text("ca", target.ca.as_ref())?,
         open_to: target.open_to.clone().unwrap_or_default(),
         close: target.open_to.as_ref().is_some_and(Vec::is_empty),

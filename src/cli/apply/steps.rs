@@ -9,11 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hamster_node::admin::api::{
     HistoryRequest, KeyRequest, NewBucket, PrefixQuotaRequest, QuotaRequest, SettingRequest,
-    TargetRequest,
+    TargetRequest, json_request_bytes,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
-use prost::Message;
 
 use super::file::Place;
 
@@ -283,9 +282,9 @@ impl Plan {
     /// Its request is too large to be sent.
     pub fn add(&mut self, place: &Place<'_>, step: Step) -> Result<()> {
         let bytes = match &step.action {
-            Action::Target(request) => request.encoded_len(),
-            Action::Setting(request) => request.encoded_len(),
-            Action::Key(request) => request.encoded_len(),
+            Action::Target(request) => json_request_bytes(request),
+            Action::Setting(request) => json_request_bytes(request),
+            Action::Key(request) => json_request_bytes(request),
             _ => 0,
         };
         if bytes > REQUEST_BYTES_MAX {

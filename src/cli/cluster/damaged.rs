@@ -78,7 +78,7 @@ fn line(object: &DamagedObject) -> String {
     let mark = if object.is_shared { "  (shared)" } else { "" };
     format!(
         "{:<11}  {}  {}  {id}{mark}",
-        json_name(object.state()),
+        json_name(object.state),
         object.bucket,
         quoted(&object.key)
     )

@@ -31,7 +31,7 @@ impl Flags {
             JobAction::Start
         };
         JobRequest {
-            action: action.into(),
+            action,
             confirmed: false,
         }
     }
@@ -75,7 +75,7 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
         confirmed: *yes,
         ..flags.request()
     })?;
-    if initial_progress.state() == ProgressState::Done {
+    if initial_progress.state == ProgressState::Done {
         return remote.print(out, &initial_progress, DONE);
     } else if flags.cancel {
         return remote.print(

@@ -18,7 +18,7 @@ pub struct Flags {
 
 fn send(remote: &Remote, action: JobAction) -> Result<Progress> {
     remote.call::<RotateCa>(&JobRequest {
-        action: action.into(),
+        action,
         confirmed: false,
     })
 }

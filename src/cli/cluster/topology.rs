@@ -125,7 +125,7 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
     let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
         // The process of a node exits when the node is removed.
         Err(_) if report.is_local && remote.connection.is_stopped() => Ok(Progress {
-            state: ProgressState::Done.into(),
+            state: ProgressState::Done,
             ..Progress::default()
         }),
         Err(error) if report.is_local => Err(Error::refused(error.to_string())),

@@ -159,7 +159,7 @@ impl Settings {
         Ok(TargetRequest {
             name: self.name,
             webhook: if_given(WebhookSettings {
-                url: self.webhook,
+                url: self.webhook.map(Into::into),
                 batch: self.batch,
                 new_signing_key: self.new_signing_key,
             }),
@@ -167,7 +167,7 @@ impl Settings {
                 brokers: self.kafka,
                 topic: self.topic,
                 tls: self.tls,
-                sasl: self.sasl.map(Into::into),
+                sasl: self.sasl,
                 user: self.user,
             }),
             s3: if_given(S3Settings {
@@ -177,7 +177,7 @@ impl Settings {
                 bandwidth: self.bandwidth,
                 allow_unencrypted: self.allow_unencrypted,
             }),
-            secret,
+            secret: secret.map(Into::into),
             ca,
             open_to: self.open_to,
             close: self.close,
@@ -326,7 +326,7 @@ fn describe(target: &TargetReport) -> String {
             kafka
                 .user
                 .as_ref()
-                .map(|user| format!("{} as {user}", json_name(kafka.sasl()))),
+                .map(|user| format!("{} as {user}", json_name(kafka.sasl.unwrap_or_default()))),
         ),
         ("topic", kafka.topic),
         (

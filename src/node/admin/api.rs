@@ -1,6 +1,8 @@
-//! The table of admin operations. Each row gives an operation's number on the wire, its request and
-//! response types, its time limit, its handler and its [`Level`]. The server's dispatch, the CLI's
-//! typed calls, the HTTP routes and the OpenAPI document are all generated from it.
+//! The table of admin operations. Each row gives an operation's name, its request and response types, its time limit, its
+//! handler and its [`Level`]. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI document are
+//! all generated from it.
+//!
+//! Operations are called in JSON. A row with a number, such as `GetStatus = 3`, is a [`ProtobufOperation`] as well.
 //!
 //! An operation's commands enter the audit log by themselves. An operation of the level local enters it too, because some of
 //! those have no command. A call that has changed nothing, or has failed, is logged with its caller, its request and its result.
@@ -9,7 +11,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::timeout;
-use engine::transport::wire;
 use prost::Message;
 use raft::state::audit::{Actor, RecordOperation, compact_json};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -27,6 +28,10 @@ pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, Dam
 pub use super::differences::Differences;
 pub use super::drive_class::{DETECTED_CLASS, DriveClassReport, DriveClassRequest};
 pub use super::drives::{AddDriveRequest, AddedDrive};
+pub use super::encoding::{
+    Encoding, JSON, Json, MALFORMED_REQUEST, PROTOBUF, Protobuf, json_request_bytes,
+};
+use super::encoding::{decode_json_request, encode_json_response};
 pub use super::failure::{FailureReport, FailureRequest};
 pub use super::history::changes::{ChangeCount, HistoryChange, HistoryPage, ListHistoryRequest};
 pub use super::history::preview::{AffectedKey, ChangedSetting, RewindPreview, SkippedKey};
@@ -80,13 +85,13 @@ pub use crate::changes::targets::{
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Encryption, Status};
+pub use crate::secret::SecretText;
 use crate::telemetry::event_log::{AUDIT, REFUSAL};
 use crate::telemetry::metrics::render;
+use crate::text::quoted;
 
 /// The service for which requests to the admin API are signed.
 pub const SERVICE: &str = "hamster";
-/// The content type of requests and responses in protobuf.
-pub const PROTOBUF: &str = "application/x-protobuf";
 
 /// The time limit of an operation. No operation scans the metadata.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -99,11 +104,8 @@ const TEST_TIMEOUT: Duration = targets::TEST_TIMEOUT.saturating_add(Duration::fr
 
 /// A row of the table.
 pub trait Operation {
-    /// The name in error messages.
+    /// The name by which clients call the operation, and which the logs and error messages show.
     const NAME: &str;
-    /// The message kind of the request. The response has the next number. Numbers are frozen, and
-    /// shared with [`crate::cluster::RpcKind`].
-    const KIND: u16;
     /// The time after which the node gives up with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;
     /// The time within which the node responds. After a timeout, it first waits until no change can
@@ -113,21 +115,43 @@ pub trait Operation {
     const LEVEL: Level;
     /// The higher levels that some requests need, lowest first.
     const HIGHER_LEVELS: &[Requirement];
-    /// The request. The audit log shows it as JSON, so its `Serialize` must omit secrets.
-    type Request: Message + Default + Serialize + DeserializeOwned + JsonSchema;
+    /// The request. The audit log shows it as JSON, so each secret in it must be a [`SecretText`].
+    type Request: Default + Serialize + DeserializeOwned + JsonSchema;
     /// The response.
-    type Response: Message + Default + Serialize + JsonSchema;
+    type Response: Serialize + JsonSchema;
+    /// The encoding in which the CLI calls the operation.
+    type Encoding: Encoding<Self::Request, Self::Response>;
 
     /// Returns the highest requirement that applies to a request.
     fn requirement(request: &Self::Request) -> Requirement;
+
+    /// Whether a request only asks for a state, as programs do every second. Such a request is logged only at the level
+    /// `debug`.
+    fn is_poll(admin: &Admin, request: &Self::Request) -> bool;
+}
+
+/// An operation that must work between nodes, or between a node and the CLI, of different versions.
+///
+/// Nodes send each other `GetStatus`, `GetLoadHistory`, `GetTraffic`, `ReadTrace` and `PreviewConfirmation`. During an
+/// upgrade or a rollback, the newly installed CLI sends `CanStop` to the node that still runs the other version.
+pub trait ProtobufOperation: Operation<Request: Message, Response: Message + Default> {
+    /// The message kind of the request on the cluster port. The response has the next number. Numbers are frozen, and
+    /// shared with [`crate::cluster::RpcKind`]. Earlier versions gave the other numbers below 200 to operations that
+    /// now have only JSON, so a new operation needs a higher number.
+    const KIND: u16;
+}
+
+/// Connects an operation to its handler. Only [`run`] calls a handler, after it has checked the caller's level.
+pub(super) trait Handled: Operation {
+    async fn handle(admin: &Admin, request: Self::Request) -> RpcResult<Self::Response>;
 }
 
 /// A row of the table without its types, for the HTTP API.
 pub struct Row {
     /// See [`Operation::NAME`].
     pub name: &'static str,
-    /// See [`Operation::KIND`].
-    pub kind: u16,
+    /// See [`ProtobufOperation::KIND`]; `None` if the operation has only JSON.
+    pub kind: Option<u16>,
     /// One sentence that describes the operation.
     pub summary: &'static str,
     /// See [`Operation::RESPONSE_TIME`].
@@ -136,10 +160,6 @@ pub struct Row {
     pub level: Level,
     /// See [`Operation::HIGHER_LEVELS`].
     pub higher_levels: &'static [Requirement],
-    /// Converts a request from JSON to protobuf.
-    pub request_from_json: fn(&[u8]) -> serde_json::Result<Vec<u8>>,
-    /// Converts a response from protobuf to JSON.
-    pub response_to_json: fn(&[u8]) -> RpcResult<Vec<u8>>,
     /// Returns the schema of the request.
     pub request_schema: fn(&mut SchemaGenerator) -> Schema,
     /// Returns the schema of the response.
@@ -147,22 +167,14 @@ pub struct Row {
 }
 
 impl Row {
-    const fn of<O: Operation>(summary: &'static str) -> Row {
+    const fn of<O: Operation>(summary: &'static str, kind: Option<u16>) -> Row {
         Row {
             name: O::NAME,
-            kind: O::KIND,
+            kind,
             summary: summary.trim_ascii(),
             response_time: O::RESPONSE_TIME,
             level: O::LEVEL,
             higher_levels: O::HIGHER_LEVELS,
-            request_from_json: |json| {
-                Ok(serde_json::from_slice::<O::Request>(json)?.encode_to_vec())
-            },
-            response_to_json: |bytes| {
-                serde_json::to_vec(&O::Response::decode(bytes)?).map_err(|error| {
-                    ErrorCode::Internal.with(format!("cannot encode the response: {error}"))
-                })
-            },
             request_schema: SchemaGenerator::subschema_for::<O::Request>,
             response_schema: SchemaGenerator::subschema_for::<O::Response>,
         }
@@ -181,12 +193,20 @@ pub fn path(name: &str) -> String {
     path
 }
 
+/// Expands to the [`Encoding`] of a row, given the row's number if it has one.
+macro_rules! encoding {
+    () => { Json };
+    ($kind:literal) => { Protobuf<$kind> };
+}
+
 /// Declares the operations. A row ends with the level that every request needs, and then with each
-/// higher level that some requests need, as `LEVEL if PREDICATE => "the predicate in words"`.
+/// higher level that some requests need, as `LEVEL if PREDICATE => "the predicate in words"`. The attribute
+/// `#[poll(PREDICATE)]` defines [`Operation::is_poll`], which is false by default.
 macro_rules! operations {
     ($(
         #[doc = $doc:literal]
-        $name:ident = $kind:literal: $request:ty => $response:ty, $timeout:expr, $handler:path,
+        $(#[poll($is_poll:expr)])?
+        $name:ident $(= $kind:literal)?: $request:ty => $response:ty, $timeout:expr, $handler:path,
             $level:ident $(, $higher:ident if $applies:path => $condition:literal)*;
     )*) => {
         $(
@@ -195,13 +215,13 @@ macro_rules! operations {
 
             impl Operation for $name {
                 const NAME: &str = stringify!($name);
-                const KIND: u16 = $kind;
                 const TIMEOUT: Duration = $timeout;
                 const LEVEL: Level = Level::$level;
                 const HIGHER_LEVELS: &[Requirement] =
                     &[$(Requirement { level: Level::$higher, condition: Some($condition) }),*];
                 type Request = $request;
                 type Response = $response;
+                type Encoding = encoding!($($kind)?);
 
                 fn requirement(request: &$request) -> Requirement {
                     let predicates: &[fn(&$request) -> bool] = &[$($applies),*];
@@ -210,36 +230,51 @@ macro_rules! operations {
                         None => Requirement { level: Self::LEVEL, condition: None },
                     }
                 }
+
+                fn is_poll(admin: &Admin, request: &$request) -> bool {
+                    let predicates: &[fn(&Admin, &$request) -> bool] = &[$($is_poll)?];
+                    predicates.iter().any(|is_poll| is_poll(admin, request))
+                }
             }
+
+            impl Handled for $name {
+                async fn handle(admin: &Admin, request: $request) -> RpcResult<$response> {
+                    $handler(admin, request).await
+                }
+            }
+
+            $(impl ProtobufOperation for $name {
+                const KIND: u16 = $kind;
+            })?
         )*
 
         /// All operations.
-        pub const TABLE: &[Row] = &[$(Row::of::<$name>($doc)),*];
+        pub const TABLE: &[Row] = &[$(Row::of::<$name>($doc, [$($kind)?].first().copied())),*];
 
-        /// Runs the operation with this message kind if the caller's level allows it, and returns
-        /// the encoded response.
-        pub async fn dispatch(
+        /// Runs the named operation if the caller's level allows it. The request and the response are JSON.
+        pub async fn dispatch_json(
+            admin: &Admin,
+            caller: Caller<'_>,
+            operation: &str,
+            body: &[u8],
+        ) -> RpcResult<Vec<u8>> {
+            match operation {
+                $($name::NAME => run_json::<$name>(admin, caller, body).await,)*
+                _ => Err(version_mismatch(&format!("the operation {}", quoted(operation)))),
+            }
+        }
+
+        /// Runs the [`ProtobufOperation`] with this message kind if the caller's level allows it. The request and the
+        /// response are protobuf.
+        pub async fn dispatch_protobuf(
             admin: &Admin,
             caller: Caller<'_>,
             kind: u16,
             body: &[u8],
         ) -> RpcResult<Vec<u8>> {
-            let admin = &Admin {
-                authorise: caller.authorise.clone(),
-                level: caller.level,
-                actor: caller.actor.clone(),
-                has_logged_change: Rc::default(),
-                ..admin.clone()
-            };
-            let is_poll = is_poll(admin, kind, body);
             match kind {
-                $($kind => {
-                    let handler = async |request| $handler(admin, request).await;
-                    run::<$name>(admin, body, is_poll, handler).await
-                })*
-                _ => Err(ErrorCode::InvalidRequest.with(format!(
-                    "this node has no operation {kind}: use the same version of hamster as the node"
-                ))),
+                $($($kind => run_protobuf::<$name>(admin, caller, body).await,)?)*
+                _ => Err(version_mismatch(&format!("the message kind {kind}"))),
             }
         }
     };
@@ -247,11 +282,13 @@ macro_rules! operations {
 
 operations! {
     /// Reports the state of the node and of the members.
+    #[poll(|_, _| true)]
     GetStatus = 3: StatusRequest => Status, TIMEOUT, status::get, Observe;
     /// Reports the node's metrics.
-    GetMetrics = 5: Empty => Metrics, TIMEOUT, metrics, Observe;
+    #[poll(|_, _| true)]
+    GetMetrics: Empty => Metrics, TIMEOUT, metrics, Observe;
     /// Changes the given settings of the cluster and labels of a node, and reports all of them.
-    Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune,
+    Tune: TuneRequest => Settings, TIMEOUT, settings::tune,
         Observe,
         Operate if TuneRequest::is_change => "it changes a setting",
         Local if TuneRequest::endangers_data
@@ -259,193 +296,209 @@ operations! {
     /// Turns encryption on, or starts a rotation of the master key.
     // Encryption cannot be turned off, and makes objects depend on a key that the operator may not
     // have saved.
-    ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
+    ChangeEncryption: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
     /// Decides whether a node can be stopped without loss of availability.
+    #[poll(|_, request| request.is_repeated)]
     CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe,
         Operate if CanStopRequest::is_reservation => "it reserves the stop";
     /// Starts to move all shards off a node or a drive.
     // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the
     // profile or the tolerance.
-    Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
+    Drain: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
         Operate,
         Local if ChangeRequest::is_confirmed
             => "it confirms a lower profile, fewer tolerated failures or a shortage of space";
     /// Undoes a drain, or a node's removal that is not complete.
-    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain,
+    Undrain: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain,
         Operate,
         Local if ChangeRequest::is_confirmed => "it confirms fewer tolerated failures";
     /// Removes a drive, or starts to remove a node.
     // Even without force: a removal is final, and enough of them leave a single copy of the
     // metadata.
-    Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;
+    Remove: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;
     /// Reports the blobs that still have a shard on a draining node or drive.
-    GetDrainProgress = 25: Target => Progress, TIMEOUT, progress::drain, Observe;
+    #[poll(|_, _| true)]
+    GetDrainProgress: Target => Progress, TIMEOUT, progress::drain, Observe;
     /// Reports whether a removal is complete.
-    GetRemovalProgress = 27: Target => Progress, TIMEOUT, progress::removal, Observe;
+    #[poll(|_, _| true)]
+    GetRemovalProgress: Target => Progress, TIMEOUT, progress::removal, Observe;
     /// Starts, cancels or reports the re-encoding of all blobs to the cluster's profile.
-    Optimize = 29: JobRequest => Progress, TIMEOUT, progress::optimize,
+    #[poll(|_, request| !request.is_change())]
+    Optimize: JobRequest => Progress, TIMEOUT, progress::optimize,
         Observe,
         Operate if JobRequest::is_change => "it starts or cancels the job",
         Local if JobRequest::is_confirmed => "it confirms fewer tolerated failures";
     /// Starts, cancels or reports a scrub of all drives at full rate.
-    Scrub = 31: JobRequest => ScrubReport, TIMEOUT, progress::scrub,
+    #[poll(|_, request| !request.is_change())]
+    Scrub: JobRequest => ScrubReport, TIMEOUT, progress::scrub,
         Observe,
         Operate if JobRequest::is_change => "it starts or cancels the job";
     /// Pins, unpins or reports the profile.
     // Even the same parity can be weaker: over more drives, or pinned before the cluster grows.
-    ChangeProfile = 33: ProfileRequest => ProfileReport, TIMEOUT, settings::profile,
+    ChangeProfile: ProfileRequest => ProfileReport, TIMEOUT, settings::profile,
         Observe,
         Local if ProfileRequest::is_change => "it pins or unpins a profile";
     /// Lists one page of the objects that are unavailable or lost.
-    ListDamaged = 35: DamagedRequest => DamagedPage, TIMEOUT, damaged::list, Observe;
+    ListDamaged: DamagedRequest => DamagedPage, TIMEOUT, damaged::list, Observe;
     /// Starts or reports the rotation of the CA.
-    RotateCa = 37: JobRequest => Progress, TIMEOUT, ca::rotate,
+    #[poll(|_, request| !request.is_change())]
+    RotateCa: JobRequest => Progress, TIMEOUT, ca::rotate,
         Observe,
         Operate if JobRequest::is_change => "it starts a rotation";
     /// Starts a backup of the metadata, or returns its next bytes.
     // With the root credential, a backup yields the secret of every access key. It also has the
     // wrapped data keys.
-    ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
+    #[poll(|_, request| request.id != 0)]
+    ReadBackup: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
     /// Confirms the last recovery, which resumes orphan collection.
     // Orphan collection deletes the shards that a better copy of the metadata would still need.
-    ConfirmRecovery = 41: ConfirmRequest => Confirmed, TIMEOUT, recovery::confirm, Local;
+    ConfirmRecovery: ConfirmRequest => Confirmed, TIMEOUT, recovery::confirm, Local;
     /// Creates an access key or a role, or imports credentials.
-    CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
+    CreateKey: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
     /// Changes a key's permissions, expiry or trust.
-    UpdateKey = 45: KeyRequest => KeyReport, TIMEOUT, keys::update, Operate;
+    UpdateKey: KeyRequest => KeyReport, TIMEOUT, keys::update, Operate;
     /// Gives a key new credentials.
-    RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
+    RotateAccessKey: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
     /// Deletes a key.
-    RevokeKey = 49: RevokeRequest => RevokeReport, TIMEOUT, keys::revoke, Operate;
+    RevokeKey: RevokeRequest => RevokeReport, TIMEOUT, keys::revoke, Operate;
     /// Reports one key.
-    ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
+    ShowKey: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
     /// Lists one page of the keys after a name.
-    ListKeys = 53: KeyName => KeyPage, TIMEOUT, keys::list, Observe;
+    ListKeys: KeyName => KeyPage, TIMEOUT, keys::list, Observe;
     /// Reports whether an S3 request would be allowed.
-    CheckKey = 55: CheckRequest => CheckReport, TIMEOUT, keys::check::check, Observe;
+    CheckKey: CheckRequest => CheckReport, TIMEOUT, keys::check::check, Observe;
     /// Changes the given limits of a bucket, and reports its usage.
-    ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change,
+    ChangeQuota: QuotaRequest => UsageReport, TIMEOUT, quota::change,
         Observe,
         Operate if QuotaRequest::is_change => "it changes a limit";
     /// Lists the usage of one page of the buckets after a name.
-    ListUsage = 59: UsageRequest => UsagePage, TIMEOUT, quota::list, Observe;
+    ListUsage: UsageRequest => UsagePage, TIMEOUT, quota::list, Observe;
     /// Predicts the consequences if nodes or drives fail now. Changes nothing.
-    PredictFailure = 61: FailureRequest => FailureReport, TIMEOUT, failure::predict, Observe;
+    PredictFailure: FailureRequest => FailureReport, TIMEOUT, failure::predict, Observe;
     /// Reports the drives that hold the shards of an object version.
-    LocateObject = 63: LocateRequest => Location, TIMEOUT, locate::locate, Observe;
+    LocateObject: LocateRequest => Location, TIMEOUT, locate::locate, Observe;
     /// Starts a trace of the S3 requests at all nodes, or returns its next requests.
+    #[poll(|admin, request| admin.monitoring.tracer.is_running(request.id))]
     ReadTrace = 65: TraceRequest => TracePage, TIMEOUT, trace::read, Observe;
     /// Issues a token that lets one node join the cluster.
     // A member gets the CA's key and all data, and has the level local.
-    CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
+    CreateToken: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
     /// Adds a drive to the node that is asked, or replaces one.
     // The node writes to the directory, and a wrong path would put shards where nobody expects
     // them.
-    AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
+    AddDrive: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
     /// Reports the requests, the throughput and the latency of the last hour.
+    #[poll(|_, _| true)]
     GetLoadHistory = 71: LoadRequest => LoadReport, TIMEOUT, status::history::get, Observe;
     /// Adds a target for notifications or replication.
-    AddTarget = 73: TargetRequest => TargetReport, TIMEOUT, targets::add, Operate;
+    AddTarget: TargetRequest => TargetReport, TIMEOUT, targets::add, Operate;
     /// Changes the given settings of a target.
-    UpdateTarget = 75: TargetRequest => TargetReport, TIMEOUT, targets::update, Operate;
+    UpdateTarget: TargetRequest => TargetReport, TIMEOUT, targets::update, Operate;
     /// Removes a target that no rule uses.
-    RemoveTarget = 77: TargetName => TargetName, TIMEOUT, targets::remove, Operate;
+    RemoveTarget: TargetName => TargetName, TIMEOUT, targets::remove, Operate;
     /// Lists all targets, without their secrets.
-    ListTargets = 79: Empty => TargetList, TIMEOUT, targets::list, Observe;
+    ListTargets: Empty => TargetList, TIMEOUT, targets::list, Observe;
     /// Sends a test message to a target from the node that is asked.
-    TestTarget = 81: TestRequest => TestReport, TEST_TIMEOUT, targets::test, Operate;
+    TestTarget: TestRequest => TestReport, TEST_TIMEOUT, targets::test, Operate;
     /// Lists one page of the rules of notifications and replication, with their progress.
-    ListRules = 83: RulesRequest => RulePage, TIMEOUT, targets::rules::list, Observe;
+    #[poll(|_, _| true)]
+    ListRules: RulesRequest => RulePage, TIMEOUT, targets::rules::list, Observe;
     /// Ends the report of the changes that a target has missed.
-    AcknowledgeGaps = 85: GapRequest => GapReport, TIMEOUT, targets::rules::acknowledge, Operate;
+    AcknowledgeGaps: GapRequest => GapReport, TIMEOUT, targets::rules::acknowledge, Operate;
     /// Gives up the notifications that a target has not accepted yet.
-    DiscardNotifications = 87: GapRequest => GapReport, TIMEOUT, targets::rules::discard, Operate;
+    DiscardNotifications: GapRequest => GapReport, TIMEOUT, targets::rules::discard, Operate;
     /// Starts or cancels the comparison of a bucket with its replicas.
-    VerifyReplicas = 89: VerifyRequest => RulePage, TIMEOUT, targets::rules::verify, Operate;
+    VerifyReplicas: VerifyRequest => RulePage, TIMEOUT, targets::rules::verify, Operate;
     /// Lists one page of the versions that a rule cannot replicate.
-    ListFailedCopies = 91: FailedCopiesRequest => FailedCopyPage, TIMEOUT,
+    ListFailedCopies: FailedCopiesRequest => FailedCopyPage, TIMEOUT,
         targets::rules::list_failed, Observe;
     /// Returns a bucket's changes after a cursor, and has its changes logged for a day.
-    ReadChanges = 93: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
+    #[poll(|_, request| request.cursor.is_some())]
+    ReadChanges: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
     /// Counts the shards that the confirmation of a recovery would delete. Changes nothing.
     PreviewConfirmation = 95: DeletionRequest => Deletion, TIMEOUT, recovery::preview, Local;
     /// Creates a bucket.
-    CreateBucket = 97: NewBucket => Empty, TIMEOUT, buckets::create, Operate;
+    CreateBucket: NewBucket => Empty, TIMEOUT, buckets::create, Operate;
     /// Reports the settings of a bucket.
-    ShowBucket = 99: BucketRequest => BucketReport, TIMEOUT, buckets::show, Observe;
+    ShowBucket: BucketRequest => BucketReport, TIMEOUT, buckets::show, Observe;
     /// Sets or removes one setting of a bucket.
     // Lifecycle rules delete objects, but only those that the caller could delete through S3.
-    ChangeBucket = 101: SettingRequest => Empty, TIMEOUT, buckets::change, Operate;
+    ChangeBucket: SettingRequest => Empty, TIMEOUT, buckets::change, Operate;
     /// Deletes an empty bucket.
-    DeleteBucket = 103: BucketRequest => Empty, TIMEOUT, buckets::delete, Operate;
+    DeleteBucket: BucketRequest => Empty, TIMEOUT, buckets::delete, Operate;
     /// Creates or changes a key, unless it is as declared already.
     // Even a dry run confirms a guessed secret.
-    ReconcileKey = 105: DeclaredKey => Differences, TIMEOUT, keys::reconcile::reconcile, Operate;
+    ReconcileKey: DeclaredKey => Differences, TIMEOUT, keys::reconcile::reconcile, Operate;
     /// Adds or changes a target, unless it is as declared already.
-    ReconcileTarget = 107: DeclaredTarget => Differences, TIMEOUT, targets::reconcile, Operate;
+    ReconcileTarget: DeclaredTarget => Differences, TIMEOUT, targets::reconcile, Operate;
     /// Creates a user of `mc admin`, or sets its secret.
-    PutMinioUser = 109: MinioUserRequest => Empty, TIMEOUT, minio::put_user, Operate;
+    PutMinioUser: MinioUserRequest => Empty, TIMEOUT, minio::put_user, Operate;
     /// Creates a key with the rights of a user of `mc admin`.
-    AddMinioServiceAccount = 111: MinioServiceAccountRequest => Empty, TIMEOUT,
+    AddMinioServiceAccount: MinioServiceAccountRequest => Empty, TIMEOUT,
         minio::service_accounts::add, Operate;
     /// Creates, replaces or removes a named policy, and updates the keys that have it.
-    ChangeMinioPolicy = 113: MinioPolicyRequest => Empty, TIMEOUT, minio::change_policy, Operate;
+    ChangeMinioPolicy: MinioPolicyRequest => Empty, TIMEOUT, minio::change_policy, Operate;
     /// Gives named policies to a user of `mc admin`, or takes them away.
-    AttachMinioPolicies = 115: MinioAttachRequest => MinioAttachReport, TIMEOUT,
+    AttachMinioPolicies: MinioAttachRequest => MinioAttachReport, TIMEOUT,
         minio::attach, Operate;
     /// Disables a user of `mc admin` with its service accounts, or enables one that `mc admin` has disabled.
-    SetMinioUserStatus = 181: MinioUserStatus => Empty, TIMEOUT, minio::set_user_status, Operate;
+    SetMinioUserStatus: MinioUserStatus => Empty, TIMEOUT, minio::set_user_status, Operate;
     /// Changes the given parts of a service account of `mc admin`.
-    EditMinioServiceAccount = 183: MinioAccountChange => Empty, TIMEOUT,
+    EditMinioServiceAccount: MinioAccountChange => Empty, TIMEOUT,
         minio::service_accounts::edit, Operate;
     /// Sets the class of a drive of the node that is asked.
-    SetDriveClass = 117: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
+    SetDriveClass: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
     /// Changes the given settings of a bucket's history, and reports it. Only the level local can raise the limit.
-    ChangeHistory = 119: HistoryRequest => HistoryReport, TIMEOUT, history::change,
+    #[poll(|_, request| !request.is_change())]
+    ChangeHistory: HistoryRequest => HistoryReport, TIMEOUT, history::change,
         Observe,
         Operate if HistoryRequest::is_change => "it changes a setting",
         Local if HistoryRequest::is_confirmed => "it confirms a shorter window";
     /// Erases the next records of a key's history.
-    PurgeHistory = 121: PurgeRequest => PurgeReport, TIMEOUT, history::purge, Local;
+    PurgeHistory: PurgeRequest => PurgeReport, TIMEOUT, history::purge, Local;
     /// Lists one page of the keys that a rewind would change. Changes no object.
-    PreviewRewind = 123: RewindRequest => RewindPreview, TIMEOUT, history::preview::preview,
+    #[poll(|_, request| !request.after.is_empty())]
+    PreviewRewind: RewindRequest => RewindPreview, TIMEOUT, history::preview::preview,
         Operate;
     /// Starts to restore a bucket or a prefix to an earlier second.
     // The history keeps what a rewind replaces.
-    StartRewind = 125: RewindRequest => HistoryReport, TIMEOUT, history::rewind::start, Operate;
+    StartRewind: RewindRequest => HistoryReport, TIMEOUT, history::rewind::start, Operate;
     /// Stops the running rewind of a bucket, or gives up the views that its rewinds hold.
-    CancelRewind = 127: CancelRequest => HistoryReport, TIMEOUT, history::rewind::cancel,
+    CancelRewind: CancelRequest => HistoryReport, TIMEOUT, history::rewind::cancel,
         Operate,
         Local if CancelRequest::is_giving_up => "it gives up the views";
     /// Lets the node that is asked delete the unnamed shards of drives whose orphan sweep is held.
-    ReleaseSweep = 129: ReleaseRequest => Empty, TIMEOUT, recovery::release, Local;
+    ReleaseSweep: ReleaseRequest => Empty, TIMEOUT, recovery::release, Local;
     /// Lists or counts one page of the changes in a bucket's history, with their callers.
-    ListHistory = 131: ListHistoryRequest => HistoryPage, TIMEOUT, history::changes::list, Operate;
+    #[poll(|_, request| !request.cursor.is_empty())]
+    ListHistory: ListHistoryRequest => HistoryPage, TIMEOUT, history::changes::list, Operate;
     /// Drops the next records of a span of a bucket's history.
-    DropHistory = 133: DropRequest => DropReport, TIMEOUT, history::drop_span, Local;
+    DropHistory: DropRequest => DropReport, TIMEOUT, history::drop_span, Local;
     /// Starts to track the usage of a tenant or a folder, and changes the given limits.
-    ChangePrefixQuota = 151: PrefixQuotaRequest => PrefixReport, TIMEOUT, prefix_quota::change,
+    ChangePrefixQuota: PrefixQuotaRequest => PrefixReport, TIMEOUT, prefix_quota::change,
         Operate;
     /// Reports the usage and the limits of a tenant or a folder that is tracked.
-    ShowPrefixQuota = 153: PrefixName => PrefixReport, TIMEOUT, prefix_quota::show, Observe;
+    ShowPrefixQuota: PrefixName => PrefixReport, TIMEOUT, prefix_quota::show, Observe;
     /// Lists one page of the tenants and folders that are tracked.
-    ListPrefixQuotas = 155: PrefixPageRequest => PrefixPage, TIMEOUT, prefix_quota::list, Observe;
+    ListPrefixQuotas: PrefixPageRequest => PrefixPage, TIMEOUT, prefix_quota::list, Observe;
     /// Removes the limits of a tenant or a folder, and stops tracking its usage.
-    RemovePrefixQuota = 157: PrefixName => Empty, TIMEOUT, prefix_quota::remove, Operate;
+    RemovePrefixQuota: PrefixName => Empty, TIMEOUT, prefix_quota::remove, Operate;
     /// Reports the current rates of the busiest buckets and keys.
+    #[poll(|_, _| true)]
     GetTraffic = 135: TrafficRequest => TrafficReport, TIMEOUT, status::traffic::get, Observe;
     /// Lists one page of the audit log.
-    ListAudit = 169: AuditRequest => AuditPage, TIMEOUT, audit::list, Observe;
+    #[poll(|_, request| request.from_id != 0)]
+    ListAudit: AuditRequest => AuditPage, TIMEOUT, audit::list, Observe;
     /// Creates a user of the IAM API.
-    CreateIamUser = 171: IamUserRequest => IamCreated, TIMEOUT, iam::create_user, Operate;
+    CreateIamUser: IamUserRequest => IamCreated, TIMEOUT, iam::create_user, Operate;
     /// Deletes an IAM user that has neither access keys nor policies.
-    DeleteIamUser = 173: KeyName => Empty, TIMEOUT, iam::delete_user, Operate;
+    DeleteIamUser: KeyName => Empty, TIMEOUT, iam::delete_user, Operate;
     /// Gives an IAM user another access key.
-    CreateIamAccessKey = 175: KeyName => IamCreated, TIMEOUT, iam::create_access_key, Operate;
+    CreateIamAccessKey: KeyName => IamCreated, TIMEOUT, iam::create_access_key, Operate;
     /// Activates, deactivates or deletes an access key of an IAM user.
-    ChangeIamAccessKey = 177: IamAccessKeyRequest => Empty, TIMEOUT, iam::change_access_key, Operate;
+    ChangeIamAccessKey: IamAccessKeyRequest => Empty, TIMEOUT, iam::change_access_key, Operate;
     /// Creates, replaces or deletes an inline policy of an IAM user.
-    ChangeIamPolicy = 179: IamPolicyRequest => Empty, TIMEOUT, iam::change_policy, Operate;
+    ChangeIamPolicy: IamPolicyRequest => Empty, TIMEOUT, iam::change_policy, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -454,39 +507,13 @@ async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
     })
 }
 
-/// Whether a request only asks for a state, as programs do every second. Such a request is logged
-/// only at the level `debug`.
-fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
-    match kind {
-        GetStatus::KIND
-        | GetLoadHistory::KIND
-        | GetTraffic::KIND
-        | GetMetrics::KIND
-        | ListRules::KIND
-        | GetDrainProgress::KIND
-        | GetRemovalProgress::KIND => true,
-        Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
-            JobRequest::decode(body).is_ok_and(|request| request.action() == JobAction::Show)
-        }
-        ChangeHistory::KIND => {
-            HistoryRequest::decode(body).is_ok_and(|request| !request.is_change())
-        }
-        PreviewRewind::KIND => {
-            RewindRequest::decode(body).is_ok_and(|request| !request.after.is_empty())
-        }
-        ListHistory::KIND => {
-            ListHistoryRequest::decode(body).is_ok_and(|request| !request.cursor.is_empty())
-        }
-        CanStop::KIND => CanStopRequest::decode(body).is_ok_and(|request| request.is_repeated),
-        ListAudit::KIND => AuditRequest::decode(body).is_ok_and(|request| request.from_id != 0),
-        ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
-        ReadChanges::KIND => {
-            ChangesRequest::decode(body).is_ok_and(|request| request.cursor.is_some())
-        }
-        ReadTrace::KIND => TraceRequest::decode(body)
-            .is_ok_and(|request| admin.monitoring.tracer.is_running(request.id)),
-        _ => false,
-    }
+/// Returns the error for a request that only another version of Hamster understands. `subject` describes the request.
+pub fn version_mismatch(subject: &str) -> RpcError {
+    ErrorCode::InvalidRequest.with(format!(
+        "this node runs hamster {}, which does not accept {subject}: use the same version of hamster as the node, or \
+         restart the node if you have just installed another version",
+        env!("CARGO_PKG_VERSION")
+    ))
 }
 
 /// Returns the error of an operation whose handler was dropped after its time limit.
@@ -497,15 +524,18 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     }
     // The error tells the operator to check the result, so no command may take effect after it.
     admin.metadata.abandon_commands().await;
-    let command = match O::KIND {
-        CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
-        PutMinioUser::KIND..=AttachMinioPolicies::KIND => "key list",
-        CreateIamUser::KIND..=ChangeIamPolicy::KIND => "key list",
-        SetMinioUserStatus::KIND | EditMinioServiceAccount::KIND => "key list",
-        AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
-        CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
-        ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",
-        ChangeHistory::KIND..=CancelRewind::KIND | DropHistory::KIND => "history BUCKET",
+    let command = match O::NAME {
+        CreateKey::NAME | UpdateKey::NAME | RotateAccessKey::NAME | RevokeKey::NAME => "key list",
+        PutMinioUser::NAME | SetMinioUserStatus::NAME => "key list",
+        AddMinioServiceAccount::NAME | EditMinioServiceAccount::NAME => "key list",
+        ChangeMinioPolicy::NAME | AttachMinioPolicies::NAME => "key list",
+        CreateIamUser::NAME | DeleteIamUser::NAME | ChangeIamPolicy::NAME => "key list",
+        CreateIamAccessKey::NAME | ChangeIamAccessKey::NAME => "key list",
+        AddTarget::NAME | UpdateTarget::NAME | RemoveTarget::NAME => "target list",
+        CreateBucket::NAME | DeleteBucket::NAME => "bucket list",
+        ChangeBucket::NAME | ReconcileKey::NAME | ReconcileTarget::NAME => "apply --dry-run",
+        ChangeHistory::NAME | PurgeHistory::NAME | DropHistory::NAME => "history BUCKET",
+        PreviewRewind::NAME | StartRewind::NAME | CancelRewind::NAME => "history BUCKET",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(
@@ -513,7 +543,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     ))
 }
 
-/// Returns a request as the audit log shows it: in JSON, without the fields that are absent.
+/// Returns a request as the audit log shows it: in JSON, without its secrets and without the fields that are absent.
 fn audit_arguments(request: &impl Serialize) -> String {
     compact_json(&serde_json::to_value(request).unwrap_or_default())
 }
@@ -522,19 +552,44 @@ fn audit_arguments(request: &impl Serialize) -> String {
 fn is_recorded<O: Operation>(level: Level) -> bool {
     // These come in many pages. The first changes nothing, and the commands of the others have records.
     let is_paged = matches!(
-        O::KIND,
-        PreviewConfirmation::KIND | PurgeHistory::KIND | DropHistory::KIND
+        O::NAME,
+        PreviewConfirmation::NAME | PurgeHistory::NAME | DropHistory::NAME
     );
     level == Level::Local && !is_paged
 }
 
-async fn run<O: Operation>(
+async fn run_json<O: Handled>(
     admin: &Admin,
+    caller: Caller<'_>,
     body: &[u8],
-    is_poll: bool,
-    handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
 ) -> RpcResult<Vec<u8>> {
-    let request = O::Request::decode(body)?;
+    let response = run::<O>(admin, caller, decode_json_request(body)?).await?;
+    encode_json_response(&response)
+}
+
+async fn run_protobuf<O: Handled + ProtobufOperation>(
+    admin: &Admin,
+    caller: Caller<'_>,
+    body: &[u8],
+) -> RpcResult<Vec<u8>> {
+    let response = run::<O>(admin, caller, O::Request::decode(body)?).await?;
+    Ok(response.encode_to_vec())
+}
+
+/// Runs an operation if the caller's level allows it, and logs the call.
+pub(super) async fn run<O: Handled>(
+    admin: &Admin,
+    caller: Caller<'_>,
+    request: O::Request,
+) -> RpcResult<O::Response> {
+    let admin = &Admin {
+        authorise: caller.authorise,
+        level: caller.level,
+        actor: caller.actor.clone(),
+        has_logged_change: Rc::default(),
+        ..admin.clone()
+    };
+    let is_poll = O::is_poll(admin, &request);
     let operation = O::NAME;
     let arguments = audit_arguments(&request);
     let caller = &admin.actor;
@@ -545,7 +600,7 @@ async fn run<O: Operation>(
         return Err(denial);
     }
 
-    let finished = timeout(O::TIMEOUT, handler(request)).await;
+    let finished = timeout(O::TIMEOUT, O::handle(admin, request)).await;
     let has_time_left = finished.is_ok();
     let response = match finished {
         Ok(response) => response,
@@ -574,8 +629,7 @@ async fn run<O: Operation>(
         }
     }
 
-    let response = response?;
-    Ok(wire::encode(O::KIND + 1, |out| response.encode_raw(out)))
+    response
 }
 
 /// Logs that a caller with a valid credential is missing the level that an operation needs.
@@ -591,7 +645,7 @@ pub fn log_denial(caller: &Actor, operation: &str, needed: Level) {
 }
 
 /// The request of an operation without arguments.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Empty {}
 
@@ -604,26 +658,30 @@ pub struct StatusRequest {
     pub local_only: bool,
 }
 
-/// The response of [`GetMetrics`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`GetMetrics`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Metrics {
     /// The metrics in the Prometheus text format.
-    #[prost(string, tag = "1")]
     pub text: String,
 }
 
-/// The request of [`ChangeEncryption`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`ChangeEncryption`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct EncryptionRequest {
     /// Rotate to the next master key, instead of turning encryption on.
-    #[prost(bool, tag = "1")]
     pub rotate: bool,
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+
+    use engine::transport::wire;
+    use schemars::generate::SchemaSettings;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::cluster::RpcKind;
@@ -632,9 +690,11 @@ mod tests {
     fn no_two_messages_of_the_cluster_port_share_a_kind() {
         let kinds: BTreeSet<u16> = TABLE
             .iter()
-            .flat_map(|row| [row.kind, row.kind + 1])
+            .filter_map(|row| row.kind)
+            .flat_map(|kind| [kind, kind + 1])
             .collect();
-        assert_eq!(kinds.len(), 2 * TABLE.len());
+        let numbered_rows = TABLE.iter().filter(|row| row.kind.is_some()).count();
+        assert_eq!(kinds.len(), 2 * numbered_rows);
         assert!(
             kinds
                 .into_iter()
@@ -657,13 +717,58 @@ mod tests {
             r#"{"name":"app","pair":{"access_key_id":"APPKEY"}}"#
         );
         let start = JobRequest {
-            action: JobAction::Start.into(),
+            action: JobAction::Start,
             confirmed: true,
         };
         assert_eq!(
             audit_arguments(&start),
             r#"{"action":"start","confirmed":true}"#
         );
+    }
+
+    #[test]
+    fn a_secret_stays_hidden_after_its_request_has_been_sent() {
+        let request: TargetRequest = serde_json::from_value(json!({
+            "secret": "do-not-log",
+            "webhook": { "url": "https://app.example/do-not-log" },
+        }))
+        .unwrap();
+        let sent = <Json as Encoding<_, TargetReport>>::request_body(&request);
+        assert_eq!(
+            String::from_utf8(sent)
+                .unwrap()
+                .matches("do-not-log")
+                .count(),
+            2
+        );
+
+        let shown = format!(
+            "{} {} {request:?}",
+            audit_arguments(&request),
+            json!(request)
+        );
+        assert!(!shown.contains("do-not-log"), "{shown}");
+    }
+
+    /// A new request field with a secret would reach the audit log if it were a plain `String`.
+    #[test]
+    fn every_request_field_that_is_named_like_a_secret_is_a_secret_text() {
+        let mut types = SchemaSettings::draft2020_12().into_generator();
+        for row in TABLE {
+            (row.request_schema)(&mut types);
+        }
+
+        let mut secrets = 0;
+        for (name, schema) in types.definitions() {
+            for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
+                let words = ["secret", "password", "token", "url", "private"];
+                if words.iter().any(|word| field.contains(word)) {
+                    assert_eq!(schema["writeOnly"], Value::Bool(true), "{name}.{field}");
+                    secrets += 1;
+                }
+            }
+        }
+        assert!(secrets >= 3);
     }
 
     #[test]

@@ -18,24 +18,19 @@ const PAGE_TIME: Duration = Duration::from_millis(500);
 /// How long a response waits for its operation's record. Without a quorum, the commit would take much longer to fail.
 const RECORD_WAIT: Duration = Duration::from_secs(1);
 
-/// The request of [`super::api::ListAudit`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ListAudit`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuditRequest {
     /// Only the records from this second on, since 1970.
-    #[prost(uint64, optional, tag = "1")]
     pub since_s: Option<u64>,
     /// Only the records up to and including this second.
-    #[prost(uint64, optional, tag = "2")]
     pub until_s: Option<u64>,
     /// Only the changes by the key or the role with this name, or by the existing key with this access key id.
-    #[prost(string, optional, tag = "3")]
     pub key: Option<String>,
     /// Only the changes of the bucket, key or target with this name. A final `*` stands for any ending.
-    #[prost(string, optional, tag = "4")]
     pub about: Option<String>,
     /// Only the records with at least this id: `next_id` of the previous page, or 0 for the first.
-    #[prost(uint64, tag = "5")]
     pub from_id: u64,
 }
 
@@ -56,41 +51,32 @@ impl AuditRequest {
     }
 }
 
-/// One record of the audit log. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// One record of the audit log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct AuditEntry {
     /// Increases with each record, and is the same on all nodes.
-    #[prost(uint64, tag = "1")]
     pub id: u64,
     /// The cluster's time of the change, ISO 8601.
-    #[prost(string, tag = "2")]
     pub time: String,
     /// Who has made the change, in words. It includes `key`, `person` and `address`.
-    #[prost(string, tag = "3")]
     pub caller: String,
     /// The name of the key or the role; empty if the request had none.
-    #[prost(string, tag = "4")]
     pub key: String,
     /// Who has assumed the role, or the Unix user and the certificate of a command on a node; otherwise empty.
-    #[prost(string, tag = "5")]
     pub person: String,
     /// The client's IP address; empty if it is not known.
-    #[prost(string, tag = "6")]
     pub address: String,
     /// `s3`, `console`, `admin-api`, `mc-admin`, `iam`, `node`, `join` or `cluster`.
-    #[prost(string, tag = "7")]
     pub route: String,
     /// The node that has received the request.
-    #[prost(string, tag = "8")]
     pub node: String,
     /// What was done, as in "delete the bucket photos".
-    #[prost(string, tag = "9")]
     pub action: String,
     /// The new values as the text of a JSON object, cut off at 24 KiB; empty if there are none.
-    #[prost(string, tag = "10")]
     pub details: String,
     /// `ok`, or the error of an operation of the level local.
-    #[prost(string, tag = "11")]
     pub result: String,
 }
 
@@ -112,17 +98,16 @@ impl From<AuditRecord> for AuditEntry {
     }
 }
 
-/// The response of [`super::api::ListAudit`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ListAudit`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct AuditPage {
     /// The records, oldest first. There may be none although more follow.
-    #[prost(message, repeated, tag = "1")]
     pub records: Vec<AuditEntry>,
     /// `from_id` of the next page; absent after the last.
-    #[prost(uint64, optional, tag = "2")]
     pub next_id: Option<u64>,
     /// How many records the whole log has removed to stay within its limit.
-    #[prost(uint64, tag = "3")]
     pub removed: u64,
 }
 

@@ -24,31 +24,28 @@ const EXPORTS_MAX: usize = 4;
 /// A temporary file is deleted when its caller has been silent for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The request of [`super::api::ReadBackup`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ReadBackup`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupRequest {
     /// The id in the first response; 0 starts a backup.
-    #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The number of bytes that the caller has already received.
-    #[prost(uint64, tag = "2")]
     pub offset: u64,
 }
 
-/// The response of [`super::api::ReadBackup`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ReadBackup`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct BackupChunk {
     /// Identifies the backup.
-    #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The bytes at the offset; empty while the export runs.
-    #[prost(bytes = "vec", tag = "2")]
     #[serde(with = "crate::json::base64")]
     #[schemars(with = "String")]
     pub bytes: Vec<u8>,
     /// The backup ends with these bytes, and the node has discarded its copy.
-    #[prost(bool, tag = "3")]
     pub is_last: bool,
 }
 

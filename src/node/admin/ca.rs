@@ -50,7 +50,7 @@ pub(super) fn status(admin: &Admin) -> CaStatus {
 pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
-    if request.action() == JobAction::Start {
+    if request.action == JobAction::Start {
         let change = ChangeCa {
             step: Some(CaStep::Request(true)),
             ..ChangeCa::default()
@@ -65,7 +65,7 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
     if ca.is_requested {
         progress.obstacle = describe_wait(admin, &ca);
     } else {
-        progress.set_state(ProgressState::Done);
+        progress.state = ProgressState::Done;
     }
     admin.secrets.ca.replace(ca);
     Ok(progress)

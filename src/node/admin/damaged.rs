@@ -15,70 +15,63 @@ use serde::{Deserialize, Serialize};
 use super::dependents::{self, EXAMINATION_TIME};
 use super::{Admin, owners};
 use crate::cluster::RpcResult;
-use crate::health::report::by_name;
 use crate::limits::DAMAGED_PAGE_BLOBS;
 
-/// The request of [`super::api::ListDamaged`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ListDamaged`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DamagedRequest {
     /// The cursor of the previous page; empty for the first.
-    #[prost(bytes = "vec", tag = "1")]
     #[serde(with = "crate::json::base64")]
     #[schemars(with = "String")]
     pub cursor: Vec<u8>,
 }
 
-/// Why an object cannot be read. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
+/// Why an object cannot be read.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
-#[repr(i32)]
 pub enum Damage {
     /// The object can be read again when drives return.
-    Unavailable = 0,
+    #[default]
+    Unavailable,
     /// Too few intact blocks exist.
-    Lost = 1,
+    Lost,
 }
 
-/// An object version or an open upload that cannot be read. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// An object version or an open upload that cannot be read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 #[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct DamagedObject {
-    #[prost(string, tag = "1")]
     pub bucket: String,
-    #[prost(string, tag = "2")]
     pub key: String,
     /// The version id that clients see, which may be `null`; absent for an upload, and for an object that only the bucket's
     /// history keeps.
-    #[prost(string, optional, tag = "3")]
     pub version: Option<String>,
     /// The upload id, if the blob is a part of an upload in progress.
-    #[prost(string, optional, tag = "4")]
     pub upload_id: Option<String>,
     /// The state of the object's worst blob.
-    #[prost(enumeration = "Damage", tag = "5")]
-    #[serde(serialize_with = "by_name::<Damage, _, _>")]
-    #[schemars(with = "Option<Damage>")]
-    pub state: i32,
+    pub state: Damage,
     /// Whether it shares a damaged blob with a copy, its original or the history. All of them are listed.
-    #[prost(bool, tag = "6")]
     pub is_shared: bool,
 }
 
-/// The response of [`super::api::ListDamaged`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ListDamaged`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct DamagedPage {
     /// The objects, each once. An object of several parts can also be on other pages.
-    #[prost(message, repeated, tag = "1")]
     pub objects: Vec<DamagedObject>,
     /// Where the next page begins; empty after the last.
-    #[prost(bytes = "vec", tag = "2")]
     #[serde(with = "crate::json::base64")]
     #[schemars(with = "String")]
     pub cursor: Vec<u8>,
     /// The number of available drives that hold shards and are unverified or corrupting. Their
     /// shards are assumed to be intact, so objects may be missing from the list.
-    #[prost(uint32, tag = "3")]
     pub unverified_drives: u32,
 }
 
@@ -205,7 +198,7 @@ pub(super) async fn list(
             key: owner.key,
             version: owner.version,
             upload_id: owner.upload_id,
-            state: damage.into(),
+            state: damage,
             is_shared,
         });
     }
@@ -248,14 +241,14 @@ mod tests {
         ] {
             set.add(DamagedObject {
                 version: Some(version.into()),
-                state: damage.into(),
+                state: damage,
                 ..DamagedObject::default()
             });
         }
         let states: Vec<Damage> = set
             .into_objects()
             .iter()
-            .map(DamagedObject::state)
+            .map(|object| object.state)
             .collect();
         assert_eq!(states, [Damage::Unavailable, Damage::Lost]);
     }

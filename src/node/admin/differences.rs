@@ -3,15 +3,16 @@
 use std::fmt::Display;
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::text;
 
-/// The response of the operations that reconcile a record. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of the operations that reconcile a record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Differences {
     /// A phrase for each field that differs, without the values of secrets. If there is none, nothing is committed.
-    #[prost(string, repeated, tag = "1")]
     pub fields: Vec<String>,
 }
 

@@ -16,36 +16,31 @@ use crate::text::quoted;
 /// The value of [`DriveClassRequest::class`] that restores the detected class.
 pub const DETECTED_CLASS: &str = "auto";
 
-/// The request of [`super::api::SetDriveClass`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::SetDriveClass`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DriveClassRequest {
     /// The number or the path of a drive of the node that is asked.
-    #[prost(string, tag = "1")]
     pub drive: String,
     /// `ssd`, `hdd`, or `auto` for the class that the node detects.
-    #[prost(string, tag = "2")]
     pub class: String,
     /// The operator has agreed that objects take more space.
-    #[prost(bool, tag = "3")]
     pub confirmed: bool,
 }
 
-/// The response of [`super::api::SetDriveClass`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::SetDriveClass`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct DriveClassReport {
     /// The drive's number on its node.
-    #[prost(uint32, tag = "1")]
     pub number: u32,
     /// The drive's class now; absent if it is left to the node, which cannot detect it.
-    #[prost(string, optional, tag = "2")]
     pub class: Option<String>,
     /// The consequences, one sentence each.
-    #[prost(string, repeated, tag = "3")]
     pub facts: Vec<String>,
     /// What the operator must agree to. If there is a question, nothing has changed: repeat the
     /// request with `confirmed`.
-    #[prost(string, tag = "4")]
     pub question: String,
 }
 

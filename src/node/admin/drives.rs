@@ -19,37 +19,32 @@ use crate::data_dir::drives::FileSystem;
 use crate::jobs::JobError;
 use crate::text::{bytes, quoted};
 
-/// The request of [`super::api::AddDrive`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::AddDrive`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AddDriveRequest {
     /// The absolute path of a directory on the node's machine. The directory is empty, or holds a
     /// drive of the node that is missing, was replaced, or keeps corrupting shards.
-    #[prost(string, tag = "1")]
     pub path: String,
     /// The number or the path of the drive that the new one replaces.
-    #[prost(string, optional, tag = "2")]
     pub replaces: Option<String>,
     /// The operator has agreed to the consequences.
-    #[prost(bool, tag = "3")]
     pub confirmed: bool,
 }
 
-/// The response of [`super::api::AddDrive`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::AddDrive`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct AddedDrive {
     /// The drive's number on its node.
-    #[prost(uint32, tag = "1")]
     pub number: u32,
     /// Whether the drive is new, rather than reattached.
-    #[prost(bool, tag = "2")]
     pub is_new: bool,
     /// The drives whose shards now move elsewhere, and that are then removed.
-    #[prost(uint32, repeated, tag = "3")]
     pub retired: Vec<u32>,
     /// What the operator must agree to. If there is a question, repeat the request with
     /// `confirmed`.
-    #[prost(string, tag = "4")]
     pub question: String,
 }
 

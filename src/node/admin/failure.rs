@@ -13,48 +13,40 @@ use super::{Admin, dependents, forecast};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::{Count, Status};
 
-/// The request of [`super::api::PredictFailure`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::PredictFailure`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct FailureRequest {
     /// The nodes and drives that fail together. Drive 0 is the data directory, whose failure stops
     /// the whole node.
-    #[prost(message, repeated, tag = "1")]
     pub targets: Vec<Target>,
 }
 
 /// The state of the cluster after the failure and before any repair, with the faults that it has
-/// already. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// already.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct FailureReport {
     /// Whether a quorum of the voters is left. Without one, no request is served.
-    #[prost(bool, tag = "1")]
     pub has_quorum: bool,
     /// Whether enough drives are left for new objects.
-    #[prost(bool, tag = "2")]
     pub accepts_writes: bool,
     /// The blobs with too few shards left to be read.
-    #[prost(message, required, tag = "3")]
     pub unreadable: Count,
     /// The blobs that can be read, but cannot lose another shard.
-    #[prost(message, required, tag = "4")]
     pub critical: Count,
     /// The blobs that are not fully redundant, but can lose another shard.
-    #[prost(message, required, tag = "5")]
     pub degraded: Count,
     /// Some objects that become unreadable, as `bucket/key`.
-    #[prost(string, repeated, tag = "6")]
     pub examples: Vec<String>,
     /// The other drives that count as failed, because they have not verified their shards since
     /// their start.
-    #[prost(uint32, tag = "7")]
     pub unverified_drives: u32,
     /// The links between the remaining nodes that are faulty or down. The nodes at their ends may
     /// be unable to read more blobs than `unreadable`.
-    #[prost(uint32, tag = "8")]
     pub faulty_links: u32,
     /// The reasons why the remaining nodes may not serve every request, as `can-stop` gives them.
-    #[prost(string, repeated, tag = "9")]
     pub risks: Vec<String>,
 }
 

@@ -9,17 +9,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::{self, Instant, timeout, unix_ms};
-use engine::transport::wire::HEAD_BYTES;
 use futures_lite::future::BoxedLocal;
-use prost::Message;
 use raft::state::audit::Actor;
 use s3::auth::sigv4::Verifier;
 use s3::auth::sigv4::keys::Secret;
 use s3::error::{Code, S3Result};
 use s3::iam::principal::Principal;
-use zeroize::Zeroizing;
 
-use super::api::{self, Caller, Level, Operation};
+use super::api::{self, Caller, Handled, Level};
 use super::level::Authorise;
 use super::{Admin, lost_authority};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
@@ -168,15 +165,12 @@ impl<'a> Client<'a> {
     }
 
     /// Runs an operation of the level operate or below.
-    pub(super) async fn call<O: Operation>(&self, request: O::Request) -> RpcResult<O::Response> {
+    pub(super) async fn call<O: Handled>(&self, request: O::Request) -> RpcResult<O::Response> {
         let caller = Caller {
             actor: self.actor,
             level: Level::Operate,
             authorise: Some(self.authorise.clone()),
         };
-        let body = Zeroizing::new(request.encode_to_vec());
-
-        let response = Box::pin(api::dispatch(self.admin, caller, O::KIND, &body)).await?;
-        Ok(O::Response::decode(&response[HEAD_BYTES..])?)
+        Box::pin(api::run::<O>(self.admin, caller, request)).await
     }
 }

@@ -18,68 +18,60 @@ const PAGE_BLOBS: usize = 100;
 /// A page ends early once its blobs have this many other owners, each of which has a key of up to 1 KiB.
 const PAGE_OWNERS: usize = 400;
 
-/// The request of [`super::api::LocateObject`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::LocateObject`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct LocateRequest {
-    #[prost(string, tag = "1")]
     pub bucket: String,
-    #[prost(string, tag = "2")]
     pub key: String,
     /// The version's id; by default the current version.
-    #[prost(string, optional, tag = "3")]
     pub version_id: Option<String>,
     /// The number of blobs to skip.
-    #[prost(uint32, tag = "4")]
     pub offset: u32,
 }
 
-/// The response of [`super::api::LocateObject`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::LocateObject`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Location {
     /// The number of the version's blobs: one for each part, and none if it is empty.
-    #[prost(uint32, tag = "1")]
     pub blob_count: u32,
     /// The next blobs: at most 100, and fewer if they are shared with many objects.
-    #[prost(message, repeated, tag = "2")]
     pub blobs: Vec<BlobLocation>,
 }
 
-/// The shards of one blob. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The shards of one blob.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct BlobLocation {
     /// The blob's part number; 0 unless the object was uploaded in parts.
-    #[prost(uint32, tag = "1")]
     pub part: u32,
     /// The blob's size, bytes.
-    #[prost(uint64, tag = "2")]
     pub bytes: u64,
     /// The number of shards that a read needs. That many shards come first and hold the data; the
     /// rest hold parity or copies.
-    #[prost(uint32, tag = "3")]
     pub data_shards: u32,
     /// The blob's shards.
-    #[prost(message, repeated, tag = "4")]
     pub shards: Vec<ShardLocation>,
     /// The others that use these same shards, such as the version's copies. They add no redundancy: if the shards
     /// are lost, all of them are.
-    #[prost(message, repeated, tag = "5")]
     pub shared_with: Vec<BlobOwner>,
 }
 
-/// The place of one shard. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The place of one shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ShardLocation {
     /// The name of its node; absent if the shard was never written.
-    #[prost(string, optional, tag = "1")]
     pub node: Option<String>,
     /// The number of the shard's drive on that node.
-    #[prost(uint32, tag = "2")]
     pub drive: u32,
     /// `available`, `down` while the shard's drive is down, `damaged`, or `missing` if no drive of
     /// the cluster has it.
-    #[prost(string, tag = "3")]
     pub state: String,
 }
 

@@ -15,6 +15,7 @@ mod dependents;
 mod differences;
 mod drive_class;
 mod drives;
+mod encoding;
 mod encryption;
 mod failure;
 mod forecast;
@@ -50,6 +51,7 @@ use engine::drives::NodeDrives;
 use engine::ids::NodeId;
 use engine::io::Stream;
 use engine::placement::plan::Topology;
+use engine::transport::wire;
 pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
 use raft::Metadata;
 use raft::state::audit::{Actor, Route};
@@ -64,7 +66,7 @@ use crate::changes::destination::Connector;
 use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Handler;
-use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
+use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcKind, RpcResult};
 use crate::health::ClusterMonitor;
 use crate::identity::NodeRecord;
 use crate::jobs::access_keys::FetchIssuerKeys;
@@ -328,7 +330,14 @@ impl Handler for Admin {
             level: api::Level::Local,
             authorise: key.map(|key| self.authorise_member(key)),
         };
-        api::dispatch(self, caller, kind, body).await
+
+        let response = if kind == RpcKind::JsonCall as u16 {
+            let (operation, request) = encoding::split_json_call(body)?;
+            api::dispatch_json(self, caller, operation, request).await?
+        } else {
+            api::dispatch_protobuf(self, caller, kind, body).await?
+        };
+        Ok(wire::encode(kind + 1, |out| out.extend(response)))
     }
 }
 

@@ -5,24 +5,22 @@ use raft::Metadata;
 use raft::state::changes::read;
 use raft::state::key::{self, RowKey};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ErrorCode, RpcResult};
 
-/// An object version, an open upload or an object in a history that uses a blob. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// An object version, an open upload or an object in a history that uses a blob.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 #[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct BlobOwner {
-    #[prost(string, tag = "1")]
     pub bucket: String,
-    #[prost(string, tag = "2")]
     pub key: String,
     /// The version id that clients see, which may be `null`; absent for an upload, and for an object that only the bucket's
     /// history keeps.
-    #[prost(string, optional, tag = "3")]
     pub version: Option<String>,
     /// The upload id, if the blob is a part of an upload in progress.
-    #[prost(string, optional, tag = "4")]
     pub upload_id: Option<String>,
 }
 

@@ -6,7 +6,7 @@ use prost::Message;
 use raft::state::record::Member;
 
 use super::Admin;
-use super::api::Operation;
+use super::api::ProtobufOperation;
 
 /// The responses of the other members.
 pub(super) struct PeerResponses<R> {
@@ -16,7 +16,7 @@ pub(super) struct PeerResponses<R> {
 }
 
 /// Asks all other members at once. The request must keep them from asking in turn.
-pub(super) async fn ask_peers<O: Operation>(
+pub(super) async fn ask_peers<O: ProtobufOperation>(
     admin: &Admin,
     request: &O::Request,
 ) -> PeerResponses<O::Response>
@@ -27,7 +27,7 @@ where
 }
 
 /// Like [`ask_peers`], for an operation that was added in `generation`. A member with an older binary is missing, and is not asked.
-pub(super) async fn ask_peers_since<O: Operation>(
+pub(super) async fn ask_peers_since<O: ProtobufOperation>(
     admin: &Admin,
     request: &O::Request,
     generation: u32,

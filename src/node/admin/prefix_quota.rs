@@ -19,104 +19,83 @@ use crate::text::quoted;
 /// How long a call counts the contents of a new prefix itself. After that, it leaves them to the leader's job.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The request of [`super::api::ChangePrefixQuota`]. An absent limit stays as it is, and 0 removes it. Field numbers are
-/// frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ChangePrefixQuota`]. An absent limit stays as it is, and 0 removes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrefixQuotaRequest {
     /// A tenant, such as `alice-*`, or a folder, such as `home/alice/`. Its buckets need not exist.
-    #[prost(string, tag = "1")]
     pub prefix: String,
     /// The limit in bytes.
-    #[prost(uint64, optional, tag = "2")]
     pub bytes: Option<u64>,
     /// The limit of versions, delete markers and open uploads together.
-    #[prost(uint64, optional, tag = "3")]
     pub objects: Option<u64>,
     /// A tenant's limit in buckets.
-    #[prost(uint64, optional, tag = "4")]
     pub buckets: Option<u64>,
     /// The limit of the history, bytes. With 0, it equals the limit in `bytes`.
-    #[prost(uint64, optional, tag = "5")]
     pub history_bytes: Option<u64>,
 }
 
-/// Names a tenant or a folder. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// Names a tenant or a folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrefixName {
     /// A tenant, such as `alice-*`, or a folder, such as `home/alice/`.
-    #[prost(string, tag = "1")]
     pub prefix: String,
 }
 
-/// The usage and the quota of a tenant or a folder. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The usage and the quota of a tenant or a folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct PrefixReport {
     /// The tenant or the folder.
-    #[prost(string, tag = "1")]
     pub prefix: String,
     /// Whether its earlier contents have been counted. Until then the usage is a lower bound.
-    #[prost(bool, tag = "2")]
     pub is_counted: bool,
     /// Object versions, without delete markers.
-    #[prost(uint64, tag = "3")]
     pub objects: u64,
     /// The size of those versions, bytes.
-    #[prost(uint64, tag = "4")]
     pub bytes: u64,
     /// The size of the parts of open uploads, bytes.
-    #[prost(uint64, tag = "5")]
     pub upload_bytes: u64,
     /// Delete markers.
-    #[prost(uint64, tag = "6")]
     pub delete_markers: u64,
     /// Open uploads.
-    #[prost(uint64, tag = "7")]
     pub uploads: u64,
     /// The size of the metadata, bytes. Its first MiB does not count towards the quota.
-    #[prost(uint64, tag = "8")]
     pub metadata_bytes: u64,
     /// The size of the history, bytes.
-    #[prost(uint64, tag = "9")]
     pub history_bytes: u64,
     /// A tenant's buckets; absent for a folder.
-    #[prost(uint64, optional, tag = "10")]
     pub buckets: Option<u64>,
     /// The limit of objects, parts and metadata together, bytes.
-    #[prost(uint64, optional, tag = "11")]
     pub quota_bytes: Option<u64>,
     /// The limit of versions, delete markers and open uploads together.
-    #[prost(uint64, optional, tag = "12")]
     pub quota_objects: Option<u64>,
     /// The limit in buckets.
-    #[prost(uint64, optional, tag = "13")]
     pub quota_buckets: Option<u64>,
     /// The limit of the history, bytes. If it is absent, `quota_bytes` limits the history too.
-    #[prost(uint64, optional, tag = "14")]
     pub quota_history_bytes: Option<u64>,
     /// The bytes that count towards `quota_bytes`.
-    #[prost(uint64, tag = "15")]
     pub charged_bytes: u64,
     /// The number that counts towards `quota_objects`.
-    #[prost(uint64, tag = "16")]
     pub charged_objects: u64,
 }
 
-/// The request of [`super::api::ListPrefixQuotas`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ListPrefixQuotas`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrefixPageRequest {
     /// The last prefix of the previous page; empty for the first page.
-    #[prost(string, tag = "1")]
     pub after: String,
 }
 
-/// The response of [`super::api::ListPrefixQuotas`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ListPrefixQuotas`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct PrefixPage {
     /// The next tenants, and then the folders; none after the last.
-    #[prost(message, repeated, tag = "1")]
     pub prefixes: Vec<PrefixReport>,
 }
 

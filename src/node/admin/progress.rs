@@ -19,7 +19,7 @@ use super::topology::Target;
 use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
 use crate::health;
-use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
+use crate::health::report::{Count, Member, Status, eta_seconds};
 use crate::jobs::Job;
 use crate::jobs::repair::PAUSED_BY_RECOVERY;
 use crate::jobs::scrub::Scrub;
@@ -29,45 +29,40 @@ use crate::limits::REPAIR_BACKOFF;
 const JOIN_WAIT: Duration = Duration::from_secs(8);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The state of a long operation. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
+/// The state of a long operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[repr(i32)]
 pub enum ProgressState {
     /// Work is left.
-    Running = 0,
+    #[default]
+    Running,
     /// The operation is complete.
-    Done = 1,
+    Done,
     /// The operation was cancelled or undone, or never began.
-    Cancelled = 2,
+    Cancelled,
 }
 
-/// The progress of a long operation. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+/// The progress of a long operation.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Progress {
     /// The operation's state.
-    #[prost(enumeration = "ProgressState", tag = "1")]
-    #[serde(serialize_with = "by_name::<ProgressState, _, _>")]
-    #[schemars(with = "Option<ProgressState>")]
-    pub state: i32,
+    pub state: ProgressState,
     /// The blobs that are left. For a scrub: an estimate of the shards.
-    #[prost(message, required, tag = "2")]
     pub left: Count,
     /// The recent rate of all nodes together.
-    #[prost(double, tag = "3")]
     pub bytes_per_second: f64,
     /// The time that the rest takes at that rate, if known.
-    #[prost(uint64, optional, tag = "4")]
     pub eta_seconds: Option<u64>,
     /// Why the operation is blocked and what to do; empty if it is not blocked.
-    #[prost(string, tag = "5")]
     pub obstacle: String,
 }
 
 impl Progress {
     fn new(state: ProgressState, left: BlobCount) -> Progress {
         Progress {
-            state: state.into(),
+            state,
             left: left.into(),
             ..Progress::default()
         }
@@ -88,40 +83,33 @@ impl AsRef<Progress> for Progress {
     }
 }
 
-/// What to do with a job. Numbers are frozen.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, Deserialize, JsonSchema,
-)]
-#[repr(i32)]
+/// What to do with a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobAction {
     /// Only report the job's progress.
-    Show = 0,
+    #[default]
+    Show,
     /// Start the job.
-    Start = 1,
+    Start,
     /// Cancel the job.
-    Cancel = 2,
+    Cancel,
 }
 
-/// The request of [`super::api::Optimize`] and [`super::api::Scrub`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::Optimize`] and [`super::api::Scrub`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobRequest {
     /// What to do.
-    #[prost(enumeration = "JobAction", tag = "1")]
-    #[serde(deserialize_with = "crate::json::named::<JobAction, _>")]
-    #[serde(serialize_with = "by_name::<JobAction, _, _>")]
-    #[schemars(with = "JobAction", extend("default" = "show"))]
-    pub action: i32,
+    pub action: JobAction,
     /// The operator has agreed that `optimize` lowers the failures that some objects tolerate.
-    #[prost(bool, tag = "2")]
     pub confirmed: bool,
 }
 
 impl JobRequest {
     /// Whether the request does more than ask for the progress.
     pub(super) fn is_change(&self) -> bool {
-        self.action() != JobAction::Show
+        self.action != JobAction::Show
     }
 
     /// Whether the request agrees to consequences that need the operator's consent.
@@ -131,7 +119,7 @@ impl JobRequest {
 
     /// Returns whether to start or to cancel the job; `None` for neither.
     fn starts(self) -> Option<bool> {
-        match self.action() {
+        match self.action {
             JobAction::Show => None,
             JobAction::Start => Some(true),
             JobAction::Cancel => Some(false),
@@ -139,52 +127,43 @@ impl JobRequest {
     }
 }
 
-/// One node's part in the requested scrub. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+/// One node's part in the requested scrub.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct NodeScrub {
     /// The node's name.
-    #[prost(string, tag = "1")]
     pub name: String,
     /// Whether the node is up. A node that is down does its part when it returns.
-    #[prost(bool, tag = "2")]
     pub reachable: bool,
     /// Whether the node's pass is complete.
-    #[prost(bool, tag = "3")]
     pub finished: bool,
     /// The completed part of the node's pass, from 0 to 1.
-    #[prost(double, tag = "4")]
     pub fraction: f64,
     /// The shards that the node has read.
-    #[prost(uint64, tag = "5")]
     pub shards: u64,
     /// The size of the intact shards, bytes.
-    #[prost(uint64, tag = "6")]
     pub bytes: u64,
     /// The shards that are missing or corrupt.
-    #[prost(uint64, tag = "7")]
     pub damaged: u64,
     /// The shards that the node has not read, because their drive is missing or faulty.
-    #[prost(uint64, tag = "8")]
     pub skipped: u64,
     /// What the check of the node's metadata found wrong, and could not repair.
-    #[prost(string, optional, tag = "9")]
     pub inconsistency: Option<String>,
     /// How often the running node has rebuilt its metadata store after damage.
-    #[prost(uint64, tag = "10")]
     pub rebuilds: u64,
     /// How often the running node has found a copy of its metadata damaged.
-    #[prost(uint64, tag = "11")]
     pub damaged_copies: u64,
 }
 
-/// The response of [`super::api::Scrub`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::Scrub`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ScrubReport {
     /// The progress of the nodes that are up.
-    #[prost(message, required, tag = "1")]
     pub progress: Progress,
     /// Each node's part.
-    #[prost(message, repeated, tag = "2")]
     pub nodes: Vec<NodeScrub>,
 }
 
@@ -211,7 +190,7 @@ pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> 
     })
     .await;
     if !is_draining {
-        progress.set_state(ProgressState::Cancelled);
+        progress.state = ProgressState::Cancelled;
     }
     Ok(progress)
 }
@@ -243,7 +222,7 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
 
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
-    if request.action() == JobAction::Start {
+    if request.action == JobAction::Start {
         let joining = wait_for_joining_members(admin).await;
         if !request.confirmed {
             check_optimize(admin, joining).await?;
@@ -261,8 +240,8 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
         group.profile != topology.layout.wanted_profile(group)
     })
     .await;
-    if progress.state() == ProgressState::Running && !topology.layout.is_optimizing() {
-        progress.set_state(ProgressState::Cancelled);
+    if progress.state == ProgressState::Running && !topology.layout.is_optimizing() {
+        progress.state = ProgressState::Cancelled;
     }
     Ok(progress)
 }

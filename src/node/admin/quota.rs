@@ -18,18 +18,14 @@ use crate::text::quoted;
 const ABSENT_PER_PAGE: usize = 256;
 
 /// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it.
-/// Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
     /// The bucket, which need not exist.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The limit in bytes.
-    #[prost(uint64, optional, tag = "2")]
     pub bytes: Option<u64>,
     /// The limit of versions, delete markers and open uploads together.
-    #[prost(uint64, optional, tag = "3")]
     pub objects: Option<u64>,
 }
 
@@ -44,72 +40,58 @@ impl QuotaRequest {
     }
 }
 
-/// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are
-/// frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A bucket's usage and quota. The usage is absent until the bucket is counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct UsageReport {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The bucket's object versions, without delete markers.
-    #[prost(uint64, optional, tag = "2")]
     pub objects: Option<u64>,
     /// The size of the object versions, bytes.
-    #[prost(uint64, optional, tag = "3")]
     pub bytes: Option<u64>,
     /// The size of the parts of the bucket's uploads in progress, which counts towards the quota
     /// too, bytes.
-    #[prost(uint64, optional, tag = "4")]
     pub upload_bytes: Option<u64>,
     /// The bucket's limit in bytes.
-    #[prost(uint64, optional, tag = "5")]
     pub quota_bytes: Option<u64>,
     /// The bucket's limit of versions, delete markers and open uploads together.
-    #[prost(uint64, optional, tag = "6")]
     pub quota_objects: Option<u64>,
     /// No bucket has this name now. The next bucket with this name gets the quota.
-    #[prost(bool, tag = "7")]
     pub is_absent: bool,
     /// The length of the bucket's window, seconds; absent if it keeps no history.
-    #[prost(uint64, optional, tag = "8")]
     pub history_window_s: Option<u64>,
     /// The size of its history, which does not count towards the quota, bytes.
-    #[prost(uint64, optional, tag = "9")]
     pub history_bytes: Option<u64>,
     /// The limit of that size, bytes.
-    #[prost(uint64, optional, tag = "10")]
     pub history_limit_bytes: Option<u64>,
     /// The bucket's delete markers.
-    #[prost(uint64, optional, tag = "11")]
     pub delete_markers: Option<u64>,
     /// The bucket's open uploads.
-    #[prost(uint64, optional, tag = "12")]
     pub uploads: Option<u64>,
     /// The size of the bucket's metadata, bytes. Its first MiB does not count towards the quota.
-    #[prost(uint64, optional, tag = "13")]
     pub metadata_bytes: Option<u64>,
     /// The bytes that count towards `quota_bytes`.
-    #[prost(uint64, optional, tag = "14")]
     pub charged_bytes: Option<u64>,
     /// The number that counts towards `quota_objects`.
-    #[prost(uint64, optional, tag = "15")]
     pub charged_objects: Option<u64>,
 }
 
-/// The request of [`super::api::ListUsage`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ListUsage`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct UsageRequest {
     /// The last bucket of the previous page; empty for the first page.
-    #[prost(string, tag = "1")]
     pub after: String,
 }
 
-/// The response of [`super::api::ListUsage`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ListUsage`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct UsagePage {
     /// The next buckets, and names that have only a quota, by name; none after the last.
-    #[prost(message, repeated, tag = "1")]
     pub buckets: Vec<UsageReport>,
 }
 

@@ -20,23 +20,22 @@ use crate::health::report::HeldSweep;
 use crate::jobs::repair::is_awaited;
 use crate::text::{bytes, counted};
 
-/// The request of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ConfirmRecovery`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConfirmRequest {
     /// The operator has agreed to what `preview-confirmation` reports.
-    #[prost(bool, tag = "1")]
     pub confirmed: bool,
 }
 
-/// The response of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ConfirmRecovery`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Confirmed {
     /// Whether a recovery was waiting for the confirmation.
-    #[prost(bool, tag = "1")]
     pub was_recovering: bool,
     /// The names of the members that were neither readmitted nor removed.
-    #[prost(string, repeated, tag = "2")]
     pub detached: Vec<String>,
 }
 
@@ -87,15 +86,13 @@ pub struct HeldDrive {
     pub findings: HeldSweep,
 }
 
-/// The request of [`super::api::ReleaseSweep`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ReleaseSweep`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReleaseRequest {
     /// The numbers of the drives, of the node that is asked. Those whose sweep is not held are ignored.
-    #[prost(uint32, repeated, tag = "1")]
     pub drives: Vec<u32>,
     /// The operator has agreed to the deletion of their unnamed shards.
-    #[prost(bool, tag = "2")]
     pub confirmed: bool,
 }
 

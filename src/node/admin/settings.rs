@@ -33,72 +33,51 @@ use crate::text::quoted;
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
 
 /// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default.
-/// Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TuneRequest {
     /// The bytes per second that each node writes for repair, drain and rebalancing.
-    #[prost(uint64, optional, tag = "1")]
     pub repair_rate: Option<u64>,
     /// The bytes per second that each node's scrub reads at most.
-    #[prost(uint64, optional, tag = "2")]
     pub scrub_rate: Option<u64>,
     /// The duration of a pass of the continuous scrub, milliseconds.
-    #[prost(uint64, optional, tag = "3")]
     pub scrub_interval_ms: Option<u64>,
     /// How long a node or drive is down before its shards are rebuilt elsewhere, milliseconds.
-    #[prost(uint64, optional, tag = "4")]
     pub out_delay_ms: Option<u64>,
     /// The name, number or id of the node whose labels change.
-    #[prost(string, optional, tag = "5")]
     pub node: Option<String>,
     /// The node's new zone.
-    #[prost(string, optional, tag = "6")]
     pub zone: Option<String>,
     /// The node's new host.
-    #[prost(string, optional, tag = "7")]
     pub host: Option<String>,
     /// The node's weight in placement, bytes; by default the size of its drives.
-    #[prost(uint64, optional, tag = "8")]
     pub capacity_bytes: Option<u64>,
     /// The time between two backups that each node writes to its drives, milliseconds.
-    #[prost(uint64, optional, tag = "9")]
     pub backup_interval_ms: Option<u64>,
     /// Whether new buckets have ACLs enabled.
-    #[prost(bool, optional, tag = "10")]
     pub default_acls: Option<bool>,
     /// Ends a pause of lifecycle after a jump of the clock.
-    #[prost(bool, tag = "11")]
     pub trust_clock: bool,
     /// The operator has agreed to labels with which fewer failures are tolerated, or to drive classes that take more space.
-    #[prost(bool, tag = "12")]
     pub confirmed: bool,
     /// The origins whose pages may use the buckets without CORS rules of their own, or only `off`.
-    #[prost(string, repeated, tag = "13")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub default_cors: Vec<String>,
     /// The maximum number of changes that a bucket's change log keeps for its targets and watchers.
-    #[prost(uint64, optional, tag = "14")]
     pub change_log_limit: Option<u64>,
     /// Whether S3 requests may be signed with Signature Version 2.
-    #[prost(bool, optional, tag = "15")]
     pub signature_v2: Option<bool>,
     /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
-    #[prost(bool, optional, tag = "16")]
     pub minio_compat: Option<bool>,
     /// Whether objects are placed on SSDs or hard drives by their size and storage class.
-    #[prost(bool, optional, tag = "17")]
     pub drive_classes: Option<bool>,
     /// The window of the history of new buckets, seconds; 0 for none.
-    #[prost(uint64, optional, tag = "18")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_history_s: Option<u64>,
     /// The maximum size of the audit log, bytes.
-    #[prost(uint64, optional, tag = "22")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_limit_bytes: Option<u64>,
     /// The maximum number of buckets in the cluster.
-    #[prost(uint64, optional, tag = "19")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bucket_limit: Option<u64>,
 }
@@ -126,83 +105,65 @@ impl TuneRequest {
     }
 }
 
-/// The settings in effect. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The settings in effect.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Settings {
     /// The repair rate of the node that was asked, bytes per second.
-    #[prost(uint64, tag = "1")]
     pub repair_rate: u64,
     /// Whether the cluster sets that rate. If not, each node has its own default.
-    #[prost(bool, tag = "2")]
     pub is_repair_rate_set: bool,
     /// The highest scrub rate of each node, bytes per second.
-    #[prost(uint64, tag = "3")]
     pub scrub_rate: u64,
     /// The duration of a pass of the continuous scrub, milliseconds.
-    #[prost(uint64, tag = "4")]
     pub scrub_interval_ms: u64,
     /// The out delay, milliseconds.
-    #[prost(uint64, tag = "5")]
     pub out_delay_ms: u64,
     /// The labels of the requested node.
-    #[prost(message, optional, tag = "6")]
     pub node: Option<Labels>,
     /// The time between two backups, milliseconds.
-    #[prost(uint64, tag = "7")]
     pub backup_interval_ms: u64,
     /// Whether new buckets have ACLs enabled.
-    #[prost(bool, tag = "8")]
     pub default_acls: bool,
     /// The origins whose pages may use the buckets without CORS rules of their own.
-    #[prost(string, repeated, tag = "9")]
     pub default_cors: Vec<String>,
     /// The maximum number of changes in a bucket's change log.
-    #[prost(uint64, tag = "10")]
     pub change_log_limit: u64,
     /// Whether S3 requests may be signed with Signature Version 2; absent if the node lacks this setting.
-    #[prost(bool, optional, tag = "11")]
     pub signature_v2: Option<bool>,
     /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
-    #[prost(bool, tag = "12")]
     pub minio_compat: bool,
     /// Whether objects are placed by class, once the cluster has both SSDs and hard drives.
-    #[prost(bool, tag = "13")]
     pub drive_classes: bool,
     /// The window of the history of new buckets, seconds; 0 for none, and absent if the node lacks this setting.
-    #[prost(uint64, optional, tag = "14")]
     pub default_history_s: Option<u64>,
     /// The maximum size of the audit log, bytes; absent if the node lacks this setting.
-    #[prost(uint64, optional, tag = "22")]
     pub audit_limit_bytes: Option<u64>,
     /// The maximum number of buckets in the cluster; absent if the node lacks this setting.
-    #[prost(uint64, optional, tag = "15")]
     pub bucket_limit: Option<u64>,
 }
 
-/// A node's labels. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A node's labels.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 #[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct Labels {
-    #[prost(string, tag = "1")]
     pub name: String,
-    #[prost(string, tag = "2")]
     pub zone: String,
-    #[prost(string, tag = "3")]
     pub host: String,
     /// The node's weight in placement, bytes; absent if that is the size of its drives.
-    #[prost(uint64, optional, tag = "4")]
     pub capacity_bytes: Option<u64>,
 }
 
-/// The request of [`super::api::ChangeProfile`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ChangeProfile`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProfileRequest {
     /// The profile to pin as `K+M`, or `auto` to unpin it; absent to change nothing.
-    #[prost(string, optional, tag = "1")]
     pub profile: Option<String>,
     /// The operator has agreed to less parity, or to fewer tolerated failures.
-    #[prost(bool, tag = "2")]
     pub confirmed: bool,
 }
 
@@ -213,27 +174,23 @@ impl ProfileRequest {
     }
 }
 
-/// The response of [`super::api::ChangeProfile`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::ChangeProfile`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ProfileReport {
     /// Whether the request was carried out. If not, it needs to be confirmed.
-    #[prost(bool, tag = "1")]
     pub applied: bool,
     /// The profile that applies after the request, as `K+M`.
-    #[prost(string, tag = "2")]
     pub profile: String,
     /// The pinned profile after the request. It differs from `profile` if the drives cannot hold
     /// it.
-    #[prost(string, optional, tag = "3")]
     pub pinned: Option<String>,
     /// The consequences, one sentence each.
-    #[prost(string, repeated, tag = "4")]
     pub facts: Vec<String>,
     /// What the operator must agree to; empty if nothing.
-    #[prost(string, tag = "5")]
     pub question: String,
     /// The profile that the large objects of each class of drives get; empty unless objects are placed by class.
-    #[prost(btree_map = "string, string", tag = "6")]
     pub classes: BTreeMap<String, String>,
 }
 

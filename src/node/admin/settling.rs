@@ -15,7 +15,7 @@ use prost::Message;
 use raft::state::record::{Member, MemberState};
 
 use super::Admin;
-use super::api::{GetStatus, Operation, StatusRequest};
+use super::api::{GetStatus, ProtobufOperation, StatusRequest};
 use super::status::tolerance::accepts_writes;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Status;

@@ -11,27 +11,25 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::parse_host_port;
 use crate::identity::Token;
 
-/// The request of [`super::api::CreateToken`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::CreateToken`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenRequest {
     /// The token's lifetime, milliseconds; at most 720 hours.
-    #[prost(uint64, tag = "1")]
     pub ttl_ms: u64,
     /// The `HOST:PORT` at which the new node reaches this member; by default its advertised
     /// address.
-    #[prost(string, optional, tag = "2")]
     pub address: Option<String>,
 }
 
-/// The response of [`super::api::CreateToken`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::CreateToken`].
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct TokenReport {
     /// The token, which is a secret.
-    #[prost(string, tag = "1")]
     pub token: String,
     /// The address in the token.
-    #[prost(string, tag = "2")]
     pub address: String,
 }
 

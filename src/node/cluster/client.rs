@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{Instant, now};
-use engine::transport::wire::{HEAD_BYTES, Head};
+use engine::transport::wire::{Fault, HEAD_BYTES, Head};
 use prost::Message;
 use raft::state::record::MemberRecord;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use super::{
-    ErrorCode, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode,
-    tls,
+    ErrorCode, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, check_reply, encode, tls,
 };
 use crate::error::{Error, Result};
 use crate::identity::{Identity, public_key};
@@ -42,20 +41,20 @@ impl Effect {
     }
 }
 
-/// Sends an encoded request to the node of this identity, and returns its response, which has the message kind `expected`.
-/// `limit` is the time that the node may spend on the request.
+/// Sends an encoded request to the node of this identity, and returns the body of its response, which has the message kind
+/// `expected`. `limit` is the time that the node may spend on the request.
 ///
 /// # Errors
 /// `Error::Refused` if the node cannot be asked or cannot answer now; `Error::Usage` if the request
 /// is invalid or its target does not exist; `Error::Failed` if the node refuses it.
-pub fn call_at<M: Message + Default>(
+pub fn call_at(
     identity: &Identity,
     address: SocketAddr,
     request: &[u8],
     expected: u16,
     limit: Duration,
     effect: Effect,
-) -> Result<M> {
+) -> Result<Vec<u8>> {
     let address = dial_address(address);
     let hello = Hello {
         cluster: identity.record.cluster.clone(),
@@ -68,12 +67,21 @@ pub fn call_at<M: Message + Default>(
     let socket = dial(address).map_err(|error| cannot_connect(address, error))?;
     let mut connection = Connection::new(socket, tls::client(identity)?, identity.record.node_id())
         .map_err(|error| call_failed(address, error))?;
-    connection
+    let node_hello = connection
         .call::<Hello>(&encode(RpcKind::Hello, &hello), RpcKind::Hello as u16)
         .map_err(|error| call_failed(address, error))?;
+
+    // Version 0.4 reports no generation, and accepts no JSON.
+    if expected == RpcKind::JsonReply as u16 && node_hello.generation == 0 {
+        return Err(Error::failed(format!(
+            "the node at {address} still runs an earlier version of hamster, which does not understand this command: \
+             restart the node when `hamster can-stop` allows it, or run the command on an upgraded node"
+        )));
+    }
+
     connection.extend_deadline(limit);
     connection
-        .call(request, expected)
+        .call_for_body(request, expected)
         .map_err(|error| request_failed(address, error, effect))
 }
 
@@ -243,10 +251,17 @@ impl Connection {
 
     /// Sends an encoded request and returns the response of kind `expected`.
     pub fn call<M: Message + Default>(&mut self, request: &[u8], expected: u16) -> io::Result<M> {
+        let body = self.call_for_body(request, expected)?;
+        Ok(M::decode(&body[..]).map_err(|_| Fault::Body)?)
+    }
+
+    /// Like [`Connection::call`], but returns the body of the response without decoding it.
+    fn call_for_body(&mut self, request: &[u8], expected: u16) -> io::Result<Vec<u8>> {
         self.stream.write_all(request)?;
         self.stream.flush()?;
         let (kind, body) = receive(&mut self.stream, REPLY_BYTES_MAX)?;
-        decode_reply(kind, &body, expected)
+        check_reply(kind, &body, expected)?;
+        Ok(body)
     }
 }
 

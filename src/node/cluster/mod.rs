@@ -38,7 +38,7 @@ pub const CALL_BYTES_MAX: usize = 64 * 1024;
 /// The maximum size of a reply body. The metrics of 256 cores take about 3 MiB.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// The message kinds that this module handles itself. Admin operations use the other numbers. Numbers are frozen.
+/// The message kinds of the cluster port. The admin operations in protobuf use other numbers. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum RpcKind {
@@ -62,6 +62,10 @@ pub enum RpcKind {
     Discover = 203,
     /// [`discovery::Discovered`].
     Discovered = 204,
+    /// An admin operation: its name, a line feed, and its request in JSON. Version 0.4 does not accept it.
+    JsonCall = 205,
+    /// The operation's response in JSON.
+    JsonReply = 206,
 }
 
 /// The first message of a connection. Field numbers are frozen.
@@ -153,6 +157,12 @@ pub fn decode_reply<M: prost::Message + Default>(
     body: &[u8],
     expected: u16,
 ) -> io::Result<M> {
+    check_reply(kind, body, expected)?;
+    Ok(M::decode(body).map_err(|_| Fault::Body)?)
+}
+
+/// Checks that a response has the message kind `expected`. Returns the peer's [`RpcError`] if it has sent one.
+fn check_reply(kind: u16, body: &[u8], expected: u16) -> io::Result<()> {
     if kind == RpcKind::Error as u16 {
         let error = <RpcError as prost::Message>::decode(body).map_err(|_| Fault::Body)?;
         return Err(io::Error::other(error));
@@ -160,7 +170,7 @@ pub fn decode_reply<M: prost::Message + Default>(
     if kind != expected {
         return Err(Fault::Kind(kind).into());
     }
-    Ok(M::decode(body).map_err(|_| Fault::Body)?)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -156,14 +156,15 @@ impl Handler for FakeNode {
 
 fn call(caller: &Identity, address: SocketAddr, kind: u16) -> Result<String> {
     let request = wire::encode(kind, |out| "text".to_owned().encode_raw(out));
-    call_at(
+    let body = call_at(
         caller,
         address,
         &request,
         kind + 1,
         Duration::ZERO,
         Effect::ReadOnly,
-    )
+    )?;
+    Ok(String::decode(&body[..]).unwrap())
 }
 
 /// Issues a token that points to `address`.

@@ -1,5 +1,5 @@
-//! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf
-//! for the CLI.
+//! The routes of the admin operations, one for each row of the table. Bodies are JSON. The CLI uses protobuf
+//! for the few operations that have it.
 
 pub(super) mod openapi;
 
@@ -11,17 +11,14 @@ use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use engine::transport::wire::HEAD_BYTES;
 use hamster_node::admin::api;
-use hamster_node::admin::api::{Caller, PROTOBUF, Row, TABLE};
+use hamster_node::admin::api::{Caller, JSON, PROTOBUF, Row, TABLE};
 use raft::state::audit::Route;
 use serde::Serialize;
 
 use super::App;
 use super::error::{ApiError, ApiResult};
 use super::session::auth::{bearer, read_body};
-
-const JSON: &str = "application/json";
 
 pub(super) fn routes() -> Router<Arc<App>> {
     let mut router = Router::new();
@@ -61,12 +58,12 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
         .headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|kind| kind == PROTOBUF);
-    // An empty body is the default request in protobuf, and so stands for `{}` too.
-    let arguments = if is_protobuf || body.is_empty() {
-        body.to_vec()
-    } else {
-        (row.request_from_json)(&body).map_err(ApiError::invalid)?
-    };
+    let protobuf_kind = row.kind.filter(|_| is_protobuf);
+    if is_protobuf && protobuf_kind.is_none() {
+        // The CLI of version 0.4 calls every operation in protobuf.
+        return Err(api::version_mismatch(&format!("{} in protobuf", row.name)).into());
+    }
+
     let account = caller.account();
     let credential = caller.credential;
     let operation_call = app.port.gateway.run_operation(&account, move |backend| {
@@ -78,14 +75,15 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
                 level,
                 authorise: Some(Rc::new(authorise)),
             };
-            Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
+            let response = match protobuf_kind {
+                Some(kind) => api::dispatch_protobuf(&backend.admin, caller, kind, &body).await,
+                None => api::dispatch_json(&backend.admin, caller, row.name, &body).await,
+            };
+            Ok(response?)
         })
     });
-    let response = operation_call.await?.split_off(HEAD_BYTES);
-    let (kind, body) = if is_protobuf {
-        (PROTOBUF, response)
-    } else {
-        (JSON, (row.response_to_json)(&response)?)
-    };
-    Ok(([(header::CONTENT_TYPE, kind)], body).into_response())
+    let response = operation_call.await?;
+
+    let content_type = if is_protobuf { PROTOBUF } else { JSON };
+    Ok(([(header::CONTENT_TYPE, content_type)], response).into_response())
 }

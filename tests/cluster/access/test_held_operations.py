@@ -8,8 +8,6 @@ from support.clients.admin import bearer, call, send
 from support.nodes.lab import Lab
 from support.services.tokens import held_issuer
 
-CREATE_KEY = 43
-
 
 @pytest.fixture(scope="module")
 def cluster():
@@ -67,7 +65,7 @@ def test_an_operation_of_another_member_takes_effect_only_if_that_is_still_one(l
 
     def create(name, issuer):
         connection = peer.Peer(node, credentials).hello(member["node_id"], member["number"], peer.CONTROL)
-        connection.call(CREATE_KEY, {1: name, 4: {1: issuer, 2: "a", 3: "*"}}, CREATE_KEY + 1)
+        connection.run_operation("CreateKey", role(name, issuer))
 
     with held_issuer(lambda issuer: create("early", issuer)):
         pass

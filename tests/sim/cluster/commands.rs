@@ -107,7 +107,7 @@ fn change(target: Target) -> ChangeRequest {
 /// Builds the request that starts or cancels a job.
 pub fn job(action: JobAction) -> JobRequest {
     JobRequest {
-        action: action.into(),
+        action,
         confirmed: true,
     }
 }
@@ -286,7 +286,7 @@ async fn remove(
     loop {
         let obstacle = if is_accepted {
             match cluster.demand::<GetRemovalProgress>(&target).await? {
-                progress if progress.state() == ProgressState::Done => break,
+                progress if progress.state == ProgressState::Done => break,
                 progress => format!("{progress:?}"),
             }
         } else {

@@ -223,8 +223,7 @@ pub(super) async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
             .iter()
             .filter(|node| node.finished && node.reachable)
             .count();
-        let is_done =
-            report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
+        let is_done = report.progress.state == ProgressState::Done || cluster.lost.get().is_some();
         if !is_done || finished != cluster.nodes().len() {
             return Err(format!("the scrub does not end: {report:?}"));
         }
@@ -268,7 +267,7 @@ async fn optimize(cluster: &Cluster) -> Result<(), String> {
     retry(cluster, async || {
         let show = commands::job(JobAction::Show);
         let progress = cluster.demand::<Optimize>(&show).await?;
-        if progress.state() != ProgressState::Done {
+        if progress.state != ProgressState::Done {
             return Err(format!("optimize does not end: {progress:?}"));
         }
         Ok(())

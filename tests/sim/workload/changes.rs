@@ -61,7 +61,7 @@ fn webhook(batch: u32) -> TargetRequest {
     TargetRequest {
         name: "hook".to_owned(),
         webhook: Some(WebhookSettings {
-            url: Some("http://hook.example.com/".to_owned()),
+            url: Some("http://hook.example.com/".into()),
             batch: Some(batch),
             new_signing_key: false,
         }),
@@ -77,7 +77,7 @@ fn site() -> TargetRequest {
             access_key_id: Some("id".to_owned()),
             ..S3Settings::default()
         }),
-        secret: Some("secret".to_owned()),
+        secret: Some("secret".into()),
         ..TargetRequest::default()
     }
 }

@@ -587,7 +587,7 @@ async fn create_stranger(tenants: &Tenants, bucket: &str) -> Option<Credential> 
         }),
         pair: Some(Pair {
             access_key_id: credential.id.clone(),
-            secret_access_key: credential.secret.clone(),
+            secret_access_key: credential.secret.as_str().into(),
         }),
         ..KeyRequest::default()
     };

@@ -175,7 +175,7 @@ impl Tenants {
                 }),
                 pair: Some(Pair {
                     access_key_id: key.id.clone(),
-                    secret_access_key: key.secret.clone(),
+                    secret_access_key: key.secret.as_str().into(),
                 }),
                 ..KeyRequest::default()
             };

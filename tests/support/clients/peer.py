@@ -1,6 +1,7 @@
 """Speaks the cluster port's protocol, to play a faulty or hostile peer. See src/node/cluster/mod.rs and engine/transport/link/frame.rs."""
 
 import base64
+import json
 import socket
 import ssl
 import struct
@@ -12,6 +13,7 @@ from awscrt.checksums import crc32c
 
 VERSION = 3
 HELLO, STATUS, STATUS_REPLY, JOIN, JOINED, PROPOSE, LINK_GREETING = 1, 3, 4, 7, 8, 39, 64
+JSON_CALL, JSON_REPLY = 205, 206
 CONTROL, RAFT = 1, 2
 LAST_SEEN = 8
 MESSAGE, PING, PONG = 1, 5, 6
@@ -108,7 +110,13 @@ class Peer:
         self.socket.sendall(head + struct.pack("<I", crc32c(head + body)) + body + bulk)
 
     def call(self, kind, fields, expected):
-        body = protobuf(fields)
+        return self._exchange(kind, protobuf(fields), expected)
+
+    def run_operation(self, name, request):
+        """Runs an admin operation in JSON, and returns its response."""
+        return json.loads(self._exchange(JSON_CALL, f"{name}\n{json.dumps(request)}".encode(), JSON_REPLY))
+
+    def _exchange(self, kind, body, expected):
         self._send(b"HMCP" + struct.pack("<HHI", VERSION, kind, len(body)), body)
         kind, length = struct.unpack("<6xHI4x", self.reader.read(16))
         body = self.reader.read(length)

@@ -26,72 +26,60 @@ use crate::admin::rights;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::quoted;
 
-/// Names a bucket. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// Names a bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BucketRequest {
     /// The bucket's name.
-    #[prost(string, tag = "1")]
     pub name: String,
 }
 
-/// The request of [`super::api::CreateBucket`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::CreateBucket`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewBucket {
     /// The bucket's name.
-    #[prost(string, tag = "1")]
     pub name: String,
     /// Turns on Object Lock and versioning, for good.
-    #[prost(bool, tag = "2")]
     pub object_lock: bool,
     /// The window of its history, seconds; 0 for none. Without it, the cluster's default applies.
-    #[prost(uint64, optional, tag = "3")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub history_window_s: Option<u64>,
 }
 
-/// The request of [`super::api::ChangeBucket`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ChangeBucket`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct SettingRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// `versioning`, `object-lock`, `encryption`, `storage-class`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`,
     /// `public-access-block` or `policy`.
-    #[prost(string, tag = "2")]
     pub setting: String,
     /// S3's document; empty to remove the setting. For versioning it is `Enabled` or `Suspended`, and for encryption
     /// `AES256`.
-    #[prost(string, tag = "3")]
     pub document: String,
     /// Checks only the document, and that the bucket's policy and public access block allow it.
-    #[prost(bool, tag = "4")]
     pub dry_run: bool,
     /// Accepts a policy that names keys which do not exist yet, so that its Deny can precede them.
-    #[prost(bool, tag = "5")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub precedes_keys: bool,
 }
 
-/// The description of a bucket. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The description of a bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct BucketReport {
     /// Its name.
-    #[prost(string, tag = "1")]
     pub name: String,
     /// When it was created, ISO 8601.
-    #[prost(string, tag = "2")]
     pub created: String,
     /// The documents of the settings that it has, by name, as in [`SettingRequest`].
-    #[prost(btree_map = "string, string", tag = "3")]
     pub settings: BTreeMap<String, String>,
     /// Whether its ACL and those of its objects grant anything.
-    #[prost(bool, tag = "4")]
     pub honours_acls: bool,
     /// Whether its own ACL lets anyone in.
-    #[prost(bool, tag = "5")]
     pub has_public_acl: bool,
 }
 

@@ -24,95 +24,78 @@ const PAGE_TIME: Duration = Duration::from_millis(500);
 /// An object that is deleted or overwritten sooner than this after it was written is short-lived, seconds.
 const SHORT_LIFE_S: u64 = 60;
 
-/// The request of [`crate::admin::api::ListHistory`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`crate::admin::api::ListHistory`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ListHistoryRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// Only the keys with this prefix.
-    #[prost(string, tag = "2")]
     pub prefix: String,
     /// Whether `prefix` is one whole key.
-    #[prost(bool, tag = "3")]
     pub is_whole_key: bool,
     /// Only the changes from this second on, since 1970.
-    #[prost(uint64, optional, tag = "4")]
     pub since_s: Option<u64>,
     /// Only the changes up to and including this second.
-    #[prost(uint64, optional, tag = "5")]
     pub until_s: Option<u64>,
     /// Only the changes by the access key, role, person or lifecycle rule with this name.
-    #[prost(string, optional, tag = "6")]
     pub caller: Option<String>,
     /// Count the changes in intervals of this many seconds, instead of listing them; 0 to list them.
-    #[prost(uint64, tag = "7")]
     pub interval_s: u64,
     /// `cursor` of the previous page; empty for the first.
-    #[prost(bytes = "vec", tag = "8")]
     #[serde(with = "crate::json::base64")]
     #[schemars(with = "String")]
     pub cursor: Vec<u8>,
 }
 
-/// One change of a key. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// One change of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct HistoryChange {
     /// The key.
-    #[prost(string, tag = "1")]
     pub key: String,
     /// The second of the change, since 1970. A rewind to this second undoes it.
-    #[prost(uint64, tag = "2")]
     pub at_s: u64,
     /// `created`, `overwritten`, `deleted`, `tags`, `acl`, `transition`, `marker`, or `changed` if it is not known.
-    #[prost(string, tag = "3")]
     pub change: String,
     /// Who has made it.
-    #[prost(string, tag = "4")]
     pub caller: String,
 }
 
-/// The changes of one caller in one interval. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The changes of one caller in one interval.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ChangeCount {
     /// The first second of the interval, since 1970.
-    #[prost(uint64, tag = "1")]
     pub from_s: u64,
     /// Who has made the changes.
-    #[prost(string, tag = "2")]
     pub caller: String,
     /// Whether the caller is a rewind.
-    #[prost(bool, tag = "3")]
     pub is_rewind: bool,
     /// The objects that were written to keys without one.
-    #[prost(uint64, tag = "4")]
     pub created: u64,
     /// The objects that were overwritten.
-    #[prost(uint64, tag = "5")]
     pub overwritten: u64,
     /// The objects that were deleted.
-    #[prost(uint64, tag = "6")]
     pub deleted: u64,
     /// All other changes.
-    #[prost(uint64, tag = "7")]
     pub other: u64,
     /// How many of the overwritten and deleted objects had lived for less than a minute, as temporary files do.
-    #[prost(uint64, tag = "8")]
     pub short_lived: u64,
 }
 
-/// The response of [`crate::admin::api::ListHistory`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`crate::admin::api::ListHistory`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct HistoryPage {
     /// The changes, by key and then by time; none if the request has an interval.
-    #[prost(message, repeated, tag = "1")]
     pub changes: Vec<HistoryChange>,
     /// The counts of this page's changes, by second if the request has no interval. Other pages may add to the same intervals.
-    #[prost(message, repeated, tag = "2")]
     pub counts: Vec<ChangeCount>,
     /// Where the next page begins; empty after the last.
-    #[prost(bytes = "vec", tag = "3")]
     #[serde(with = "crate::json::base64")]
     #[schemars(with = "String")]
     pub cursor: Vec<u8>,

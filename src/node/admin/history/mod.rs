@@ -24,21 +24,17 @@ use crate::text::{duration, quoted};
 /// The longest window, seconds: ten years.
 const WINDOW_MAX_S: u64 = 3650 * 86_400;
 
-/// The request of [`super::api::ChangeHistory`]. An absent field stays as it is. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::ChangeHistory`]. An absent field stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct HistoryRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The length of the window, seconds; 0 to keep no history.
-    #[prost(uint64, optional, tag = "2")]
     pub window_s: Option<u64>,
     /// The size of the history from which objects cannot be replaced or deleted, bytes; 0 for no limit.
-    #[prost(uint64, optional, tag = "3")]
     pub limit_bytes: Option<u64>,
     /// The operator has agreed to a shorter window, which destroys history.
-    #[prost(bool, tag = "4")]
     pub confirmed: bool,
 }
 
@@ -52,41 +48,32 @@ impl HistoryRequest {
     }
 }
 
-/// A bucket's history. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A bucket's history.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct HistoryReport {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The length of the window, seconds; 0 if the bucket keeps no history.
-    #[prost(uint64, tag = "2")]
     pub window_s: u64,
     /// The first second that can be read, since 1970; absent without a window.
-    #[prost(uint64, optional, tag = "3")]
     pub from_s: Option<u64>,
     /// The last one, which is the present unless a clock was wrong.
-    #[prost(uint64, optional, tag = "4")]
     pub to_s: Option<u64>,
     /// The size of the objects and records that the history keeps, without redundancy, bytes.
-    #[prost(uint64, tag = "5")]
     pub bytes: u64,
     /// The limit of that size, bytes.
-    #[prost(uint64, optional, tag = "6")]
     pub limit_bytes: Option<u64>,
     /// The latest rewind.
-    #[prost(message, optional, tag = "7")]
     pub rewind: Option<RewindReport>,
     /// The clock was wrong, so some views up to this second may show an earlier state than their names say.
-    #[prost(uint64, optional, tag = "8")]
     pub misdated_to_s: Option<u64>,
     /// The views that do not expire, because a rewind to them has not succeeded.
-    #[prost(message, repeated, tag = "9")]
     pub held_views: Vec<HeldViewReport>,
     /// The spans within the window that an operator has dropped.
-    #[prost(message, repeated, tag = "10")]
     pub dropped_spans: Vec<SpanReport>,
     /// The part of the names of the bucket's views before `--at-`. It is the bucket's name, unless that has over 42 characters.
-    #[prost(string, tag = "11")]
     pub view_stem: String,
 }
 
@@ -102,84 +89,68 @@ impl HistoryReport {
     }
 }
 
-/// A view that a rewind holds. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A view that a rewind holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct HeldViewReport {
     /// The second of the view, since 1970.
-    #[prost(uint64, tag = "1")]
     pub to_s: u64,
     /// The prefix of the rewind's keys.
-    #[prost(string, tag = "2")]
     pub prefix: String,
     /// Whether the view is older than the window, so that it expires as soon as it is given up.
-    #[prost(bool, tag = "3")]
     pub is_outside_window: bool,
     /// Whether the rewind keeps the objects that were added later.
-    #[prost(bool, tag = "4")]
     pub keeps_new: bool,
 }
 
-/// A span of time that has no views. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A span of time that has no views.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct SpanReport {
     /// The last second before the span, since 1970. It still has a view.
-    #[prost(uint64, tag = "1")]
     pub after_s: u64,
     /// The last second of the span.
-    #[prost(uint64, tag = "2")]
     pub until_s: u64,
 }
 
-/// The progress of a rewind. The counts can miss a few keys if a node fails. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The progress of a rewind. The counts can miss a few keys if a node fails.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct RewindReport {
     /// The second that it restores, since 1970.
-    #[prost(uint64, tag = "1")]
     pub to_s: u64,
     /// A rewind to this second undoes it.
-    #[prost(uint64, tag = "2")]
     pub started_s: u64,
     /// The prefix of its keys.
-    #[prost(string, tag = "3")]
     pub prefix: String,
     /// Whether it has keys left.
-    #[prost(bool, tag = "4")]
     pub is_running: bool,
     /// Whether it was cancelled.
-    #[prost(bool, tag = "5")]
     pub is_cancelled: bool,
     /// The number of differences that its preview has found.
-    #[prost(uint64, tag = "6")]
     pub expected: u64,
     /// The keys that got their earlier object back.
-    #[prost(uint64, tag = "7")]
     pub restored: u64,
     /// The size of those objects, bytes.
-    #[prost(uint64, tag = "8")]
     pub restored_bytes: u64,
     /// The keys that were deleted.
-    #[prost(uint64, tag = "9")]
     pub deleted: u64,
     /// The keys that were left alone, because a client has changed them since the start.
-    #[prost(uint64, tag = "10")]
     pub skipped: u64,
     /// The keys that could not be restored or deleted.
-    #[prost(uint64, tag = "11")]
     pub failed: u64,
     /// The last of those keys and the cause, or the reason for a halt.
-    #[prost(string, tag = "12")]
     pub error: String,
     /// Whether it has stopped by itself, because a setting has changed that would harm the restored objects.
-    #[prost(bool, tag = "13")]
     pub is_halted: bool,
     /// Whether it keeps the objects whose keys had none at its time.
-    #[prost(bool, tag = "14")]
     pub keeps_new: bool,
     /// The second in which it has ended; absent while it runs.
-    #[prost(uint64, optional, tag = "15")]
     pub ended_s: Option<u64>,
     /// Tells this rewind from all others; empty if the node runs version 0.4.
-    #[prost(string, tag = "16")]
     pub id: String,
 }
 
@@ -206,60 +177,53 @@ impl From<RewindRecord> for RewindReport {
     }
 }
 
-/// The request of [`super::api::PurgeHistory`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::PurgeHistory`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PurgeRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The key.
-    #[prost(string, tag = "2")]
     pub key: String,
     /// `cursor` of the previous response; empty at first.
-    #[prost(bytes = "vec", tag = "3")]
-    #[serde(skip_serializing)]
+    #[serde(skip_serializing_if = "crate::secret::omit_from_logs")]
     pub cursor: Vec<u8>,
 }
 
-/// The request of [`super::api::DropHistory`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`super::api::DropHistory`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DropRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The last second before the span, since 1970. Its view stays.
-    #[prost(uint64, tag = "2")]
     pub after_s: u64,
     /// The last second of the span. Without it, the span includes all changes so far. Later calls must repeat the first response's.
-    #[prost(uint64, optional, tag = "3")]
     pub until_s: Option<u64>,
     /// `cursor` of the previous response; empty at first.
-    #[prost(bytes = "vec", tag = "4")]
-    #[serde(skip_serializing)]
+    #[serde(skip_serializing_if = "crate::secret::omit_from_logs")]
     pub cursor: Vec<u8>,
 }
 
-/// The response of [`super::api::DropHistory`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::DropHistory`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct DropReport {
     /// The last second of the span, since 1970.
-    #[prost(uint64, tag = "1")]
     pub until_s: u64,
     /// Repeat the call with this, unless it is empty.
-    #[prost(bytes = "vec", tag = "2")]
     pub cursor: Vec<u8>,
 }
 
-/// The response of [`super::api::PurgeHistory`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`super::api::PurgeHistory`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct PurgeReport {
     /// The number of records that this call has erased.
-    #[prost(uint64, tag = "1")]
     pub erased: u64,
     /// Repeat the call with this, unless it is empty.
-    #[prost(bytes = "vec", tag = "2")]
     pub cursor: Vec<u8>,
 }
 

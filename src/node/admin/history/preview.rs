@@ -10,7 +10,7 @@ use raft::state::record::{
 };
 use s3::http::time::iso8601_seconds;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::report;
 use super::rewind::{RewindRequest, RewindTotals, prepare};
@@ -18,87 +18,74 @@ use crate::admin::Admin;
 use crate::cluster::RpcResult;
 use crate::text::{bytes, counted, quoted};
 
-/// A key that a rewind would change. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A key that a rewind would change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct AffectedKey {
     /// The key.
-    #[prost(string, tag = "1")]
     pub key: String,
     /// The size of the object that would be written, or else deleted, bytes.
-    #[prost(uint64, tag = "2")]
     pub size: u64,
 }
 
-/// A key that a rewind leaves alone, because a client has changed it since the preview began. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A key that a rewind leaves alone, because a client has changed it since the preview began.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct SkippedKey {
     /// The key.
-    #[prost(string, tag = "1")]
     pub key: String,
     /// The second of the first such change, since 1970.
-    #[prost(uint64, tag = "2")]
     pub changed_s: u64,
     /// Who has made that change.
-    #[prost(string, tag = "3")]
     pub caller: String,
 }
 
 /// A setting of the bucket that has changed after the chosen time, or after the restored objects were written.
-/// A rewind does not restore settings. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// A rewind does not restore settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ChangedSetting {
     /// The setting's name.
-    #[prost(string, tag = "1")]
     pub setting: String,
     /// The second of its last change, since 1970.
-    #[prost(uint64, tag = "2")]
     pub changed_s: u64,
     /// Who has made that change.
-    #[prost(string, tag = "3")]
     pub caller: String,
     /// How the setting would lock, expire or replicate the restored objects. If this is present, the operator must agree.
-    #[prost(string, optional, tag = "4")]
     pub hazard: Option<String>,
 }
 
-/// The response of [`crate::admin::api::PreviewRewind`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`crate::admin::api::PreviewRewind`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct RewindPreview {
     /// The objects that were deleted, and would return.
-    #[prost(message, repeated, tag = "1")]
     pub returning: Vec<AffectedKey>,
     /// The objects that would get their earlier bytes, headers, tags and ACL.
-    #[prost(message, repeated, tag = "2")]
     pub changing: Vec<AffectedKey>,
     /// The objects that were created, and would be deleted.
-    #[prost(message, repeated, tag = "3")]
     pub going: Vec<AffectedKey>,
     /// `after` for the next page; absent on the last.
-    #[prost(string, optional, tag = "4")]
     pub next: Option<String>,
     /// The second whose state was compared, since 1970.
-    #[prost(uint64, tag = "5")]
     pub since_s: u64,
     /// By how much the keys of this page would grow the history, bytes.
-    #[prost(uint64, tag = "6")]
     pub history_bytes: u64,
     /// The keys that differ too, but that clients have changed from `since_s` on.
-    #[prost(message, repeated, tag = "7")]
     pub skipped: Vec<SkippedKey>,
     /// The sums over this page and the earlier ones. Pass them with the request for the next page.
-    #[prost(message, optional, tag = "8")]
     pub totals: Option<RewindTotals>,
     /// On the last page: the settings that have changed after the chosen time, or after the restored objects were written.
-    #[prost(message, repeated, tag = "9")]
     pub settings: Vec<ChangedSetting>,
     /// On the last page: the value of `accepted_settings_ms` that agrees to those settings.
-    #[prost(uint64, tag = "10")]
     pub settings_ms: u64,
     /// On the last page: what would keep the rewind from succeeding, each with its cure.
-    #[prost(string, repeated, tag = "11")]
     pub obstacles: Vec<String>,
     /// On the last page: the reasons to think twice.
-    #[prost(string, repeated, tag = "12")]
     pub warnings: Vec<String>,
 }
 

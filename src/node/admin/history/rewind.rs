@@ -18,78 +18,59 @@ use crate::admin::{Admin, buckets};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
 
-/// The request of [`crate::admin::api::PreviewRewind`] and [`crate::admin::api::StartRewind`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`crate::admin::api::PreviewRewind`] and [`crate::admin::api::StartRewind`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RewindRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The second to restore, since 1970.
-    #[prost(uint64, tag = "2")]
     pub to_s: u64,
     /// Only the keys with this prefix are restored.
-    #[prost(string, tag = "3")]
     pub prefix: String,
     /// For a preview: `next` of the previous page.
-    #[prost(string, tag = "4")]
     pub after: String,
     /// For a start: the number of differences in the preview, which the progress is measured against.
-    #[prost(uint64, tag = "5")]
     pub expected: u64,
     /// `since_s` of the preview's first page: keys that change from this second on are left alone. Without it, that is now.
-    #[prost(uint64, optional, tag = "6")]
     pub since_s: Option<u64>,
     /// Bring back only what was deleted or replaced, and keep the objects whose keys had none at that time.
-    #[prost(bool, tag = "7")]
     pub keeps_new: bool,
     /// For a preview: `totals` of the previous page.
-    #[prost(message, optional, tag = "8")]
     pub totals: Option<RewindTotals>,
     /// For a start: `settings_ms` of the preview, if the operator agrees to the harmful settings that it lists.
-    #[prost(uint64, tag = "9")]
     pub accepted_settings_ms: u64,
 }
 
-/// What a rewind would do, summed over the pages of its preview so far. Sizes are in bytes. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// What a rewind would do, summed over the pages of its preview so far. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RewindTotals {
     /// The number of objects that would return.
-    #[prost(uint64, tag = "1")]
     pub returning: u64,
     /// The number of objects that would change.
-    #[prost(uint64, tag = "2")]
     pub changing: u64,
     /// The number of objects that would be deleted.
-    #[prost(uint64, tag = "3")]
     pub going: u64,
     /// The size of the objects that would return or change, as it was at that time.
-    #[prost(uint64, tag = "4")]
     pub restored_bytes: u64,
     /// The present size of the objects that would change or be deleted.
-    #[prost(uint64, tag = "5")]
     pub replaced_bytes: u64,
     /// By how much the history would grow.
-    #[prost(uint64, tag = "6")]
     pub history_bytes: u64,
     /// The number of those keys to which an object was written within the chosen second.
-    #[prost(uint64, tag = "7")]
     pub written_in_second: u64,
     /// When the oldest of the objects that would return or change was written, milliseconds since 1970.
-    #[prost(uint64, optional, tag = "8")]
     pub oldest_written_ms: Option<u64>,
 }
 
-/// The request of [`crate::admin::api::CancelRewind`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`crate::admin::api::CancelRewind`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct CancelRequest {
     /// The bucket's name.
-    #[prost(string, tag = "1")]
     pub name: String,
     /// Also give up the views that the bucket's rewinds hold, so that they can expire.
-    #[prost(bool, tag = "2")]
     pub gives_up: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The requests and responses of the operations on IAM users. Field numbers are frozen.
+//! The requests and responses of the operations on IAM users.
 
 use std::fmt;
 
@@ -6,63 +6,52 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The request of [`CreateIamUser`](crate::admin::api::CreateIamUser).
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct IamUserRequest {
     /// The user's name.
-    #[prost(string, tag = "1")]
     pub name: String,
     /// The part of the user's ARN before its name, such as `/` or `/tenants/`.
-    #[prost(string, tag = "2")]
     pub path: String,
 }
 
 /// The request of [`ChangeIamAccessKey`](crate::admin::api::ChangeIamAccessKey).
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct IamAccessKeyRequest {
     /// The user's name.
-    #[prost(string, tag = "1")]
     pub user: String,
     /// The id of one of the user's access keys.
-    #[prost(string, tag = "2")]
     pub access_key_id: String,
     /// Whether the access key is to work; absent to delete it.
-    #[prost(bool, optional, tag = "3")]
     pub is_active: Option<bool>,
 }
 
 /// The request of [`ChangeIamPolicy`](crate::admin::api::ChangeIamPolicy).
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct IamPolicyRequest {
     /// The user's name.
-    #[prost(string, tag = "1")]
     pub user: String,
     /// The name of the inline policy.
-    #[prost(string, tag = "2")]
     pub name: String,
     /// The policy in AWS's JSON; absent to delete the policy.
-    #[prost(string, optional, tag = "3")]
     pub document: Option<String>,
 }
 
 /// A new IAM user, or a new access key of one.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-#[prost(skip_debug)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct IamCreated {
     /// The user's name.
-    #[prost(string, tag = "1")]
     pub user: String,
     /// The id of the user, or the access key id.
-    #[prost(string, tag = "2")]
     pub id: String,
     /// The secret of an access key.
-    #[prost(string, optional, tag = "3")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_access_key: Option<String>,
     /// The time of creation, milliseconds since 1970.
-    #[prost(uint64, tag = "4")]
     pub created_ms: u64,
 }
 

@@ -519,7 +519,7 @@ pub fn key_name_for_minio(id: &str, parent: Option<&str>) -> String {
 }
 
 pub(super) fn import_pair(pair: Pair) -> RpcResult<Credentials> {
-    Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
+    Credentials::new(&pair.access_key_id, pair.secret_access_key.expose().to_owned().into()).map_err(|_| {
         invalid(
             "cannot import the credentials: the access key id must have 3 to 128 characters (letters, \
              digits or `_-.@+/`), and the secret 8 to 128 bytes without a control character",

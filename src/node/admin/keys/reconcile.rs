@@ -17,16 +17,14 @@ use crate::admin::rights;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials::Credentials;
 
-/// The request of [`ReconcileKey`](crate::admin::api::ReconcileKey). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`ReconcileKey`](crate::admin::api::ReconcileKey).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeclaredKey {
     /// The key. Its absent parts stay as they are. A new key needs credentials, and other credentials end the present
     /// ones.
-    #[prost(message, required, tag = "1")]
     pub key: KeyRequest,
     /// Only reports the differences.
-    #[prost(bool, tag = "2")]
     pub dry_run: bool,
 }
 

@@ -87,7 +87,7 @@ pub(super) async fn ended_by(
 /// Removes the fingerprint of credentials that stay in use under another key. If that fails, the fingerprint stays.
 pub(super) async fn spare(admin: &Admin, fingerprints: &mut Vec<RevokedPair>, pair: &Pair) {
     let id = &pair.access_key_id;
-    match hash_secret(admin, id, pair.secret_access_key.as_bytes()).await {
+    match hash_secret(admin, id, pair.secret_access_key.expose().as_bytes()).await {
         Ok(secret_hash) => {
             let spared = RevokedPair {
                 id_hash: hash_id(id),

@@ -78,7 +78,8 @@ pub(super) async fn add(session: &Session<'_>) -> RpcResult<Response> {
         access_key_id: account.access_key.unwrap_or(random.access_key_id.clone()),
         secret_access_key: account
             .secret_key
-            .unwrap_or(random.secret_access_key.to_string()),
+            .unwrap_or(random.secret_access_key.to_string())
+            .into(),
     };
     let request = MinioServiceAccountRequest {
         pair: pair.clone(),
@@ -97,7 +98,7 @@ pub(super) async fn add(session: &Session<'_>) -> RpcResult<Response> {
     let expires_ms = stored.map_or(asked_expiry_ms, |key| key.expires_ms);
     let credentials = json!({
         "accessKey": pair.access_key_id,
-        "secretKey": pair.secret_access_key,
+        "secretKey": pair.secret_access_key.expose(),
         "expiration": expiration(expires_ms),
     });
     session
@@ -123,7 +124,7 @@ pub(super) async fn edit(session: &Session<'_>) -> RpcResult<Response> {
     let change = MinioAccountChange {
         pair: Pair {
             access_key_id: session.parameter("accessKey")?,
-            secret_access_key: edit.secret_key,
+            secret_access_key: edit.secret_key.into(),
         },
         policy: edit.policy.as_ref().map(Value::to_string),
         expires_ms: edit.expiration.map(|_| expires_ms.unwrap_or(0)),

@@ -158,7 +158,7 @@ async fn add_user(session: &Session<'_>) -> RpcResult<Response> {
         .call::<PutMinioUser>(MinioUserRequest {
             pair: Pair {
                 access_key_id: session.parameter("accessKey")?,
-                secret_access_key: user.secret_key,
+                secret_access_key: user.secret_key.into(),
             },
             is_disabled: user.status != "enabled",
         })

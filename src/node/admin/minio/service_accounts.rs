@@ -131,7 +131,7 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
     if let Some(text) = &change.policy {
         account.limit = checked_limit(text, is_owner)?;
     }
-    if !change.pair.secret_access_key.is_empty() {
+    if !change.pair.secret_access_key.expose().is_empty() {
         let pair = keys::import_pair(change.pair)?;
         if !has_secret(admin, &old, &pair) {
             refuse_revoked(admin, &old.name, &pair).await?;

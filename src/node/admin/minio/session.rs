@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::cipher;
 use crate::admin::Admin;
-use crate::admin::api::Operation;
+use crate::admin::api::Handled;
 use crate::admin::gateway::Client;
 use crate::admin::keys::invalid;
 use crate::cluster::{ErrorCode, RpcResult};
@@ -79,7 +79,7 @@ impl<'a> Session<'a> {
         (!self.request.is_administrator).then_some(self.request.actor.key.as_str())
     }
 
-    pub(super) async fn call<O: Operation>(&self, request: O::Request) -> RpcResult<O::Response> {
+    pub(super) async fn call<O: Handled>(&self, request: O::Request) -> RpcResult<O::Response> {
         self.client.call::<O>(request).await
     }
 

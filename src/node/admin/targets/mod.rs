@@ -21,7 +21,7 @@ use super::differences::Differences;
 use super::{Admin, unexpected};
 use crate::changes::destination::{Replica, ReplicaKind, Target, TargetSecrets};
 use crate::changes::targets::{
-    Sasl, TargetList, TargetName, TargetReport, TargetRequest, TestReport, TestRequest, definition,
+    TargetList, TargetName, TargetReport, TargetRequest, TestReport, TestRequest, definition,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::Moment;
@@ -131,15 +131,13 @@ impl TargetRequest {
     }
 }
 
-/// The request of [`ReconcileTarget`](super::api::ReconcileTarget). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`ReconcileTarget`](super::api::ReconcileTarget).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeclaredTarget {
     /// The target. Its absent parts stay as they are.
-    #[prost(message, required, tag = "1")]
     pub target: TargetRequest,
     /// Only reports the differences.
-    #[prost(bool, tag = "2")]
     pub dry_run: bool,
 }
 
@@ -190,7 +188,7 @@ fn settings_in_words(target: &TargetReport) -> [(&'static str, Option<String>); 
     let server = target.s3.clone().unwrap_or_default();
     let list = |words: &[String]| (!words.is_empty()).then(|| listed(words));
     let switch = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
-    let sasl = kafka.sasl.and_then(|number| Sasl::try_from(number).ok());
+    let sasl = kafka.sasl;
     let bandwidth = server.bandwidth.map(|count| match count {
         0..1024 => format!("{count} B/s"),
         _ => format!("{}/s ({count} bytes)", bytes(count)),

@@ -19,91 +19,81 @@ const RULES_PER_PAGE: usize = 200;
 /// The maximum number of failed copies on a page.
 const COPIES_PER_PAGE: usize = 500;
 
-/// The request of [`ListRules`](crate::admin::api::ListRules). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`ListRules`](crate::admin::api::ListRules).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RulesRequest {
     /// Lists only the rules of this bucket.
-    #[prost(string, optional, tag = "1")]
     pub bucket: Option<String>,
     /// Lists only the rules of this target.
-    #[prost(string, optional, tag = "2")]
     pub target: Option<String>,
     /// The number of the last rule of the previous page; 0 for the first page.
-    #[prost(uint64, tag = "3")]
     pub after: u64,
 }
 
-/// Some rules. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// Some rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct RulePage {
     /// The rules, by number.
-    #[prost(message, repeated, tag = "1")]
     pub rules: Vec<Rule>,
     /// Whether further rules follow.
-    #[prost(bool, tag = "2")]
     pub is_truncated: bool,
 }
 
 /// The request of [`AcknowledgeGaps`](crate::admin::api::AcknowledgeGaps) and
-/// [`DiscardNotifications`](crate::admin::api::DiscardNotifications). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// [`DiscardNotifications`](crate::admin::api::DiscardNotifications).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct GapRequest {
     /// The target's name.
-    #[prost(string, tag = "1")]
     pub target: String,
     /// Changes only the rules of this bucket.
-    #[prost(string, optional, tag = "2")]
     pub bucket: Option<String>,
     /// The operator has agreed to discard notifications.
-    #[prost(bool, tag = "3")]
     pub confirmed: bool,
 }
 
-/// The response to a [`GapRequest`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response to a [`GapRequest`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct GapReport {
     /// The number of rules that were changed.
-    #[prost(uint64, tag = "1")]
     pub rules: u64,
     /// The number of changes that were acknowledged as missed, or discarded.
-    #[prost(uint64, tag = "2")]
     pub changes: u64,
 }
 
-/// The request of [`VerifyReplicas`](crate::admin::api::VerifyReplicas). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`VerifyReplicas`](crate::admin::api::VerifyReplicas).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VerifyRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// Ends the running verification instead of starting one.
-    #[prost(bool, tag = "2")]
     pub cancel: bool,
 }
 
-/// The request of [`ListFailedCopies`](crate::admin::api::ListFailedCopies). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`ListFailedCopies`](crate::admin::api::ListFailedCopies).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct FailedCopiesRequest {
     /// The rule's number.
-    #[prost(uint64, tag = "1")]
     pub rule: u64,
     /// The `next` of the previous page; absent for the first page.
-    #[prost(string, optional, tag = "2")]
     pub start: Option<String>,
 }
 
-/// The response of [`ListFailedCopies`](crate::admin::api::ListFailedCopies). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`ListFailedCopies`](crate::admin::api::ListFailedCopies).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct FailedCopyPage {
     /// The versions, by key.
-    #[prost(message, repeated, tag = "1")]
     pub copies: Vec<FailedCopy>,
     /// Where the next page starts; absent after the last.
-    #[prost(string, optional, tag = "2")]
     pub next: Option<String>,
 }
 

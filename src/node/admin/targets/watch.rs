@@ -24,54 +24,46 @@ const PAGE_EVENTS: usize = 1000;
 /// A request waits this long for a change.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// The request of [`ReadChanges`](crate::admin::api::ReadChanges). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request of [`ReadChanges`](crate::admin::api::ReadChanges).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ChangesRequest {
     /// The bucket.
-    #[prost(string, tag = "1")]
     pub bucket: String,
     /// The cursor of the last change or page that was handled; absent to get a cursor for now.
-    #[prost(string, optional, tag = "2")]
     pub cursor: Option<String>,
 }
 
-/// The response of [`ReadChanges`](crate::admin::api::ReadChanges). Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response of [`ReadChanges`](crate::admin::api::ReadChanges).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ChangePage {
     /// The next changes, in commit order; none if there was none for 5 s.
-    #[prost(message, repeated, tag = "1")]
     pub changes: Vec<ObjectChange>,
     /// The cursor for the next request.
-    #[prost(string, tag = "2")]
     pub cursor: String,
 }
 
-/// One committed change of a version. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// One committed change of a version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 #[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct ObjectChange {
     /// The cursor after this change. It begins with the `sequencer` of the change's notifications.
-    #[prost(string, tag = "1")]
     pub cursor: String,
     /// The time of the change, ISO 8601.
-    #[prost(string, tag = "2")]
     pub time: String,
     /// The name of its notifications, such as `ObjectCreated:Put`.
-    #[prost(string, tag = "3")]
     pub event: String,
-    #[prost(string, tag = "4")]
     pub key: String,
-    #[prost(string, tag = "5")]
     pub version_id: String,
     /// The version's size, bytes; absent for a delete marker.
-    #[prost(uint64, optional, tag = "6")]
     pub size: Option<u64>,
     /// The version's ETag, without quotes; absent for a delete marker.
-    #[prost(string, optional, tag = "7")]
     pub etag: Option<String>,
     /// The name of the caller's key; empty for an anonymous caller, and absent for a lifecycle rule.
-    #[prost(string, optional, tag = "8")]
     pub principal: Option<String>,
 }
 

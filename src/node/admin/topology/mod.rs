@@ -39,30 +39,23 @@ use crate::text::{bytes, quoted};
 /// The maximum number of attempts at a change that keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
 
-/// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// The request to drain, undrain or remove a node or a drive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ChangeRequest {
     /// The node's name, number or id.
-    #[prost(string, tag = "1")]
     pub node: String,
     /// The number or path of one of its drives; absent for the whole node.
-    #[prost(string, optional, tag = "2")]
     pub drive: Option<String>,
     /// Remove the node or drive even if it holds shards.
-    #[prost(bool, tag = "3")]
     pub force: bool,
     /// The operator has agreed to the consequences.
-    #[prost(bool, tag = "4")]
     pub confirmed: bool,
     /// The number of blobs whose loss the operator has agreed to.
-    #[prost(uint64, tag = "5")]
     pub accepted_loss: u64,
     /// The profile that the operator has agreed to; absent for any.
-    #[prost(message, optional, tag = "6")]
     pub accepted_profile: Option<StatedProfile>,
     /// The tolerated failures that the operator has agreed to; absent for any.
-    #[prost(message, optional, tag = "7")]
     pub accepted_tolerance: Option<Tolerates>,
 }
 
@@ -73,15 +66,13 @@ impl ChangeRequest {
     }
 }
 
-/// A node, or one of its drives. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+/// A node, or one of its drives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Target {
     /// The node's number.
-    #[prost(uint32, tag = "1")]
     pub node: u32,
     /// The drive's number on that node.
-    #[prost(uint32, optional, tag = "2")]
     pub drive: Option<u32>,
 }
 
@@ -97,36 +88,29 @@ impl Target {
     }
 }
 
-/// The response to a [`ChangeRequest`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+/// The response to a [`ChangeRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ChangeReport {
     /// Whether the change was made. If not, it needs a confirmed request.
-    #[prost(bool, tag = "1")]
     pub applied: bool,
     /// The node or drive.
-    #[prost(message, required, tag = "2")]
     pub target: Target,
     /// The target's name for messages, such as "drive 2 of node-1".
-    #[prost(string, tag = "3")]
     pub name: String,
     /// Whether the target is the node that was asked. Its process exits when it is removed.
-    #[prost(bool, tag = "4")]
     pub is_local: bool,
     /// The consequences of the change, one sentence each.
-    #[prost(string, repeated, tag = "5")]
     pub facts: Vec<String>,
     /// What the operator must agree to; empty if nothing.
-    #[prost(string, tag = "6")]
     pub question: String,
     /// The blobs that a forced removal loses.
-    #[prost(message, required, tag = "7")]
     pub lost: Count,
     /// The profile after the change, which a confirmed request repeats as `accepted_profile`.
-    #[prost(message, required, tag = "8")]
     pub profile: StatedProfile,
     /// The failures that the profile then tolerates, which a confirmed request repeats as
     /// `accepted_tolerance`.
-    #[prost(message, optional, tag = "9")]
     pub tolerance: Option<Tolerates>,
 }
 

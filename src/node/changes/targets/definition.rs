@@ -9,7 +9,7 @@ use raft::state::record::{
 };
 use s3::name::BucketName;
 
-use super::{KafkaSettings, S3Settings, Sasl, TargetRequest, WebhookSettings};
+use super::{KafkaSettings, S3Settings, TargetRequest, WebhookSettings};
 use crate::changes::destination::{Target, TargetSecrets};
 use crate::config::REGION;
 use crate::endpoint::Endpoint;
@@ -49,7 +49,7 @@ pub(crate) fn change(
     };
 
     match request.secret {
-        Some(secret) => secrets.password = secret,
+        Some(secret) => secrets.password = secret.expose().to_owned(),
         // Require the secret again if its receiver changes. Otherwise an administrator could read it, by having it sent
         // to a server of their own.
         None if !secrets.password.is_empty()
@@ -149,7 +149,7 @@ fn webhook(
     secrets: &mut TargetSecrets,
 ) -> Result<TargetServer, String> {
     if let Some(url) = settings.url {
-        secrets.url = url;
+        secrets.url = url.expose().to_owned();
     }
     let origin = origin_of(&secrets.url).filter(|_| secrets.url.len() <= TEXT_BYTES_MAX);
     server.origin = origin.ok_or("--webhook needs an http or https URL without a user name, such as https://app.example.com/events")?;
@@ -176,12 +176,8 @@ fn origin_of(url: &str) -> Option<String> {
 }
 
 fn kafka(mut server: KafkaServer, settings: KafkaSettings) -> Result<TargetServer, String> {
-    if let Some(number) = settings.sasl {
-        server.set_sasl(
-            Sasl::try_from(number)
-                .map_err(|_| "this node does not know that SASL mechanism")?
-                .into(),
-        );
+    if let Some(sasl) = settings.sasl {
+        server.set_sasl(sasl.into());
     }
     if !settings.brokers.is_empty() {
         server.brokers = settings.brokers;

@@ -8,13 +8,15 @@ use engine::placement::group::BlobCount;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::Tolerance;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{DiskFault, by_name};
 use crate::text::{bytes, counted};
 
 /// A number of blobs, and their size as clients sent them.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Count {
     /// The number of blobs.
     #[prost(uint64, tag = "1")]
@@ -43,7 +45,7 @@ impl fmt::Display for Count {
 }
 
 /// How many further failures of one kind leave every object readable, in the worst case.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 pub struct Tolerates {
     /// Drives. Drives that share a disk count as one. The disk of a data directory counts too.
     #[prost(uint32, tag = "1")]

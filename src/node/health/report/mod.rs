@@ -16,7 +16,7 @@ pub use metadata::MetadataStatus;
 use raft::Role;
 use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 pub(crate) use targets::Moment;
 pub use targets::{
     FailedCopy, Outage, Replication, Rule, RuleState, ScanProgress, TargetLoad, Verification,
@@ -233,7 +233,9 @@ pub struct CaStatus {
 }
 
 /// The cluster's encryption settings. Master keys are identified by their fingerprints.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Encryption {
     /// The master key for new blobs.
     #[prost(string, tag = "1")]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use raft::metadata::ConsumerState;
 use raft::state::record::{ConsumerProgress, DeferredRecord, VerificationPhase};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::by_name;
 
@@ -15,7 +15,17 @@ const RULES_MAX: usize = 100;
 
 /// What a rule is doing. If several apply, `failing` is reported. Numbers are frozen.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    prost::Enumeration,
+    Serialize,
+    Deserialize,
+    JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
@@ -35,7 +45,9 @@ pub enum RuleState {
 }
 
 /// A replication rule, or all notifications of one bucket for one target. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Rule {
     /// A number that no other rule has, or will have.
     #[prost(uint64, tag = "1")]
@@ -51,6 +63,7 @@ pub struct Rule {
     pub replication: Option<Replication>,
     /// What it is doing.
     #[prost(enumeration = "RuleState", tag = "5")]
+    #[serde(deserialize_with = "crate::json::named::<RuleState, _>")]
     #[serde(serialize_with = "by_name::<RuleState, _, _>")]
     #[schemars(with = "Option<RuleState>")]
     pub state: i32,
@@ -84,7 +97,9 @@ pub struct Rule {
 }
 
 /// The details of a replication rule. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Replication {
     /// The rule's id in the bucket's configuration.
     #[prost(string, tag = "1")]
@@ -107,7 +122,9 @@ pub struct Replication {
 }
 
 /// How far the first copy of a bucket, or a later scan, has come. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct ScanProgress {
     /// The versions and delete markers that were copied, were found at the replica, or have failed.
     #[prost(uint64, tag = "1")]
@@ -145,7 +162,9 @@ impl ScanProgress {
 }
 
 /// A comparison of a bucket with its replica. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct Verification {
     /// Whether it has ended.
     #[prost(bool, tag = "1")]
@@ -177,7 +196,9 @@ pub struct Verification {
 }
 
 /// A version that cannot be replicated, or a notification that was refused. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(!default)]
 pub struct FailedCopy {
     /// Its bucket.
     #[prost(string, tag = "1")]

@@ -17,7 +17,7 @@ use prost::Message;
 use raft::state::record;
 
 use super::{classes, cores, tolerance};
-use crate::admin::api::{GetStatus, Operation, StatusRequest};
+use crate::admin::api::{GetStatus, ProtobufOperation, StatusRequest};
 use crate::admin::{Admin, Monitoring};
 use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
