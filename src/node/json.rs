@@ -1,6 +1,18 @@
 //! The JSON forms of fields that have no natural representation in JSON.
 
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Serialises a protobuf enum field by name; a number that this version does not know becomes
+/// `null`.
+pub(crate) fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializer>(
+    number: &N,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    (*number)
+        .into()
+        .and_then(|number| E::try_from(number).ok())
+        .serialize(out)
+}
 
 /// Reads a protobuf enum field by its name.
 pub fn named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(

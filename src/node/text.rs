@@ -105,6 +105,11 @@ pub fn shell_word(text: &str) -> String {
     }
 }
 
+/// Returns the seconds that `bytes` take at a rate; `None` if nothing is left or nothing moves.
+pub fn eta_seconds(bytes: u64, bytes_per_second: f64) -> Option<u64> {
+    (bytes > 0 && bytes_per_second > 0.0).then(|| (bytes as f64 / bytes_per_second).ceil() as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

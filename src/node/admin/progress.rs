@@ -19,11 +19,12 @@ use super::topology::Target;
 use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
 use crate::health;
-use crate::health::report::{Count, Member, Status, eta_seconds};
+use crate::health::report::{Count, Member, Status};
 use crate::jobs::Job;
 use crate::jobs::repair::PAUSED_BY_RECOVERY;
 use crate::jobs::scrub::Scrub;
 use crate::limits::REPAIR_BACKOFF;
+use crate::text::eta_seconds;
 
 /// How long `optimize` waits for a new member to serve. It is well within the operation's time limit.
 const JOIN_WAIT: Duration = Duration::from_secs(8);

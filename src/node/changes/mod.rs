@@ -14,6 +14,7 @@ pub mod destination;
 mod notifier;
 mod queues;
 mod replicator;
+pub(crate) mod report;
 pub(crate) mod secrets;
 pub mod targets;
 pub(crate) mod trim;

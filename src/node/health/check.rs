@@ -3,7 +3,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::report::{by_name, json_name};
+use super::report::json_name;
+use crate::json::by_name;
 
 /// How bad a finding is. Numbers are frozen.
 #[derive(

@@ -9,7 +9,7 @@ use engine::io::{timeout, unix_ms};
 use raft::limits::TARGETS_MAX;
 use raft::state::changes::read;
 use raft::state::command::{ChangeTarget, CommandKind, Outcome, TargetRefusal};
-use raft::state::record::{TargetRecord, is_valid_target_name};
+use raft::state::record::TargetRecord;
 use s3::auth::secrets::SecretWriter;
 use s3::http::time::iso8601_string;
 use s3::name::BucketName;
@@ -20,11 +20,11 @@ use super::api::Empty;
 use super::differences::Differences;
 use super::{Admin, unexpected};
 use crate::changes::destination::{Replica, ReplicaKind, Target, TargetSecrets};
+use crate::changes::report::Moment;
 use crate::changes::targets::{
     TargetList, TargetName, TargetReport, TargetRequest, TestReport, TestRequest, definition,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::health::report::Moment;
 use crate::text::{bytes, listed, quoted, storable};
 
 /// The time limit of a test message.
@@ -105,32 +105,6 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
     Err(ErrorCode::FailedPrecondition.with(why))
 }
 
-fn check_name(name: &str) -> Result<(), String> {
-    if is_valid_target_name(name) {
-        return Ok(());
-    }
-    Err(format!(
-        "{} cannot be the name of a target: use 1 to 64 letters, digits, hyphens and underscores",
-        quoted(name)
-    ))
-}
-
-impl TargetRequest {
-    /// Checks that the request defines a new target.
-    ///
-    /// # Errors
-    /// What is wrong, with the next step. The text has no secret.
-    pub fn check_new(&self) -> Result<(), String> {
-        check_name(&self.name)?;
-        definition::change(
-            TargetRecord::default(),
-            TargetSecrets::default(),
-            self.clone(),
-        )?;
-        Ok(())
-    }
-}
-
 /// The request of [`ReconcileTarget`](super::api::ReconcileTarget).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -143,7 +117,7 @@ pub struct DeclaredTarget {
 
 pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcResult<Differences> {
     let request = declared.target;
-    check_name(&request.name).map_err(invalid)?;
+    definition::check_name(&request.name).map_err(invalid)?;
     let mut targets = current_targets(admin).await?.into_iter();
     let stored = targets.find(|target| target.name == request.name);
     let revision = stored.as_ref().map(|record| record.revision);
@@ -214,7 +188,7 @@ fn settings_in_words(target: &TargetReport) -> [(&'static str, Option<String>); 
 }
 
 pub(super) async fn add(admin: &Admin, request: TargetRequest) -> RpcResult<TargetReport> {
-    check_name(&request.name).map_err(invalid)?;
+    definition::check_name(&request.name).map_err(invalid)?;
     admin.wait_for_start().await?;
     let record = TargetRecord {
         name: request.name.clone(),

@@ -14,8 +14,8 @@ use raft::state::record::{Scan, ScanEstimate, TargetServer, VersionCount, Versio
 use super::Replicator;
 use super::scan::Purpose;
 use crate::changes::worker::{Forever, Stop};
-use crate::health::report::eta_seconds;
 use crate::limits::SCANNED_COPY_CONCURRENCY;
+use crate::text::eta_seconds;
 
 /// The time between two estimates.
 const INTERVAL: Duration = Duration::from_secs(1);

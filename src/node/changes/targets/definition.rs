@@ -6,6 +6,7 @@ use http::Uri;
 use http::uri::Authority;
 use raft::state::record::{
     KafkaServer, S3Server, SaslMechanism, TargetRecord, TargetServer, WebhookServer,
+    is_valid_target_name,
 };
 use s3::name::BucketName;
 
@@ -24,6 +25,17 @@ const BANDWIDTH_MIN: u64 = 256 << 10;
 const TEXT_BYTES_MAX: usize = 4096;
 /// The maximum number of brokers, and of buckets that a target is open to.
 const LIST_MAX: usize = 100;
+
+/// Checks the name of a new target.
+pub(crate) fn check_name(name: &str) -> Result<(), String> {
+    if is_valid_target_name(name) {
+        return Ok(());
+    }
+    Err(format!(
+        "{} cannot be the name of a target: use 1 to 64 letters, digits, hyphens and underscores",
+        quoted(name)
+    ))
+}
 
 /// Applies a request to a target, and returns the result. `secrets` are empty if the target is new, or if its secrets
 /// cannot be decrypted.

@@ -10,6 +10,7 @@ use s3::xml::replication::role_arn;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::destination::TargetSecrets;
 use crate::config::REGION;
 use crate::secret::{SecretText, omit_from_logs};
 
@@ -38,6 +39,22 @@ pub struct TargetRequest {
     pub open_to: Vec<String>,
     /// Clears `open_to`, so that only administrators may add rules for this target.
     pub close: bool,
+}
+
+impl TargetRequest {
+    /// Checks that the request defines a new target.
+    ///
+    /// # Errors
+    /// What is wrong, with the next step. The text has no secret.
+    pub fn check_new(&self) -> Result<(), String> {
+        definition::check_name(&self.name)?;
+        definition::change(
+            TargetRecord::default(),
+            TargetSecrets::default(),
+            self.clone(),
+        )?;
+        Ok(())
+    }
 }
 
 /// The settings of a webhook.

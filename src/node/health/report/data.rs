@@ -10,7 +10,8 @@ use engine::placement::redundancy::Tolerance;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{DiskFault, by_name};
+use super::DiskFault;
+use crate::json::by_name;
 use crate::text::{bytes, counted};
 
 /// A number of blobs, and their size as clients sent them.
@@ -616,9 +617,4 @@ impl Job {
             None
         }
     }
-}
-
-/// Returns the seconds that `bytes` take at a rate; `None` if nothing is left or nothing moves.
-pub fn eta_seconds(bytes: u64, bytes_per_second: f64) -> Option<u64> {
-    (bytes > 0 && bytes_per_second > 0.0).then(|| (bytes as f64 / bytes_per_second).ceil() as u64)
 }

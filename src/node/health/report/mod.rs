@@ -5,9 +5,7 @@ mod data;
 #[doc(hidden)]
 pub mod examples;
 mod metadata;
-mod targets;
 
-pub(crate) use data::eta_seconds;
 pub use data::{
     Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, HeldSweep, History, Job, Pending,
     Tolerates, WritePath,
@@ -16,14 +14,14 @@ pub use metadata::MetadataStatus;
 use raft::Role;
 use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize, Serializer};
-pub(crate) use targets::Moment;
-pub use targets::{
-    FailedCopy, Outage, Replication, Rule, RuleState, ScanProgress, TargetLoad, Verification,
-};
+use serde::{Deserialize, Serialize};
 
 use super::{Check, Health, Need, Warning, count_badly_linked};
+pub use crate::changes::report::{
+    FailedCopy, Outage, Replication, Rule, RuleState, ScanProgress, TargetLoad, Verification,
+};
 use crate::config::master_keys::format_fingerprint;
+use crate::json::by_name;
 
 /// A member's role in the Raft group. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
@@ -93,18 +91,6 @@ pub enum IoBackend {
     Epoll = 1,
     /// glommio on io_uring.
     Glommio = 2,
-}
-
-/// Serialises a protobuf enum field by name; a number that this version does not know becomes
-/// `null`.
-pub(crate) fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializer>(
-    number: &N,
-    out: S,
-) -> Result<S::Ok, S::Error> {
-    (*number)
-        .into()
-        .and_then(|number| E::try_from(number).ok())
-        .serialize(out)
 }
 
 /// Returns the name that an enum has in the JSON output.

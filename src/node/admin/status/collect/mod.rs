@@ -24,11 +24,12 @@ use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
     ClassUse, Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, History, IoBackend, Job,
     LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status,
-    TargetLoad, Tolerates, WritePath, eta_seconds,
+    TargetLoad, Tolerates, WritePath,
 };
 use crate::health::{StopIntent, dead_drive_step, verdict};
 use crate::telemetry::metrics::HistoryStats;
 use crate::telemetry::metrics::JobStats;
+use crate::text::eta_seconds;
 
 /// How long `status` waits for a quorum before it reports counts that may be stale.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -8,7 +8,7 @@ use raft::state::record::{ConsumerProgress, DeferredRecord, VerificationPhase};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::by_name;
+use crate::json::by_name;
 
 /// The maximum number of rules in a status report.
 const RULES_MAX: usize = 100;
