@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    CheckKey, CheckRequest, CreateKey, DeclaredKey, IamReport, KeyName, KeyPage, KeyReport,
-    KeyRequest, ListKeys, Pair, Permissions, ReconcileKey, RevokeKey, RevokeReport, RevokeRequest,
-    RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
+    CheckKey, CheckRequest, CreateKey, DeclaredKey, IamReport, KeyCredentials, KeyName, KeyPage,
+    KeyReport, KeyRequest, ListKeys, Permissions, ReconcileKey, RevokeKey, RevokeReport,
+    RevokeRequest, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::data_dir::files;
@@ -296,7 +296,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             revive,
         } => {
             let request = settings.request()?;
-            let pair = Some(Pair {
+            let pair = Some(KeyCredentials {
                 access_key_id,
                 secret_access_key: read(&secret_file)?.trim_end_matches(['\n', '\r']).into(),
             });

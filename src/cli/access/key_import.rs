@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    CreateKey, DeclaredKey, KeyReport, KeyRequest, Pair, Permissions, ReconcileKey, RevokeKey,
-    RevokeRequest, key_name_for_minio,
+    CreateKey, DeclaredKey, KeyCredentials, KeyReport, KeyRequest, Permissions, ReconcileKey,
+    RevokeKey, RevokeRequest, key_name_for_minio,
 };
 use hamster_node::config::credentials::Credentials;
 use hamster_node::data_dir::files;
@@ -365,7 +365,7 @@ fn request(name: &str, id: &str, plan: &PlannedKey, revive: bool) -> KeyRequest 
         }),
         expires_ms: plan.expires_ms,
         web_identity: None,
-        pair: Some(Pair {
+        pair: Some(KeyCredentials {
             access_key_id: id.to_owned(),
             secret_access_key: plan.secret.as_str().into(),
         }),

@@ -11,7 +11,7 @@ use std::thread::park_timeout;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use hamster_node::admin::api::Pair;
+use hamster_node::admin::api::KeyCredentials;
 use hamster_node::config::Config;
 use hamster_node::data_dir::drives;
 use hamster_node::data_dir::files::{self, Secrecy};
@@ -173,7 +173,7 @@ pub struct SpentCredentials {
 
 impl SpentCredentials {
     /// Whether the key with this name was given these credentials.
-    pub fn contains(&self, name: &str, pair: &Pair) -> bool {
+    pub fn contains(&self, name: &str, pair: &KeyCredentials) -> bool {
         let text = format!("{} {}", pair.access_key_id, pair.secret_access_key.expose());
         let digest = hex::encode(Sha256::digest(text));
         self.keys

@@ -2,8 +2,8 @@
 
 use hamster_node::admin::api::{
     ChangeBucket, ChangeEncryption, ChangeHistory, ChangePrefixQuota, ChangeQuota, CreateBucket,
-    DeclaredKey, DeclaredTarget, Differences, Empty, EncryptionRequest, KeyRequest, ListTargets,
-    Pair, ReconcileKey, ReconcileTarget, RevokeKey, RevokeRequest, SettingRequest,
+    DeclaredKey, DeclaredTarget, Differences, Empty, EncryptionRequest, KeyCredentials, KeyRequest,
+    ListTargets, ReconcileKey, ReconcileTarget, RevokeKey, RevokeRequest, SettingRequest,
 };
 use hamster_node::error::{Error, Result};
 use hamster_node::text::listed;
@@ -22,7 +22,7 @@ pub struct Run<'a> {
     /// Receives the line of each change as soon as it is made.
     pub on_change: &'a mut dyn FnMut(&str) -> Result<()>,
     /// The credentials of the keys that are being renamed. They were in use, so they count as not revoked.
-    pub renamed: Vec<Pair>,
+    pub renamed: Vec<KeyCredentials>,
 }
 
 impl Run<'_> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use engine::io::unix_ms;
-use hamster_node::admin::api::{KeyReport, KeyRequest, Pair, Permissions};
+use hamster_node::admin::api::{KeyCredentials, KeyReport, KeyRequest, Permissions};
 use hamster_node::admin::rights;
 use hamster_node::error::Result;
 use hamster_node::text;
@@ -161,7 +161,7 @@ fn request(
     }
 
     let pair = match (id, place.secret(key.secret.as_ref())?) {
-        (Some(access_key_id), Some(secret_access_key)) => Some(Pair {
+        (Some(access_key_id), Some(secret_access_key)) => Some(KeyCredentials {
             access_key_id,
             secret_access_key: secret_access_key.into(),
         }),

@@ -43,9 +43,9 @@ pub use super::history::{
 pub use super::iam::{IamAccessKeyRequest, IamCreated, IamPolicyRequest, IamUserRequest};
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
-    CheckReport, CheckRequest, IamAccessKey, IamReport, KeyName, KeyPage, KeyReport, KeyRequest,
-    Pair, Permissions, PreviousPair, RevokeReport, RevokeRequest, RotateRequest,
-    is_valid_name as is_valid_key_name, key_name_for_minio,
+    CheckReport, CheckRequest, IamAccessKey, IamReport, KeyCredentials, KeyName, KeyPage,
+    KeyReport, KeyRequest, Permissions, PreviousCredentials, RevokeReport, RevokeRequest,
+    RotateRequest, is_valid_name as is_valid_key_name, key_name_for_minio,
 };
 pub use super::level::{Caller, Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
@@ -63,7 +63,7 @@ pub use super::recovery::{
     ConfirmRequest, Confirmed, Deletion, DeletionRequest, HeldDrive, ReleaseRequest,
 };
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
-pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
+pub use super::status::load_samples::{LoadPoint, LoadReport, LoadRequest};
 pub use super::status::traffic::{TrafficRates, TrafficReport, TrafficRequest};
 pub use super::targets::DeclaredTarget;
 pub use super::targets::rules::{
@@ -132,7 +132,7 @@ pub trait Operation {
 
 /// An operation that must work between nodes, or between a node and the CLI, of different versions.
 ///
-/// Nodes send each other `GetStatus`, `GetLoadHistory`, `GetTraffic`, `ReadTrace` and `PreviewConfirmation`. During an
+/// Nodes send each other `GetStatus`, `GetLoadSamples`, `GetTraffic`, `ReadTrace` and `PreviewConfirmation`. During an
 /// upgrade or a rollback, the newly installed CLI sends `CanStop` to the node that still runs the other version.
 pub trait ProtobufOperation: Operation<Request: Message, Response: Message + Default> {
     /// The message kind of the request on the cluster port. The response has the next number. Numbers are frozen, and
@@ -201,12 +201,13 @@ macro_rules! encoding {
 
 /// Declares the operations. A row ends with the level that every request needs, and then with each
 /// higher level that some requests need, as `LEVEL if PREDICATE => "the predicate in words"`. The attribute
-/// `#[poll(PREDICATE)]` defines [`Operation::is_poll`], which is false by default.
+/// `#[poll(PREDICATE)]` defines [`Operation::is_poll`], which is false by default. [`Operation::NAME`] is the name of the
+/// type, unless the row gives another with `as "NAME"`.
 macro_rules! operations {
     ($(
         #[doc = $doc:literal]
         $(#[poll($is_poll:expr)])?
-        $name:ident $(= $kind:literal)?: $request:ty => $response:ty, $timeout:expr, $handler:path,
+        $name:ident $(as $wire_name:literal)? $(= $kind:literal)?: $request:ty => $response:ty, $timeout:expr, $handler:path,
             $level:ident $(, $higher:ident if $applies:path => $condition:literal)*;
     )*) => {
         $(
@@ -214,7 +215,7 @@ macro_rules! operations {
             pub struct $name;
 
             impl Operation for $name {
-                const NAME: &str = stringify!($name);
+                const NAME: &str = [$($wire_name,)? stringify!($name)][0];
                 const TIMEOUT: Duration = $timeout;
                 const LEVEL: Level = Level::$level;
                 const HIGHER_LEVELS: &[Requirement] =
@@ -389,7 +390,7 @@ operations! {
     AddDrive: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
     /// Reports the requests, the throughput and the latency of the last hour.
     #[poll(|_, _| true)]
-    GetLoadHistory = 71: LoadRequest => LoadReport, TIMEOUT, status::history::get, Observe;
+    GetLoadSamples as "GetLoadHistory" = 71: LoadRequest => LoadReport, TIMEOUT, status::load_samples::get, Observe;
     /// Adds a target for notifications or replication.
     AddTarget: TargetRequest => TargetReport, TIMEOUT, targets::add, Operate;
     /// Changes the given settings of a target.
@@ -706,7 +707,7 @@ mod tests {
     fn the_audit_log_shows_a_request_as_json_without_its_secret() {
         let import = KeyRequest {
             name: "app".into(),
-            pair: Some(Pair {
+            pair: Some(KeyCredentials {
                 access_key_id: "APPKEY".into(),
                 secret_access_key: "do-not-log".into(),
             }),

@@ -11,7 +11,7 @@ use engine::io::timeout;
 use engine::rate::RateLimiter;
 use raft::state::record::CaRecord;
 
-use super::status::history::LoadSamples;
+use super::status::load_samples::LoadSamples;
 use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::{LastContacts, NodeHealth};

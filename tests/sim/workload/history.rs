@@ -12,8 +12,8 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now};
 use hamster_node::admin::api::{
-    ChangeHistory, CreateKey, DropHistory, DropRequest, HistoryReport, HistoryRequest, KeyRequest,
-    Pair, Permissions,
+    ChangeHistory, CreateKey, DropHistory, DropRequest, HistoryReport, HistoryRequest,
+    KeyCredentials, KeyRequest, Permissions,
 };
 use hamster_node::cluster::ErrorCode;
 use raft::limits::{JOB_BATCH, MIN_PART_BYTES};
@@ -585,7 +585,7 @@ async fn create_stranger(tenants: &Tenants, bucket: &str) -> Option<Credential> 
             policy: Some(policy),
             ..Permissions::default()
         }),
-        pair: Some(Pair {
+        pair: Some(KeyCredentials {
             access_key_id: credential.id.clone(),
             secret_access_key: credential.secret.as_str().into(),
         }),

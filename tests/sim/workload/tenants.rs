@@ -13,7 +13,7 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, spawn};
 use hamster_node::admin::api::{
-    ChangePrefixQuota, ChangeQuota, CreateKey, KeyRequest, Operation, Pair, Permissions,
+    ChangePrefixQuota, ChangeQuota, CreateKey, KeyCredentials, KeyRequest, Operation, Permissions,
     PrefixName, PrefixQuotaRequest, QuotaRequest, RemovePrefixQuota, RevokeKey, RevokeRequest,
     RotateAccessKey, RotateRequest,
 };
@@ -173,7 +173,7 @@ impl Tenants {
                     write: vec!["shared".to_owned()],
                     ..Permissions::default()
                 }),
-                pair: Some(Pair {
+                pair: Some(KeyCredentials {
                     access_key_id: key.id.clone(),
                     secret_access_key: key.secret.as_str().into(),
                 }),

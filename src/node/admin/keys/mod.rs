@@ -22,8 +22,9 @@ use s3::iam_users;
 use s3::name::BucketName;
 use sha2::{Digest, Sha256};
 pub use types::{
-    CheckReport, CheckRequest, IamAccessKey, IamReport, KeyName, KeyPage, KeyReport, KeyRequest,
-    Pair, Permissions, PreviousPair, RevokeReport, RevokeRequest, RotateRequest,
+    CheckReport, CheckRequest, IamAccessKey, IamReport, KeyCredentials, KeyName, KeyPage,
+    KeyReport, KeyRequest, Permissions, PreviousCredentials, RevokeReport, RevokeRequest,
+    RotateRequest,
 };
 
 use super::minio::revocation::{Revocation, remaining_accounts};
@@ -124,9 +125,9 @@ fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
 }
 
 /// Describes an earlier pair, unless its grace period has ended.
-fn previous_pair(pair: &KeyPair) -> Option<PreviousPair> {
+fn previous_credentials(pair: &KeyPair) -> Option<PreviousCredentials> {
     let until_ms = pair.until_ms.filter(|ms| *ms > unix_ms())?;
-    Some(PreviousPair {
+    Some(PreviousCredentials {
         access_key_id: pair.access_key_id.clone(),
         expires: iso8601_string(until_ms),
     })
@@ -157,7 +158,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         write: key.write.clone(),
         policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
         shorthand_policy: shorthand_policy(key),
-        previous: key.pairs.iter().filter_map(previous_pair).collect(),
+        previous: key.pairs.iter().filter_map(previous_credentials).collect(),
         oidc_issuer: trust.map(|trust| trust.issuer.clone()),
         oidc_audience: trust.map(|trust| trust.audience.clone()),
         oidc_subjects: trust
@@ -500,7 +501,7 @@ impl KeyRequest {
     pub fn check(&self) -> Result<(), String> {
         check_name(&self.name).map_err(|error| error.message)?;
         if let Some(pair) = &self.pair {
-            import_pair(pair.clone()).map_err(|error| error.message)?;
+            import_credentials(pair.clone()).map_err(|error| error.message)?;
         }
         self.permissions.as_ref().map_or(Ok(()), Permissions::check)
     }
@@ -518,7 +519,7 @@ pub fn key_name_for_minio(id: &str, parent: Option<&str>) -> String {
     valid_name.unwrap_or_else(|| format!("minio-{digest}"))
 }
 
-pub(super) fn import_pair(pair: Pair) -> RpcResult<Credentials> {
+pub(super) fn import_credentials(pair: KeyCredentials) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.expose().to_owned().into()).map_err(|_| {
         invalid(
             "cannot import the credentials: the access key id must have 3 to 128 characters (letters, \
@@ -530,7 +531,7 @@ pub(super) fn import_pair(pair: Pair) -> RpcResult<Credentials> {
 pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
     let name = request.name.clone();
     check_name(&name)?;
-    let imported = request.pair.take().map(import_pair).transpose()?;
+    let imported = request.pair.take().map(import_credentials).transpose()?;
     if imported.is_some() && request.web_identity.is_some() {
         return Err(invalid(
             "cannot import credentials for a role: a role has no access key id or secret",

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     KeyRequest, Permissions, apply_request, catch_up, check_name, commit, encrypt_pair,
-    import_pair, invalid, managed_by_iam, revoked,
+    import_credentials, invalid, managed_by_iam, revoked,
 };
 use crate::admin::Admin;
 use crate::admin::differences::Differences;
@@ -45,7 +45,7 @@ pub(in crate::admin) async fn reconcile(
         return Err(managed_by_iam(&old));
     }
 
-    let credentials = request.pair.take().map(import_pair).transpose()?;
+    let credentials = request.pair.take().map(import_credentials).transpose()?;
     if request.web_identity.is_some() || (credentials.is_some() && old.web_identity.is_some()) {
         return Err(invalid(
             "a role has no credentials, and its trust cannot be declared: use `hamster key create` or `update`",

@@ -12,7 +12,7 @@ use raft::state::record::{KeyRecord, RevokedPair};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use super::Pair;
+use super::KeyCredentials;
 use crate::admin::Admin;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials::Credentials;
@@ -85,7 +85,11 @@ pub(super) async fn ended_by(
 }
 
 /// Removes the fingerprint of credentials that stay in use under another key. If that fails, the fingerprint stays.
-pub(super) async fn spare(admin: &Admin, fingerprints: &mut Vec<RevokedPair>, pair: &Pair) {
+pub(super) async fn spare(
+    admin: &Admin,
+    fingerprints: &mut Vec<RevokedPair>,
+    pair: &KeyCredentials,
+) {
     let id = &pair.access_key_id;
     match hash_secret(admin, id, pair.secret_access_key.expose().as_bytes()).await {
         Ok(secret_hash) => {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::admin::Admin;
 use crate::admin::api::{AddMinioServiceAccount, EditMinioServiceAccount, RevokeKey};
-use crate::admin::keys::{Pair, RevokeRequest, invalid};
+use crate::admin::keys::{KeyCredentials, RevokeRequest, invalid};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::config::credentials;
 use crate::minio::accounts::{self, CONSOLE_ADMIN};
@@ -74,7 +74,7 @@ pub(super) async fn add(session: &Session<'_>) -> RpcResult<Response> {
     }
 
     let random = credentials::random();
-    let pair = Pair {
+    let pair = KeyCredentials {
         access_key_id: account.access_key.unwrap_or(random.access_key_id.clone()),
         secret_access_key: account
             .secret_key
@@ -122,7 +122,7 @@ pub(super) async fn edit(session: &Session<'_>) -> RpcResult<Response> {
     let expires_ms = expiry_ms(edit.expiration.as_deref()).map_err(invalid)?;
 
     let change = MinioAccountChange {
-        pair: Pair {
+        pair: KeyCredentials {
             access_key_id: session.parameter("accessKey")?,
             secret_access_key: edit.secret_key.into(),
         },

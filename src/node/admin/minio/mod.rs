@@ -270,7 +270,7 @@ async fn store_user(admin: &Admin, old: Option<&KeyRecord>, mut new: KeyRecord) 
 /// Creates a user without rights, or sets the secret and the state of an existing one, which keeps its rights.
 pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcResult<Empty> {
     begin(admin).await?;
-    let pair = keys::import_pair(request.pair)?;
+    let pair = keys::import_credentials(request.pair)?;
     let old = find_user(admin, &pair.access_key_id).ok();
     let mut new = old.as_deref().cloned().unwrap_or_else(|| KeyRecord {
         name: key_name_for_minio(&pair.access_key_id, None),

@@ -23,7 +23,7 @@ use crate::admin::Admin;
 use crate::admin::api::{
     AttachMinioPolicies, ChangeMinioPolicy, Operation, PutMinioUser, RevokeKey, SetMinioUserStatus,
 };
-use crate::admin::keys::{Pair, RevokeRequest, invalid};
+use crate::admin::keys::{KeyCredentials, RevokeRequest, invalid};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::{listed, quoted};
 
@@ -156,7 +156,7 @@ async fn add_user(session: &Session<'_>) -> RpcResult<Response> {
     }
     session
         .call::<PutMinioUser>(MinioUserRequest {
-            pair: Pair {
+            pair: KeyCredentials {
                 access_key_id: session.parameter("accessKey")?,
                 secret_access_key: user.secret_key.into(),
             },

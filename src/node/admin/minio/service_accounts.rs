@@ -58,7 +58,7 @@ pub(in crate::admin) async fn add(
     request: MinioServiceAccountRequest,
 ) -> RpcResult<Empty> {
     begin(admin).await?;
-    let pair = keys::import_pair(request.pair)?;
+    let pair = keys::import_credentials(request.pair)?;
     let id = &pair.access_key_id;
     if admin.metadata.keys().with_id(id).is_some() {
         return Err(refused(format!(
@@ -132,7 +132,7 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
         account.limit = checked_limit(text, is_owner)?;
     }
     if !change.pair.secret_access_key.expose().is_empty() {
-        let pair = keys::import_pair(change.pair)?;
+        let pair = keys::import_credentials(change.pair)?;
         if !has_secret(admin, &old, &pair) {
             refuse_revoked(admin, &old.name, &pair).await?;
             key.pairs = vec![keys::encrypt_pair(admin, &pair).await?];

@@ -3,14 +3,14 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::keys::Pair;
+use crate::admin::keys::KeyCredentials;
 
 /// The request of [`PutMinioUser`](crate::admin::api::PutMinioUser).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MinioUserRequest {
     /// The user's credentials.
-    pub pair: Pair,
+    pub pair: KeyCredentials,
     /// Whether the user is refused until it is enabled.
     pub is_disabled: bool,
 }
@@ -20,7 +20,7 @@ pub struct MinioUserRequest {
 #[serde(default, deny_unknown_fields)]
 pub struct MinioServiceAccountRequest {
     /// The account's credentials.
-    pub pair: Pair,
+    pub pair: KeyCredentials,
     /// The access key id of the user, or of the root credentials, whose rights the account gets.
     pub user: String,
     /// A policy that limits those rights, in MinIO's JSON.
@@ -41,7 +41,7 @@ pub struct MinioServiceAccountRequest {
 #[serde(default, deny_unknown_fields)]
 pub struct MinioAccountChange {
     /// The account's access key id, and its new secret unless that is empty.
-    pub pair: Pair,
+    pub pair: KeyCredentials,
     /// A policy that limits the account's rights, in MinIO's JSON; `{}` for none.
     pub policy: Option<String>,
     /// When the account expires, milliseconds since 1970; 0 for no earlier than its user.

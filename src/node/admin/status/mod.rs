@@ -3,7 +3,7 @@
 mod classes;
 mod collect;
 mod cores;
-pub(super) mod history;
+pub(super) mod load_samples;
 mod space;
 pub(super) mod tolerance;
 pub(super) mod traffic;

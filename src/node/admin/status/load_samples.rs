@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cores;
 use crate::admin::Admin;
-use crate::admin::api::GetLoadHistory;
+use crate::admin::api::GetLoadSamples;
 use crate::admin::peers::ask_peers;
 use crate::cluster::RpcResult;
 use crate::health::report::Core;
@@ -23,7 +23,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that each reported point covers, seconds. It has a sample of every node that runs.
 const POINT_SECONDS: u32 = 10;
 
-/// The request of [`GetLoadHistory`]. Field numbers are frozen.
+/// The request of [`GetLoadSamples`]. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LoadRequest {
@@ -32,7 +32,7 @@ pub struct LoadRequest {
     pub local_only: bool,
 }
 
-/// The response of [`GetLoadHistory`]. Field numbers are frozen.
+/// The response of [`GetLoadSamples`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct LoadReport {
     /// One point for every ten seconds, oldest first. A node contributes only since its last start.
@@ -149,7 +149,7 @@ pub(in crate::admin) async fn get(admin: &Admin, request: LoadRequest) -> RpcRes
         missing: Vec::new(),
     };
     if !request.local_only {
-        let peers = ask_peers::<GetLoadHistory>(admin, &LoadRequest { local_only: true }).await;
+        let peers = ask_peers::<GetLoadSamples>(admin, &LoadRequest { local_only: true }).await;
         let peer_points = peers.responses.iter().flat_map(|peer| &peer.points);
         report.points = sum_by_age(report.points.iter().chain(peer_points));
         report.missing = peers.missing;
@@ -179,16 +179,16 @@ mod tests {
     fn an_hour_is_kept_and_nodes_add_up_whatever_their_number_of_samples() {
         let end = Instant(0) + 2 * RETENTION;
         let points_of = |interval_s: u64, requests_per_second: f64, p50_us: f64| {
-            let history = LoadSamples::default();
+            let samples = LoadSamples::default();
             for second in (0..=7200).step_by(interval_s as usize) {
                 let sample = LoadPoint {
                     requests_per_second,
                     p50_us,
                     ..LoadPoint::default()
                 };
-                history.push(Instant(0) + Duration::from_secs(second), sample);
+                samples.push(Instant(0) + Duration::from_secs(second), sample);
             }
-            history.points(end)
+            samples.points(end)
         };
         let sums = sum_by_age(
             [points_of(5, 100.0, 1.0), points_of(6, 300.0, 5.0)]
