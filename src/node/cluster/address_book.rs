@@ -1,11 +1,11 @@
 //! The IP addresses at which the members were last seen.
 //!
-//! A container gets a new IP address at each start, and DNS may give the old one for half a minute. Two members that
-//! have both restarted would then keep dialling each other's old address. So a node remembers where the links of its
-//! peers come from, and passes that on to a member that asks.
+//! A container gets a new IP address whenever it starts, and DNS may keep returning the old address for half a minute.
+//! Two members that have both restarted would then keep dialling each other's old address. A node therefore remembers
+//! the IP address of each peer's link, and shares these addresses with any member that asks.
 //!
 //! An entry is only a hint. The advertised address is always tried first, and a peer must present its pinned key at
-//! either address. A member that advertises an IP address is never dialled at another one.
+//! either address. A member that advertises an IP address is dialled only at that address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +38,7 @@ pub fn advertises_host_name(member: &MemberRecord) -> bool {
     port_of_host_name(&member.address).is_some()
 }
 
-/// Returns the port of `HOST:PORT`; `None` if the host is an IP address.
+/// Returns the port of `HOST:PORT`, or `None` if the host is an IP address.
 fn port_of_host_name(address: &str) -> Option<u16> {
     if address.parse::<SocketAddr>().is_ok() {
         return None;

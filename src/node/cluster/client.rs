@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The total time limit of the handshake and all responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a request does, which decides the advice if its response is lost.
+/// Whether a request can change the cluster. This decides what the user is advised to do if the response is lost.
 #[derive(Clone, Copy)]
 pub enum Effect {
     /// The request changes nothing.
@@ -32,7 +32,7 @@ pub enum Effect {
 }
 
 impl Effect {
-    /// The next step after the node may have received the request, but has not responded.
+    /// Returns the advice for the user when the node may have received the request, but has not responded.
     pub fn advice(self) -> &'static str {
         match self {
             Effect::ReadOnly => "check the node and its log",
@@ -41,12 +41,12 @@ impl Effect {
     }
 }
 
-/// Sends an encoded request to the node of this identity, and returns the body of its response, which has the message kind
-/// `expected`. `limit` is the time that the node may spend on the request.
+/// Sends an encoded request to the node that `identity` belongs to, and returns the body of the response, which must
+/// have the message kind `expected`. `limit` is the time that the node may spend on the request.
 ///
 /// # Errors
-/// `Error::Refused` if the node cannot be asked or cannot answer now; `Error::Usage` if the request
-/// is invalid or its target does not exist; `Error::Failed` if the node refuses it.
+/// Returns `Error::Refused` if the node is unreachable or temporarily unavailable, `Error::Usage` if the request is
+/// invalid or its target does not exist, and `Error::Failed` if the node rejects the request for another reason.
 pub fn call_at(
     identity: &Identity,
     address: SocketAddr,
@@ -64,6 +64,7 @@ pub fn call_at(
         user: describe_user(),
         ..Hello::default()
     };
+
     let socket = dial(address).map_err(|error| cannot_connect(address, error))?;
     let mut connection = Connection::new(socket, tls::client(identity)?, identity.record.node_id())
         .map_err(|error| call_failed(address, error))?;
@@ -79,6 +80,7 @@ pub fn call_at(
         )));
     }
 
+
     connection.extend_deadline(limit);
     connection
         .call_for_body(request, expected)
@@ -90,6 +92,7 @@ fn request_failed(address: SocketAddr, error: io::Error, effect: Effect) -> Erro
     if RpcError::from_io(&error).is_some() {
         return call_failed(address, error);
     }
+
     let cause = match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
             "it may be frozen or overloaded".to_owned()
@@ -99,6 +102,7 @@ fn request_failed(address: SocketAddr, error: io::Error, effect: Effect) -> Erro
         }
         _ => error.to_string(),
     };
+
     Error::refused(format!(
         "no response from the node at {address} ({cause}): {}",
         effect.advice()
@@ -164,7 +168,7 @@ pub fn dial(addresses: impl ToSocketAddrs) -> io::Result<Socket> {
 }
 
 impl Socket {
-    /// Wraps a connection, with the usual deadline.
+    /// Wraps a connection, and sets its deadline to `RESPONSE_TIMEOUT` from now.
     pub(super) fn new(tcp: TcpStream) -> io::Result<Socket> {
         tcp.set_nodelay(true)?;
         Ok(Socket {
@@ -191,6 +195,7 @@ impl Socket {
         if time_left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
+
         self.tcp.set_read_timeout(Some(time_left))?;
         self.tcp.set_write_timeout(Some(time_left))?;
         Ok(&self.tcp)
@@ -230,6 +235,7 @@ impl Connection {
         while session.is_handshaking() {
             session.complete_io(&mut socket)?;
         }
+
         Ok(Connection {
             stream: StreamOwned::new(session, socket),
         })
@@ -244,7 +250,7 @@ impl Connection {
             .unwrap_or_default()
     }
 
-    /// Gives the node `limit` to handle the next request, in addition to the usual timeout.
+    /// Gives the node `limit` to handle the next request, in addition to `RESPONSE_TIMEOUT`.
     pub fn extend_deadline(&mut self, limit: Duration) {
         self.stream.sock.deadline = now() + RESPONSE_TIMEOUT + limit;
     }
@@ -270,6 +276,7 @@ pub(super) fn receive(stream: &mut impl Read, limit: usize) -> io::Result<(u16, 
     let mut head = [0; HEAD_BYTES];
     stream.read_exact(&mut head)?;
     let head = Head::decode(head, limit)?;
+
     let mut body = vec![0; head.length];
     stream.read_exact(&mut body)?;
     head.check(&body)?;
@@ -287,7 +294,7 @@ pub fn answers(identity: &Identity, address: &str, node: NodeId) -> bool {
     Connection::new(socket.with_time_limit(CONNECT_TIMEOUT), config, node).is_ok()
 }
 
-/// Returns the public key of the node that answers at `address`, whatever its certificate.
+/// Returns the public key of the node that answers at `address`, without verifying its certificate.
 pub fn key_at(address: &str) -> Option<Vec<u8>> {
     let socket = dial(address).ok()?.with_time_limit(CONNECT_TIMEOUT);
     let config = tls::discovering_client().ok()?;
@@ -309,7 +316,8 @@ pub fn is_closed(address: SocketAddr) -> bool {
         .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Whether a member is running, and has its recorded key or a certificate that `identity` trusts. Blocks.
+/// Whether a member is running: a node answers at its address, with the member's recorded key or with a certificate
+/// that `identity` trusts. Blocks.
 pub fn is_running(member: &MemberRecord, identity: Option<&Identity>) -> bool {
     let Some(key) = key_at(&member.address) else {
         return false;

@@ -30,7 +30,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// seen.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long the advertised address is tried alone. RFC 8305 recommends this delay between two attempts.
+/// How long the advertised address is tried before the last seen address is tried too. RFC 8305 recommends this delay
+/// between two attempts.
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Resolves `HOST:PORT`, and connects to the first of its addresses that accepts the connection.
@@ -39,6 +40,7 @@ async fn dial(address: &str) -> io::Result<Stream> {
     let (last, others) = addresses
         .split_last()
         .ok_or(io::ErrorKind::AddrNotAvailable)?;
+
     for other in others {
         match with_timeout(ADDRESS_TIMEOUT, Stream::connect(*other)).await {
             Ok(stream) => return Ok(stream),
@@ -105,6 +107,7 @@ impl Dialler {
             generation: GENERATION,
             ..Hello::default()
         };
+
         Dialler {
             keys,
             hello,
@@ -112,7 +115,7 @@ impl Dialler {
         }
     }
 
-    /// Makes the dialler also try the addresses in this book.
+    /// Makes the dialler also try the addresses in `address_book`.
     pub(super) fn with_address_book(self, address_book: AddressBook) -> Dialler {
         Dialler {
             address_book,
@@ -124,7 +127,7 @@ impl Dialler {
     /// hello. The peer must present the member's pinned key.
     ///
     /// # Errors
-    /// The connection fails, the peer is not that member, or the peer refuses this node.
+    /// Fails if the connection fails, if the peer is not that member, or if the peer rejects this node.
     pub async fn connect(
         &self,
         address: &str,
@@ -147,7 +150,7 @@ impl Dialler {
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
             let hello: Hello = decode_reply(kind, &body, RpcKind::Hello as u16)?;
 
-            // Simulated TLS verifies nothing, so there only the hello identifies the peer.
+            // The simulator's TLS verifies nothing, so in the simulator only the hello identifies the peer.
             if hello.node != node.0 {
                 return Err(io::Error::other(format!(
                     "the node at {address} is not {node}"
@@ -156,6 +159,7 @@ impl Dialler {
             if hello.timeline != self.hello.timeline {
                 return Err(io::Error::other(super::OTHER_TIMELINE));
             }
+
             Ok((stream, hello))
         };
         with_timeout(CONNECT_TIMEOUT, connect).await
@@ -164,7 +168,7 @@ impl Dialler {
     /// Sends an encoded request to a member over a new control connection, and returns the response of kind `expected`.
     ///
     /// # Errors
-    /// The connection fails, the member responds with an error, or the call exceeds `CALL_TIMEOUT`.
+    /// Fails if the connection fails, if the member responds with an error, or if the call exceeds `CALL_TIMEOUT`.
     pub async fn call<M: prost::Message + Default>(
         &self,
         member: &MemberRecord,
@@ -182,14 +186,16 @@ impl Dialler {
         with_timeout(CALL_TIMEOUT, call).await
     }
 
-    /// Opens a TLS connection to a member, at its advertised address or else where it was last seen.
+    /// Opens a TLS connection to a member at its advertised address, or failing that, at the address where it was last
+    /// seen.
     async fn open(&self, address: &str, member: &MemberRecord) -> io::Result<Stream> {
         let at_advertised = async { self.secure(dial(address).await?, address, member).await };
         let Some(last_seen) = self.address_book.last_seen_at(member) else {
             return at_advertised.await;
         };
 
-        // An old address may belong to another process by now, so an attempt has succeeded only after the handshake.
+        // An old address may now belong to another process, so an attempt counts as successful only after the
+        // handshake.
         let at_last_seen = async {
             let stream = with_timeout(ADDRESS_TIMEOUT, Stream::connect(last_seen)).await?;
             self.secure(stream, &last_seen.to_string(), member).await

@@ -1,9 +1,9 @@
 //! Asks a node whether it belongs to a cluster, and for a join token if it does. A shared secret authenticates both sides.
 //!
-//! The caller has no certificate and cannot verify the node's. So each side sends an HMAC-SHA-256 of its message, the
-//! caller's nonce and the public key with which the node has completed the TLS handshake. A man in
-//! the middle has another key, and cannot pass the messages on. It could try to guess the secret
-//! offline, so the secret must be long and random.
+//! The caller has no certificate, and cannot verify the node's certificate. Instead, each side sends an HMAC-SHA-256
+//! over its message, the caller's nonce and the public key that the node used in the TLS handshake. A man in the middle
+//! has a different key, so it cannot relay the messages. It could try to guess the secret offline, so the secret must
+//! be long and random.
 
 use std::io;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::identity::{Identity, Token};
 
 /// The minimum length of the secret, in bytes.
 const SECRET_BYTES_MIN: usize = 32;
-/// The lifetime of a token, which the caller uses at once.
+/// The lifetime of a join token. The caller uses the token immediately.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 /// The time limit of one exchange, after the connection is made.
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The secret that all nodes of a cluster are started with. Whoever knows it can join.
+/// The secret that all nodes of a cluster are started with. Anyone who knows it can join the cluster.
 #[derive(Clone)]
 pub struct ClusterSecret(Zeroizing<String>);
 
@@ -64,7 +64,7 @@ impl ClusterSecret {
 pub struct Discover {
     #[prost(bytes = "vec", tag = "1")]
     nonce: Vec<u8>,
-    /// The address at which the caller has reached the node, for the token.
+    /// The address at which the caller reached the node. The node puts it into the token.
     #[prost(string, tag = "2")]
     address: String,
     #[prost(bytes = "vec", tag = "3")]
@@ -84,19 +84,21 @@ pub struct Discovered {
 /// A node's answer. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct NodeState {
-    /// From a member: a join token.
+    /// A join token. Set only by a member.
     #[prost(string, optional, tag = "1")]
     pub token: Option<String>,
-    /// From a node that holds no data and is not joining: the first of its peers, which it expects to found the cluster.
+    /// The first of the node's peers, which the node expects to found the cluster. Set only by a node that holds no
+    /// data and is not joining.
     #[prost(string, optional, tag = "2")]
     pub expected_founder: Option<String>,
 }
 
-/// Asks the node at an address. Returns its public key and its state. Blocks.
+/// Queries the node at `address`, and returns its public key and its state. Blocks.
 pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>, NodeState)> {
     let socket = dial(address)?.with_time_limit(EXCHANGE_TIMEOUT);
     let mut connection = Connection::new(socket, tls::discovering_client()?, NodeId::default())?;
     let key = connection.peer_key();
+
     let nonce = engine::io::random_u128().to_le_bytes().to_vec();
     let mac = secret
         .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
@@ -112,6 +114,7 @@ pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>,
         &encode(RpcKind::Discover, &request),
         RpcKind::Discovered as u16,
     )?;
+
     let is_authentic = secret
         .mac(RpcKind::Discovered, &key, &nonce, &reply.state)
         .verify_slice(&reply.mac)
@@ -121,11 +124,12 @@ pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>,
             "the peer does not know HAMSTER_CLUSTER_SECRET",
         ));
     }
+
     Ok((key, NodeState::decode(&reply.state[..])?))
 }
 
-/// Authenticates an encoded [`Discover`] at the node with this identity, and encodes the response. `state` gets the address at
-/// which the caller has reached the node.
+/// Authenticates an encoded [`Discover`] request at the node with this identity, and returns the encoded response.
+/// `state` is called with the address at which the caller reached the node.
 pub(super) fn answer(
     request: &[u8],
     secret: &ClusterSecret,
@@ -137,6 +141,7 @@ pub(super) fn answer(
         address,
         mac,
     } = Discover::decode(request)?;
+
     let key = identity.public_key().map_err(internal)?;
     let verified = secret
         .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
@@ -144,6 +149,7 @@ pub(super) fn answer(
     verified.map_err(|_| {
         ErrorCode::Denied.with("HAMSTER_CLUSTER_SECRET differs between the two nodes")
     })?;
+
     let state = state(address).map_err(internal)?.encode_to_vec();
     let mac = secret
         .mac(RpcKind::Discovered, &key, &nonce, &state)
@@ -153,7 +159,7 @@ pub(super) fn answer(
     Ok(encode(RpcKind::Discovered, &Discovered { state, mac }))
 }
 
-/// Like [`answer`], at a member, which issues a token.
+/// Like [`answer`], but for a member, which responds with a join token.
 pub(super) fn answer_as_member(
     request: &[u8],
     secret: Option<&ClusterSecret>,

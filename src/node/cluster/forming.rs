@@ -1,15 +1,15 @@
 //! Lets a node that has no identity join or found a cluster without an operator, using a list of
 //! peers and a shared secret.
 //!
-//! The node asks all peers ([`super::discovery`]), itself included, until one of these holds:
-//! - A peer is a member. The node joins. But its empty directory may be a bare mount point, so if a member has its name or its
-//!   address, it waits unless the operator has named that member's id. If its drives are a member's, it waits for the operator to
-//!   readmit it.
-//! - The node is the first in the list, and every peer says that it holds no data and expects the same founder. The node founds
-//!   the cluster.
+//! The node queries all peers, including itself ([`super::discovery`]), until one of these conditions holds:
+//! - A peer is a member. The node then joins, with two exceptions. If a member has the node's name or address, the
+//!   empty directory may be the mount point of a missing volume, so the node waits unless the operator has given that
+//!   member's id. If the node's drives belong to a member, the node waits for the operator to readmit it.
+//! - The node is the first in the list, and every peer reports that it holds no data and expects the same founder. The
+//!   node then founds the cluster.
 //!
-//! A peer that does not respond prevents the founding, so a first node that returns with an empty
-//! disk cannot found a second cluster.
+//! No cluster is founded while any peer fails to respond. A first node that returns with an empty disk therefore cannot
+//! found a second cluster.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -32,16 +32,16 @@ use crate::error::{Error, Result};
 use crate::identity::{self, Ca, Identity, NodeRecord};
 use crate::recovery::phase;
 
-/// The pause between two rounds of questions.
+/// The pause between two rounds of queries.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after a refused join. Each attempt costs the cluster a log entry.
+/// The pause after a rejected join. Each attempt adds an entry to the cluster's Raft log.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(3);
-/// The interval at which the listener looks for a connection.
+/// The interval at which the listener polls for a connection.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
-/// The maximum number of questions that are answered at the same time.
+/// The maximum number of queries that are answered concurrently.
 const ANSWERS_MAX: usize = 64;
 
-/// The answer of one peer: whether the peer is this node, and its state; or why it gave none.
+/// One peer's answer: whether the peer is this node, and the peer's state. The error says why the peer did not answer.
 type Answer = std::result::Result<(bool, NodeState), String>;
 
 /// What to do after a round.
@@ -51,7 +51,7 @@ enum Decision {
     Join(Vec<String>),
     /// Found a new cluster.
     Found,
-    /// Wait. The text says what for.
+    /// Keep waiting. The text describes what the node is waiting for.
     Wait(String),
 }
 
@@ -64,6 +64,8 @@ fn decide(peers: &[String], answers: &[Answer]) -> Decision {
     if !tokens.is_empty() {
         return Decision::Join(tokens);
     }
+
+    // No peer is a member. Founding a cluster needs the agreement of every peer.
     let mut obstacles = Vec::new();
     for (peer, answer) in peers.iter().zip(answers) {
         match answer.as_ref().map(|(_, state)| &state.expected_founder) {
@@ -81,6 +83,7 @@ fn decide(peers: &[String], answers: &[Answer]) -> Decision {
     if !obstacles.is_empty() {
         return Decision::Wait(obstacles.join(", "));
     }
+
     let is_first_peer = matches!(answers.first(), Some(Ok((true, _))));
     if is_first_peer {
         Decision::Found
@@ -89,13 +92,13 @@ fn decide(peers: &[String], answers: &[Answer]) -> Decision {
     }
 }
 
-/// Answers the questions of the other nodes while this node has no identity.
+/// Answers the queries of the other nodes while this node has no identity.
 struct Responder {
     secret: ClusterSecret,
     /// A throwaway identity, used only for the TLS handshake.
     identity: Identity,
     first: String,
-    /// Cleared while the node joins, and if it has drives with data.
+    /// False while the node is joining, or if its drives belong to a member.
     is_empty: AtomicBool,
     is_stopped: AtomicBool,
 }
@@ -127,6 +130,7 @@ impl Responder {
             Socket::new(tcp)?.with_time_limit(EXCHANGE_TIMEOUT),
         );
         let (kind, request) = receive(&mut stream, CALL_BYTES_MAX)?;
+
         let expected_founder = self
             .is_empty
             .load(Ordering::Acquire)
@@ -140,11 +144,12 @@ impl Responder {
         } else {
             Err(ErrorCode::Unavailable.with("this node belongs to no cluster yet"))
         };
+
         stream.write_all(&reply.unwrap_or_else(|error| encode(RpcKind::Error, &error)))?;
         stream.flush()
     }
 
-    /// Asks all peers at the same time.
+    /// Queries all peers concurrently.
     fn ask(&self, peers: &[String]) -> Result<Vec<Answer>> {
         let own_key = self.identity.public_key()?;
         let replies = std::thread::scope(|scope| {
@@ -160,11 +165,13 @@ impl Responder {
                 })
                 .collect()
         });
+
         Ok(reject_duplicate_nodes(replies, &own_key))
     }
 }
 
-/// Counts each node once. Wildcard DNS or a relay can lead several addresses to one node, which must not speak for the others.
+/// Turns each repeated answer from the same node into an error. Wildcard DNS or a relay can route several addresses to
+/// one node, and that node must not answer on behalf of the others.
 fn reject_duplicate_nodes(
     replies: Vec<std::result::Result<(Vec<u8>, NodeState), String>>,
     own_key: &[u8],
@@ -183,12 +190,13 @@ fn reject_duplicate_nodes(
         .collect()
 }
 
-/// Founds or joins the cluster of `peers`, and stores the identity. `record` holds the operator's choices; without an
-/// advertised address, the node takes its own entry in `peers`. Returns false if `is_cancelled` holds first. Blocks.
+/// Founds or joins the cluster of `peers`, and stores the identity. `record` holds the operator's choices. If it has no
+/// advertised address, the node advertises its own entry in `peers`. Returns false if `is_cancelled` returns true
+/// first. Blocks.
 ///
 /// # Errors
-/// The directory holds data without an identity, a node's volume is mounted over it meanwhile, or the cluster port cannot be
-/// opened. All else is logged and tried again.
+/// Fails if the directory holds data without an identity, if a node's volume is mounted over the directory in the
+/// meantime, or if the cluster port cannot be opened. A failed query or join is logged and retried.
 pub fn form(
     data: &DataDir,
     mut record: NodeRecord,
@@ -201,6 +209,8 @@ pub fn form(
     if drive_owner.is_none() {
         identity::refuse_used(data.path())?;
     }
+
+    // The other nodes, and this node itself, query the responder until this node has an identity.
     let anonymous = NodeRecord {
         node: random_u128().to_le_bytes().to_vec(),
         ..NodeRecord::default()
@@ -213,12 +223,15 @@ pub fn form(
         is_stopped: AtomicBool::new(false),
     });
     let listener_thread = listen(&responder, record.listen_address())?;
+
     let mut last_logged = String::new();
     let formed = loop {
         if is_cancelled() {
             break Ok(false);
         }
-        // This process has locked the directory below the mount, so it must not go on. A supervisor restarts a failure.
+
+        // This process holds the lock of the directory that the mount now hides, so it must not continue. It exits with
+        // an error, which makes a supervisor restart it.
         if identity::exists(data.path()) {
             let path = data.path().display();
             break Err(Error::failed(format!(
@@ -226,6 +239,7 @@ pub fn form(
                  node again"
             )));
         }
+
         let answers = responder.ask(peers)?;
         let own_index = answers
             .iter()
@@ -235,6 +249,7 @@ pub fn form(
         {
             record.advertise.clone_from(&peers[own_index]);
         }
+
         let mut pause = ROUND_INTERVAL;
         let waits_for = match decide(peers, &answers) {
             Decision::Found => {
@@ -255,16 +270,19 @@ pub fn form(
                 format!("its admission: {error}")
             }
         };
+
         if waits_for != last_logged {
             tracing::info!("this node belongs to no cluster yet, and waits for {waits_for}");
             last_logged = waits_for;
         }
+
         // Park in a loop, because the threads of a round unpark this thread when they end.
         let began = now();
         while began.elapsed() < pause && !is_cancelled() {
             park_timeout(ACCEPT_INTERVAL);
         }
     };
+
     responder.is_stopped.store(true, Ordering::Release);
     listener_thread
         .join()
@@ -282,6 +300,7 @@ fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) ->
     for path in paths {
         flags += &format!(" --drive {}", path.display());
     }
+
     format!(
         "its data directory, because its drives belong to a member: mount {directory} and start \
          the node again. If that directory is lost for good, stop the node and run `hamster join \

@@ -1,4 +1,4 @@
-//! The client side of a join: a new node sends a join request to the member that its token names, and stores the
+//! The client side of a join. A new node sends a join request to the member that issued its token, and stores the
 //! identity that it receives.
 
 use std::collections::BTreeMap;
@@ -32,28 +32,30 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub enum Replaces<'a> {
     /// The node is an additional member.
     Nobody,
-    /// The member with this name, number or id. With `force`, even if data is lost.
+    /// The node replaces the member with this name, number or id.
     Member {
         /// Identifies the member.
         node: &'a str,
         /// Accept a loss of data.
         force: bool,
     },
-    /// For a node that joins unattended, and may be a member on a bare mount point. If a member has its name or its address, the
-    /// node replaces the member with this id, or else is refused. Nodes may therefore share this choice, and keep it.
+    /// For a node that joins unattended, and may really be a member whose volume is not mounted. If a member has the
+    /// node's name or address, the node replaces the member with the id `id`, and is rejected if there is no such
+    /// member. Otherwise nothing is replaced, so it is safe to give this option to all nodes and to leave it in place.
     FormerSelf {
-        /// The member's id, if the operator has given one. A name would also match its successor.
+        /// The member's id, if the operator has given one. A name is not accepted, because it would also match the
+        /// member's successor.
         id: Option<NodeId>,
         /// Accept a loss of data.
         force: bool,
     },
 }
 
-/// Joins the cluster that a token names, and stores the new identity in the data directory. `record` holds the
+/// Joins the cluster that issued a token, and stores the new identity in the data directory. `record` holds the
 /// operator's choices, as for `phase::init`.
 ///
 /// # Errors
-/// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.
+/// Each error states the next step. A retry uses the same node id and key, whatever the outcome of this attempt.
 pub fn join(
     data: &DataDir,
     token_text: &str,
@@ -68,7 +70,8 @@ pub fn join(
             ..record.clone()
         },
     )?;
-    // The first request is never forced, so that a loss is stated before it happens.
+
+    // The first request is never forced, so that the operator is told of a data loss before it happens.
     let mut call = request(&applicant, token_text)?;
     check_generation(&token)?;
     let mut reported_loss = None;
@@ -76,6 +79,7 @@ pub fn join(
         call.replaces = Some(node.to_owned());
     }
     call.needs_unused_address = matches!(replaces, Replaces::FormerSelf { .. });
+
     let mut name_taken_error = None;
     let joined = loop {
         let error = match send(&token, &call, record)? {
@@ -89,8 +93,8 @@ pub fn join(
                 call.replaces = Some(id.to_string());
                 name_taken_error = Some(error);
             }
-            // The id is left over from an earlier replacement. Report the first refusal, which
-            // names the current id.
+            // The id is left over from an earlier replacement. Report the first rejection, which contains the member's
+            // current id.
             (Some(ErrorCode::NotFound), Replaces::FormerSelf { .. }) => {
                 return Err(refused(&token, &name_taken_error.unwrap_or(error)));
             }
@@ -110,6 +114,7 @@ pub fn join(
             _ => return Err(refused(&token, &error)),
         }
     };
+
     if let (Some(_), Some(id)) = (name_taken_error, call.replaces) {
         tracing::warn!("this node has no data, and has replaced the member {id}");
     }
@@ -120,15 +125,18 @@ pub fn join(
             "the data loss differs from the earlier estimate: {loss}"
         ));
     }
+
     finish(applicant, joined)
 }
 
-/// Makes the stopped member that `record` names take part in the cluster again, with its shards. It gives up its log and its
-/// metadata. `drives` are directories at which its drives may be now. With the `position` of that metadata, the
-/// cluster refuses the node if a recovery has lost some of its entries.
+/// Readmits the stopped member that `record` describes. The member keeps its shards, and discards its Raft log and its
+/// metadata.
+///
+/// `drives` are the directories in which its drives may now be found. `position` says how far its metadata reaches. If
+/// it is given, the cluster rejects the node when a recovery has lost entries that the node still has.
 ///
 /// # Errors
-/// The error names the next step. The directory is changed only after the cluster has agreed.
+/// Each error states the next step. The directory is changed only after the cluster has agreed.
 pub fn readmit(
     data: &DataDir,
     token_text: &str,
@@ -142,6 +150,7 @@ pub fn readmit(
             "the token belongs to another cluster: check the token and --data-dir",
         ));
     }
+
     let cluster = token.cluster.clone();
     let mut applicant = Applicant::returning(
         data,
@@ -151,6 +160,7 @@ pub fn readmit(
             ..record.clone()
         },
     )?;
+
     let Position {
         end,
         fork,
@@ -167,13 +177,15 @@ pub fn readmit(
         ..call
     };
     let joined = send(&token, &call, record)?.map_err(|error| refused(&token, &error))?;
+
     let own_member = joined
         .members
         .get(&joined.number)
         .cloned()
         .unwrap_or_default();
-    // The old log must be gone before the node has the certificate and the timeline to connect.
+    // Discard the old log before storing the certificate and the timeline, which allow the node to connect.
     readmission::prepare_disks(data, &own_member, drives, record.timeline, joined.timeline)?;
+
     applicant.record.node_name = own_member.name;
     applicant.record.host = own_member.host;
     applicant.record.zone = own_member.zone;
@@ -193,7 +205,8 @@ fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
     })
 }
 
-/// Refuses a token of version 0.3 or earlier, before its cluster admits this node or gives up a member for it.
+/// Rejects a token that version 0.3 or earlier issued. This must happen before that cluster admits this node or
+/// replaces a member with it.
 fn check_generation(token: &Token) -> Result<()> {
     if token.generation_min >= OLDEST_GENERATION {
         return Ok(());
@@ -204,8 +217,8 @@ fn check_generation(token: &Token) -> Result<()> {
     Err(refused(token, &cause))
 }
 
-/// Sends a join request. The outer error is a failure to connect or a lost response; the inner error
-/// is the cluster's refusal.
+/// Sends a join request. The outer error is a failure to connect or a lost response. The inner error is the cluster's
+/// rejection.
 fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Joined>> {
     let mut connection = connect(token, record)?;
     let request = encode(
@@ -215,6 +228,7 @@ fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Jo
             ..call.clone()
         },
     );
+
     match connection.call(&request, RpcKind::Joined as u16) {
         Err(error) if RpcError::from_io(&error).is_none() => {
             let advice = "The cluster may have admitted this node; another attempt is safe";
@@ -228,7 +242,8 @@ fn refused(token: &Token, cause: &dyn std::fmt::Display) -> Error {
     Error::failed(format!("cannot join through {}: {cause}", token.address))
 }
 
-/// Stores the identity in a response. The connection has proven that it comes from the member that issued the token.
+/// Stores the identity that a response contains. The TLS handshake has already proven that the response comes from the
+/// member that issued the token.
 fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
     let mut members = Vec::new();
     for (number, record) in joined.members {
@@ -236,11 +251,13 @@ fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
             members.push(Member { number, record });
         }
     }
+
     let record = &mut applicant.record;
     record.number = joined.number;
     record.timeline = joined.timeline;
     record.cluster_name = joined.cluster_name;
     record.members = NodeRecord::known_members(&members);
+
     applicant.finish(
         joined.certificate,
         joined.ca_certificate,
@@ -300,10 +317,12 @@ fn check_reachable(record: &NodeRecord, local_ip: IpAddr) -> Result<()> {
     else {
         return Ok(());
     };
+
     let ip = address.ip();
     if !ip.is_unspecified() && (!ip.is_loopback() || local_ip.is_loopback()) {
         return Ok(());
     }
+
     let suggested = SocketAddr::new(local_ip, address.port());
     Err(Error::usage(format!(
         "other nodes cannot connect to {address}: give --listen or --advertise, such as {suggested}"

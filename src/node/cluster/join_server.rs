@@ -36,7 +36,7 @@ pub struct Join {
     #[prost(bytes = "vec", tag = "3")]
     pub request: Vec<u8>,
     // Tag 4 is reserved: it held the id of the replaced member.
-    /// The name, number or id of the member that it replaces.
+    /// The name, number or id of the member that the new node replaces.
     #[prost(string, optional, tag = "7")]
     pub replaces: Option<String>,
     /// The time at the new node, milliseconds since 1970.
@@ -45,10 +45,10 @@ pub struct Join {
     /// Replace the member even if data is lost.
     #[prost(bool, tag = "6")]
     pub force: bool,
-    /// The node is a member already, and gives up its metadata.
+    /// The node is already a member, and discards its metadata.
     #[prost(bool, tag = "8")]
     pub readmit: bool,
-    /// The latest generation that its binary supports.
+    /// The latest generation that the node's binary supports.
     #[prost(uint32, tag = "9")]
     pub generation: u32,
     /// With `readmit`: the term of the last entry of the node's log.
@@ -57,11 +57,11 @@ pub struct Join {
     /// The index of that entry.
     #[prost(uint64, tag = "11")]
     pub log_index: u64,
-    // Tag 12 is reserved: it asked for a replacement that no operator had chosen. tag = "12")]
+    // Tag 12 is reserved: it asked for a replacement that no operator had chosen.
     /// With `readmit`: see [`Position::fork`].
     #[prost(message, optional, tag = "13")]
     pub fork: Option<Fork>,
-    /// Refuse the node if a member that it does not replace has its address.
+    /// Reject the node if its address belongs to a member that it does not replace.
     #[prost(bool, tag = "14")]
     pub needs_unused_address: bool,
     /// With `readmit`: see [`Position::recoveries`].
@@ -91,7 +91,7 @@ pub struct Joined {
     /// The CA's key, PEM, with which the new member can admit others.
     #[prost(string, tag = "7")]
     pub ca_key: String,
-    /// The data that a forced replacement has lost, for the operator.
+    /// For the operator: a description of the data that a forced replacement has lost.
     #[prost(string, optional, tag = "8")]
     pub loss: Option<String>,
     /// See [`NodeRecord::timeline`].
@@ -127,7 +127,7 @@ pub struct Candidate {
     pub readmit: bool,
     /// The latest generation that its binary supports.
     pub generation: u32,
-    /// How far its metadata reaches, if a recovery has separated it from the cluster's.
+    /// How far the node's metadata reaches. Set only if a recovery has put the cluster on a different timeline.
     pub former_position: Option<Position>,
     /// Whether to refuse the node if its address belongs to a member that it does not replace.
     pub needs_unused_address: bool,
@@ -149,18 +149,21 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
     let call = Join::decode(request)?;
     let token = Token::verify(&call.token, issuer(&server.keys.identity())?)
         .map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
-    // A recovery may have lost the records of used tokens and of removed issuers.
+
+    // A recovery may have lost the records of which tokens were used and which issuers were removed.
     if token.timeline != server.record.timeline {
         return Err(ErrorCode::Denied
             .with("the token is older than `hamster recover`: make another at a running member"));
     }
     check_time(unix_ms(), call.unix_ms, token.expires_unix_ms)
         .map_err(|why| ErrorCode::Denied.with(why))?;
+
     let key = identity::requested_key(&call.request).ok_or_else(|| {
         ErrorCode::InvalidRequest.with("the certificate signing request is not valid")
     })?;
     let candidate =
         candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
+
     let node = candidate.node;
     let admission = timeout(ADMISSION_TIMEOUT, server.handler.admit(candidate)).await;
     let Ok(admission) = admission else {
@@ -169,8 +172,9 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         );
     };
     let admission = admission?;
-    // Read the identity again: a CA rotation may have advanced before the member was committed.
-    // From now on, the rotation waits for the new member.
+
+    // Read the identity again, because a CA rotation may have advanced before the member was committed. From now on,
+    // the rotation waits for the new member.
     let identity = server.keys.identity();
     let ca = issuer(&identity)?;
     Ok(Joined {
@@ -199,7 +203,8 @@ fn issuer(identity: &Identity) -> RpcResult<&Ca> {
     })
 }
 
-/// Checks the clock skew, then the token's expiry. A token may seem expired only because a clock is wrong.
+/// Checks the clock skew and the token's expiry. The skew comes first, because a token may seem expired only because a
+/// clock is wrong.
 fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
     let difference = now.abs_diff(node_time);
     if difference > CLOCK_SKEW_MS_MAX {
@@ -214,18 +219,21 @@ fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
              try again"
         ));
     }
+
     if expires < now {
         let since = whole_seconds(now - expires);
         return Err(format!(
             "the token expired {since:#} ago: make another with `hamster token`"
         ));
     }
+
     if expires - now > Token::TTL_MAX.as_millis() as u64 + CLOCK_SKEW_MS_MAX {
         return Err(
             "the token was made while a clock was ahead: make another with `hamster token`"
                 .to_owned(),
         );
     }
+
     Ok(())
 }
 
@@ -242,6 +250,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
     if let Some(replaces) = &call.replaces {
         identity::check_label("replaces", replaces).map_err(|error| error.to_string())?;
     }
+
     let end = LogEntry {
         term: call.log_term,
         index: call.log_index,
@@ -251,6 +260,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         fork: call.fork,
         recoveries: call.recoveries,
     };
+
     Ok(Candidate {
         node: node.node_id(),
         key: key.der_bytes().to_vec(),

@@ -25,7 +25,8 @@ pub enum Verdict {
     Member,
     /// The peer may have joined after the last entry that this node has applied.
     Unknown,
-    /// The peer has a member's id and another key. It may have been readmitted after the last entry that this node has applied.
+    /// The peer has a member's id, but a different key. It may have been readmitted after the last entry that this node
+    /// has applied.
     OtherKey,
     /// The peer was a member.
     Removed,
@@ -38,7 +39,8 @@ pub enum Verdict {
 pub struct KnownMembers(BTreeMap<u16, MemberRecord>);
 
 impl KnownMembers {
-    /// Updates a member. A removal is final, although a replay of the log shows the member as active again.
+    /// Updates a member's record. A removed member stays removed, even while a replay of the log shows it as active
+    /// again.
     pub fn update(&mut self, number: u16, record: &MemberRecord) {
         if self
             .0

@@ -5,8 +5,8 @@
 //! control connection then carries one call at a time. Other connections become links (long-lived and multiplexed),
 //! which [`peer_pool`] manages.
 //!
-//! A node that is not a member has no certificate. It can send one request per connection: to join ([`join_server`]),
-//! or for a token ([`discovery`]).
+//! A node that is not a member has no certificate. It can send one request per connection, either to join
+//! ([`join_server`]) or to obtain a token ([`discovery`]).
 
 mod address_book;
 pub mod client;
@@ -95,13 +95,13 @@ pub struct Hello {
     /// With [`PURPOSE_RAFT`]: the sender's last known state of the receiver.
     #[prost(message, optional, tag = "8")]
     pub last_seen: Option<raft::LastSeen>,
-    /// In a reply: the connection is refused, because another process of the receiver's node is still connected.
+    /// Set in a reply that rejects the connection, because another process of the dialling node is still connected.
     #[prost(bool, tag = "9")]
     pub duplicate: bool,
     /// See [`NodeRecord::timeline`].
     #[prost(fixed64, tag = "10")]
     pub timeline: u64,
-    /// From a CLI command: its user and its process, for the log. The receiver cannot verify it.
+    /// Set by a CLI command: the user and the process that run it, for the log. The receiver cannot verify this text.
     #[prost(string, tag = "11")]
     pub user: String,
     /// The latest generation that the sending node's binary supports. It is 0 from a CLI command, and from versions
@@ -117,7 +117,7 @@ pub const PURPOSE_RAFT: u32 = 2;
 /// The purpose of connections that carry shard data.
 pub const PURPOSE_DATA: u32 = 3;
 
-/// The error message for a connection between two timelines.
+/// The error message for a connection between nodes on different timelines.
 const OTHER_TIMELINE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node \
      that was left out, with a token from the recovered cluster";
 
@@ -151,7 +151,7 @@ pub fn encode<M: prost::Message>(kind: RpcKind, message: &M) -> Vec<u8> {
 /// Decodes a response, which should have the message kind `expected`.
 ///
 /// # Errors
-/// The peer's [`RpcError`], or a [`Fault`].
+/// Returns the peer's [`RpcError`] if it sent one, and a [`Fault`] if the response is malformed or of another kind.
 pub fn decode_reply<M: prost::Message + Default>(
     kind: u16,
     body: &[u8],

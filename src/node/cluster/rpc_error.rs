@@ -12,7 +12,7 @@ pub enum ErrorCode {
     InvalidRequest = 1,
     /// The caller is not allowed to make the call.
     Denied = 2,
-    /// The request names something that does not exist.
+    /// The request refers to something that does not exist.
     NotFound = 3,
     /// The state of the cluster forbids the operation until the operator changes that state.
     FailedPrecondition = 4,
@@ -22,12 +22,12 @@ pub enum ErrorCode {
     Removed = 6,
     /// The operation would lose data. The message states the loss, and the caller adds the next step.
     DataLoss = 7,
-    /// Another member has the name of the node that asks to join or, if that node is unattended, its address. Or a key
-    /// has the name of a new IAM user.
+    /// Another member has the name of the joining node or, if that node joins unattended, its address. Also returned if
+    /// an access key has the name of a new IAM user.
     NameTaken = 8,
     /// An IAM user cannot be deleted while it has access keys or policies.
     InUse = 9,
-    /// There would be too many IAM users, or a user would have too many access keys or too much policy.
+    /// There would be too many IAM users, or a user would have too many access keys or exceed the limits on policies.
     LimitExceeded = 10,
     /// The policy of an IAM user is not valid.
     InvalidPolicy = 11,

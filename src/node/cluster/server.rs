@@ -49,8 +49,8 @@ pub(crate) trait Handler: 'static {
     /// Commits a new member. A candidate that retries with the same id and key gets the same number.
     async fn admit(&self, candidate: Candidate) -> RpcResult<Admission>;
 
-    /// Runs an admin operation for an authorised peer, and returns the encoded response. `caller` describes it for the audit log.
-    /// `key` is its public key, unless that is this node's own.
+    /// Runs an admin operation for an authorised peer, and returns the encoded response. `caller` describes the peer
+    /// for the audit log. `key` is the peer's public key, or `None` if the peer uses this node's own key.
     async fn call(
         &self,
         caller: &Actor,
@@ -88,17 +88,21 @@ impl<H: Handler> Server<H> {
                     continue;
                 }
             };
-            // A peer that connects faster than connections are accepted must not keep the core from its other work.
+
+            // Yield, so that a flood of connections cannot keep the core from its other work.
             yield_if_needed().await;
+
+            // Make room for the connection by evicting other unauthenticated connections, if there are too many.
             let slot = Arc::<Slot>::default();
             slot.set_address(stream.peer_addr().ok());
             let evicted = Rc::new(Event::new());
             for other in connections.add(&slot, evicted.clone()) {
                 other.notify();
             }
+
             let server = server.clone();
             let connection = async move {
-                // A peer that leaves or misbehaves ends only its own connection.
+                // A peer that disconnects or misbehaves affects only its own connection.
                 if let Err(error) = server.connection(stream, slot).await {
                     tracing::debug!("a connection to the cluster port ended: {error}");
                 }
@@ -115,8 +119,11 @@ impl<H: Handler> Server<H> {
             log_refusal(peer, &"the peer has no certificate");
             return Ok(());
         }
+
         let (kind, body) =
             with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
+
+        // A node without a certificate may send one request, either to join or to obtain a token.
         if !has_certificate {
             let reply = match wire::kind(kind)? {
                 RpcKind::Join => join_server::admit(&body, self)
@@ -134,17 +141,21 @@ impl<H: Handler> Server<H> {
                 reply.inspect_err(|error| log_refusal(peer, &format_args!("cannot join: {error}")));
             return reply_and_close(&mut stream, reply).await;
         }
+
         let hello = match self.check_hello(&stream, kind, &body) {
             Ok(hello) => hello,
             Err(error) => return refuse(&mut stream, error).await,
         };
-        // A data link waits for the member's Raft link, and must not hold a slot that the Raft link needs.
+
+        // Release the slot before authorising. A data link waits there for the member's Raft link, which may need the
+        // slot.
         drop(slot);
         let key = tls::peer_key(&stream);
         let reply = match self.authorize(&hello, &key).await {
             Ok(reply) => reply,
             Err(error) => return refuse(&mut stream, error).await,
         };
+
         let own_hello = Hello {
             cluster: self.record.cluster.clone(),
             node: self.record.node.clone(),
@@ -163,16 +174,20 @@ impl<H: Handler> Server<H> {
             stream.write_all(&encode(RpcKind::Hello, &own_hello)),
         )
         .await?;
+
         if hello.purpose != PURPOSE_CONTROL {
             self.handler.adopt(hello, stream);
             return Ok(());
         }
+
+        // A control connection carries one call at a time, until a call fails or the connection becomes idle.
         let caller = describe_caller(&hello, &stream, &self.handler.members());
         let foreign_key = (hello.node != self.record.node).then_some(&key[..]);
         loop {
             let (kind, body) =
                 with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
-            // The caller may have been removed since its last call.
+
+            // Authorise every call, because the caller may have been removed since its last call.
             let reply = match self.authorize(&hello, &key).await {
                 Ok(_) if kind == RpcKind::ListMembers as u16 => {
                     Ok(encode(RpcKind::MemberList, &self.handler.members()))
@@ -181,6 +196,7 @@ impl<H: Handler> Server<H> {
                 Ok(_) => self.handler.call(&caller, foreign_key, kind, &body).await,
                 Err(error) => Err(error),
             };
+
             match reply {
                 Ok(reply) => with_timeout(EXCHANGE_TIMEOUT, stream.write_all(&reply)).await?,
                 error => return reply_and_close(&mut stream, error).await,
@@ -192,7 +208,7 @@ impl<H: Handler> Server<H> {
         let accepted = stream.accept_cluster_tls(self.keys.server());
         let result = with_timeout(EXCHANGE_TIMEOUT, accepted).await;
 
-        // A probe that only connects and leaves was not refused.
+        // Log only TLS errors. A probe that merely connects and disconnects was not rejected.
         if let Err(error) = &result
             && error.kind() == io::ErrorKind::InvalidData
         {
@@ -216,21 +232,25 @@ impl<H: Handler> Server<H> {
             return Err(ErrorCode::InvalidRequest.with("a connection must begin with a hello"));
         }
         let hello = Hello::decode(body)?;
+
         if hello.cluster != self.record.cluster {
             let cluster = self.record.cluster_id();
             return Err(
                 ErrorCode::Denied.with(format!("this node belongs to the cluster {cluster}"))
             );
         }
+
         let node = NodeId(hello.node.as_slice().try_into().unwrap_or_default());
         if !tls::is_node(stream, node) {
             return Err(ErrorCode::Denied.with(format!(
                 "your certificate does not belong to the node {node}"
             )));
         }
+
         if hello.timeline != self.record.timeline {
             return Err(ErrorCode::Denied.with(super::OTHER_TIMELINE));
         }
+
         match hello.purpose {
             PURPOSE_CONTROL | PURPOSE_RAFT | PURPOSE_DATA => Ok(hello),
             other => {
@@ -252,6 +272,7 @@ fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> Acto
         .values()
         .find(|member| member.node_id.to_bytes()[..] == hello.node[..]);
     let node = member.map_or_else(|| hex::encode(&hello.node), |member| member.name.clone());
+
     let user: String = hello
         .user
         .chars()
@@ -269,7 +290,7 @@ fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> Acto
     }
 }
 
-/// Returns a peer's IP address; empty if it is not known.
+/// Returns a peer's IP address, or an empty string if the address is unknown.
 fn address_of(peer: Option<SocketAddr>) -> String {
     let address = peer.map(|peer| peer.ip().to_canonical().to_string());
     address.unwrap_or_default()
@@ -286,9 +307,10 @@ fn log_refusal(peer: Option<SocketAddr>, reason: &dyn Display) {
     );
 }
 
-/// Turns away a peer that has a certificate.
+/// Rejects a peer that has a certificate.
 async fn refuse(stream: &mut Stream, error: RpcError) -> io::Result<()> {
-    // The other errors end a connection of a member while this node starts or has no quorum.
+    // Only a denial goes to the audit log. The other errors close a member's connection while this node is starting or
+    // has no quorum.
     if error.code() == ErrorCode::Denied {
         log_refusal(stream.peer_addr().ok(), &error);
     }

@@ -14,7 +14,8 @@ use crate::cluster::address_book::advertises_host_name;
 use crate::cluster::{MemberList, RpcKind, encode};
 use crate::limits::HEALTH_INTERVAL;
 
-/// The pause between two questions while the same members are missing. A member that returns asks at once by itself.
+/// The pause between two queries while the same members stay unreachable. It may grow long, because a member that
+/// restarts sends its own query immediately.
 const QUESTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 impl PeerPool {
@@ -26,6 +27,8 @@ impl PeerPool {
 
         loop {
             sleep(HEALTH_INTERVAL).await;
+
+            // Query immediately whenever the set of unreachable members changes.
             let missing = self.missing_named_members();
             if missing != missing_before {
                 missing_before = missing;
@@ -81,7 +84,7 @@ impl PeerPool {
         missing.map(|(number, _)| *number).collect()
     }
 
-    /// Returns one of the members that have a Raft link. Consecutive turns give each of them.
+    /// Returns one of the members that have a Raft link. Consecutive values of `turn` cycle through them.
     fn connected_member(&self, turn: usize) -> Option<MemberRecord> {
         let known_members = self.known_members.borrow();
         let connected = known_members
@@ -92,7 +95,7 @@ impl PeerPool {
         Some(record.clone())
     }
 
-    /// Takes over a peer's addresses of the members that this node cannot reach.
+    /// Asks `peer` for the addresses of the members that this node cannot reach, and records them.
     async fn copy_addresses_from(&self, peer: &MemberRecord) -> io::Result<()> {
         let request = encode(RpcKind::ListMembers, &());
         let list: MemberList = self

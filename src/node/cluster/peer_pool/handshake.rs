@@ -1,12 +1,17 @@
 //! Authorises the connections between members before they become links.
 //!
-//! Before a Raft link carries a message, each end has checked three things: the peer has its pinned key; the peer's
-//! last known state of this node does not show the local data directory to be stale; and no other process
-//! of the peer's node is connected. A data link requires such a Raft link.
+//! Before a Raft link carries a message, each end has checked three things:
+//! - The peer has its pinned key.
+//! - The peer's last known state of this node does not show that the local data directory is stale.
+//! - No other process of the peer's node is connected.
 //!
-//! A node that was down may not know the current leader. It accepts an unknown peer as a *guest* if a known member
-//! vouches for the peer; or if it has no quorum and knows of no removal, so that only members can have signed the
-//! peer's certificate.
+//! A data link is accepted only while such a Raft link exists.
+//!
+//! A node that was down may not know the current leader, which may have joined in the meantime. The node therefore
+//! accepts an unknown peer as a *guest* in two cases:
+//! - A known member vouches for the peer.
+//! - The node has no quorum and knows of no removed member, so that only a member can have signed the peer's
+//!   certificate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -36,8 +41,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const RAFT_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How often a waiting data link checks for the Raft link.
 const RAFT_LINK_INTERVAL: Duration = Duration::from_millis(5);
-/// A starting process exits if a peer reports another process of its node for this long. The links of a dead process
-/// time out sooner.
+/// A starting process exits if a peer keeps reporting another process of the same node for this long. The links of a
+/// dead process time out sooner than this.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A guest that is still unknown this long after this node has caught up is disconnected.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,11 +58,11 @@ const OLD_PEER: &str = "the cluster still has the formats of Hamster 0.3, and a 
 #[error("another process of this node is running")]
 struct DuplicateProcess;
 
-/// The failure of the latest dials of a member.
+/// Describes why the latest dials of a member have failed.
 struct DialFailure {
-    /// Kept so that the same line is not logged again.
+    /// The text of the error, kept so that the same line is not logged again.
     logged: String,
-    /// Since when every dial has failed with [`DuplicateProcess`].
+    /// The time since which every dial has failed with [`DuplicateProcess`].
     duplicate_since: Option<Instant>,
 }
 
@@ -66,7 +71,7 @@ struct DialFailure {
 pub struct Handshakes {
     /// The nonce of the process at the other end of each Raft link.
     nonces: RefCell<BTreeMap<u16, u64>>,
-    /// The guests, each with the last time at which this node was too far behind to know it.
+    /// The guests, each with the last time at which this node was too far behind to know whether the guest is a member.
     guests: RefCell<BTreeMap<u16, (PeerId, Instant)>>,
     /// The members whose last dial failed.
     failures: RefCell<BTreeMap<u16, DialFailure>>,
@@ -77,16 +82,16 @@ pub struct Handshakes {
 }
 
 impl Handshakes {
-    /// Notes the cluster's generation, which decides whether peers of earlier versions are accepted.
+    /// Records the cluster's generation, which decides whether peers of earlier versions are accepted.
     pub fn follow_generation(&self, settings: &SettingsRecord) {
         let is_oldest = settings.raised_generation == OLDEST_GENERATION;
         self.may_have_old_peers.set(is_oldest);
     }
 
-    /// Refuses a peer that may run version 0.3.
+    /// Rejects a peer that may run version 0.3.
     ///
-    /// The hellos of versions 0.3 and 0.4 are alike, so both are refused until the cluster has left the generation of
-    /// 0.3. From then on, version 0.3 refuses to start.
+    /// The hellos of versions 0.3 and 0.4 cannot be told apart, so both are rejected until the cluster has left the
+    /// generation of 0.3. From then on, version 0.3 refuses to start.
     fn check_version(&self, hello: &Hello) -> io::Result<()> {
         if hello.generation == 0 && self.may_have_old_peers.get() {
             return Err(io::Error::other(OLD_PEER));
@@ -110,6 +115,7 @@ impl PeerPool {
         } else {
             u16::try_from(hello.number).unwrap_or_default()
         };
+
         PeerId {
             node: NodeId(hello.node.as_slice().try_into().unwrap_or_default()),
             key,
@@ -130,6 +136,7 @@ impl PeerPool {
         } else {
             ErrorCode::Denied
         };
+
         let reply = match (verdict, hello.purpose) {
             (Verdict::Removed, _) => Err(io::Error::other(REMOVED)),
             (Verdict::Refused(reason), _) => Err(io::Error::other(reason)),
@@ -139,6 +146,7 @@ impl PeerPool {
             (_, PURPOSE_RAFT) => self.accept_raft(&peer, hello).await,
             _ => return self.await_raft_link(&peer, hello.nonce).await,
         };
+
         reply.map_err(|error| {
             tracing::warn!(
                 "refused a connection from node {}, and told it: \"{error}\"",
@@ -162,10 +170,12 @@ impl PeerPool {
             let is_ca_trusted =
                 verdict == Verdict::Unknown && !self.known_members.borrow().has_removed();
             if is_ca_trusted {
-                // A directory copied before the cluster grew forms a quorum alone, and knows none of the members.
+                // A data directory that was copied before the cluster grew forms a quorum alone, and knows none of the
+                // newer members. Check for that case before rejecting the peer.
                 raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false)
                     .await?;
             }
+
             let is_accepted =
                 (is_ca_trusted && !raft.is_current()) || self.is_vouched_for(peer).await;
             if !is_accepted {
@@ -175,6 +185,7 @@ impl PeerPool {
                     UNKNOWN
                 }));
             }
+
             let guest = (peer.clone(), now());
             let earlier = self
                 .handshakes
@@ -185,12 +196,14 @@ impl PeerPool {
                 self.raft_links.close(peer.number);
             }
         }
+
         let last_seen = raft.last_seen(peer.number).await?;
         let duplicate = self.is_duplicate(peer.number, hello.nonce, &last_seen);
         if !duplicate {
             raft.check_last_seen(&hello.last_seen.unwrap_or_default(), !is_guest)
                 .await?;
         }
+
         Ok(Hello {
             nonce: self.nonce,
             last_seen: Some(last_seen),
@@ -207,6 +220,7 @@ impl PeerPool {
                 && record.state() != MemberState::Removed
                 && self.raft_links.link(*number).is_some()
         });
+
         let mut calls = Vec::new();
         for (_, member) in connected {
             let dialler = self.dialler();
@@ -217,6 +231,7 @@ impl PeerPool {
                     .await
             }));
         }
+
         for call in calls {
             let list = call.await.and_then(Result::ok).unwrap_or_default();
             if let Some(record) = list.members.get(&peer.number.into())
@@ -226,11 +241,13 @@ impl PeerPool {
                 return true;
             }
         }
+
+        // This node may have applied the peer's admission while it waited for the calls.
         self.verdict(peer) == Verdict::Member
     }
 
-    /// Whether another process of a member is connected, and `nonce` does not belong to the
-    /// member's committed incarnation.
+    /// Whether the process with this `nonce` is a duplicate: another process of the member is connected, and `nonce`
+    /// does not belong to the member's committed incarnation.
     fn is_duplicate(&self, member: u16, nonce: u64, last_seen: &LastSeen) -> bool {
         let connected = self.handshakes.nonces.borrow().get(&member).copied();
         let is_another =
@@ -244,6 +261,7 @@ impl PeerPool {
         if nonce == 0 {
             return;
         }
+
         let previous = self.handshakes.nonces.borrow_mut().insert(member, nonce);
         if previous != Some(nonce) {
             self.raft_links.close(member);
@@ -265,6 +283,7 @@ impl PeerPool {
             }
             sleep(RAFT_LINK_INTERVAL).await;
         }
+
         Err(ErrorCode::Unavailable.with("this node has no Raft link to the caller"))
     }
 
@@ -278,6 +297,7 @@ impl PeerPool {
                 if !is_current {
                     *since = now();
                 }
+
                 match self.verdict(peer) {
                     Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => true,
                     // The peer is no longer a guest, and keeps its link.
@@ -369,11 +389,13 @@ impl PeerPool {
         if RpcError::from_io(error).is_some_and(|error| error.code() == ErrorCode::Removed) {
             fatal::exit(&self.removal_error);
         }
+
         let previous = self.handshakes.failures.borrow_mut().remove(&member);
         let logged = error.to_string();
         if previous.as_ref().is_none_or(|last| last.logged != logged) {
             self.log_failure(member, address, error);
         }
+
         let mut duplicate_since = None;
         if error
             .get_ref()
@@ -391,6 +413,7 @@ impl PeerPool {
             }
             duplicate_since = Some(since);
         }
+
         let failure = DialFailure {
             logged,
             duplicate_since,
@@ -405,7 +428,9 @@ impl PeerPool {
         let record = self.known_members.borrow().members().get(&member).cloned();
         let record = record.unwrap_or_default();
         let name = self.name_of(member);
-        // A node with --peer has the certificate of discovery until it has joined, and then reopens its port.
+
+        // A node that was started with --peer presents its temporary discovery certificate until it has joined, and
+        // then reopens its port.
         let is_starting = matches!(
             error.kind(),
             io::ErrorKind::ConnectionRefused

@@ -97,8 +97,8 @@ pub struct PeerPool {
 }
 
 impl PeerPool {
-    /// Starts the links of a core with this shard store. `volume_claims` are named if the node exits because it was
-    /// removed.
+    /// Starts the links of the core that owns this shard store. If the node exits because it was removed, its error
+    /// tells the operator to delete `volume_claims`.
     pub fn start(
         local: &LocalNode,
         handover: Handover,
@@ -155,6 +155,7 @@ impl PeerPool {
                 raft_handler,
             }
         });
+
         spawn(pool.clone().receive(inbox));
         pool
     }
@@ -186,6 +187,7 @@ impl PeerPool {
         if let Verdict::Removed | Verdict::Refused(_) = self.verdict(&peer) {
             return;
         }
+
         let number = peer.number;
         let core = hello.core as usize % self.inboxes.len();
         if hello.purpose == PURPOSE_RAFT {
@@ -214,15 +216,18 @@ impl PeerPool {
                 .borrow_mut()
                 .update(member.number, &member.record);
         }
+
         if members
             .iter()
             .any(|member| member.number == self.number && is_removed(member))
         {
             fatal::exit(&self.removal_error);
         }
+
         self.handshakes.follow_generation(settings);
         self.evict_guests();
         self.sync_links();
+
         self.cluster.set_layout(layout(members, settings));
         if settings.generation() >= SMALL_SHARDS_GENERATION {
             self.cluster.local().allow_small_shards();
@@ -230,6 +235,7 @@ impl PeerPool {
         if settings.generation() >= SUMMARY_GENERATION {
             self.cluster.local().node_drives().allow_summaries();
         }
+
         *self.members.borrow_mut() = members
             .iter()
             .filter(|member| !is_removed(member))
@@ -297,7 +303,7 @@ impl PeerPool {
     }
 }
 
-/// Creates the links for one purpose, which the `pool` dials.
+/// Creates the links for one purpose. They dial through `pool`.
 fn new_links(pool: Weak<PeerPool>, purpose: u32, serve: Serve, health: PeerHealthTable) -> Links {
     let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
         let pool = pool.upgrade();
@@ -309,8 +315,8 @@ fn new_links(pool: Weak<PeerPool>, purpose: u32, serve: Serve, health: PeerHealt
     Links::new(Box::new(dial), serve, health)
 }
 
-/// Tells a removed node how to start again as a new one. Kubernetes keeps the claims of a pod that was scaled away, and
-/// gives them to the next pod of that name.
+/// Returns the error that tells a removed node how to rejoin as a new node. Kubernetes keeps the volume claims of a pod
+/// that was scaled away, and gives them to the next pod with that name.
 fn removal_error(volume_claims: &[String]) -> Error {
     if volume_claims.is_empty() {
         return Error::refused(REMOVED);
@@ -336,19 +342,20 @@ fn is_removed(member: &Member) -> bool {
 fn sync_link(links: &Links, number: u16, record: &MemberRecord) {
     match record.state() {
         MemberState::Removed => links.forget(number),
-        // Do not dial a detached member: the handshake would reveal the cluster's timeline.
+        // Do not dial a detached member, because the handshake would reveal the cluster's timeline to it.
         _ if record.is_detached => {}
         _ => links.set_address(number, &record.address),
     }
 }
 
-/// Returns the known members that a node uses until it has read its metadata: itself, and the members at the time of its join.
+/// Returns the members that a node knows before it has read its metadata: itself, and the members in its node record.
 fn initial_members(local: &LocalNode) -> KnownMembers {
     let record = &local.record;
     let mut known_members = KnownMembers::default();
     for (number, member) in &record.members {
         known_members.update(u16::try_from(*number).unwrap_or_default(), member);
     }
+
     let own_member = MemberRecord {
         node_id: record.node_id().0.into(),
         public_key: local.public_key.clone(),
@@ -363,6 +370,7 @@ async fn handle_raft_request(handler: RpcHandler, member: u16, mut channel: Chan
     let Ok(request) = channel.receive().await else {
         return;
     };
+
     // If the request fails, the member sees the channel close without a response.
     let kind = request.kind;
     match handler.handle(member, request).await {

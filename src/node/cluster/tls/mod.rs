@@ -53,7 +53,7 @@ impl Configs {
 }
 
 impl ClusterKeys {
-    /// Builds the TLS configurations from an identity, whose later changes go to `save`.
+    /// Builds the TLS configurations from an identity. `save` stores any later change of the identity.
     pub fn new(identity: Identity, save: SaveIdentity) -> Result<Arc<ClusterKeys>> {
         Ok(Arc::new(ClusterKeys {
             current: RwLock::new(Configs::new(identity)?),
@@ -81,15 +81,16 @@ impl ClusterKeys {
         self.current().client
     }
 
-    /// Changes the identity durably, and then uses it. Blocks.
+    /// Saves a changed identity durably, and only then uses it for new connections. Blocks.
     ///
     /// # Errors
-    /// `change` fails, the files cannot be written, or an earlier change still waits for the disk.
+    /// Fails if `change` fails, if the files cannot be written, or if an earlier change is still waiting for the disk.
     pub fn update(&self, change: impl FnOnce(&Identity) -> Result<Identity>) -> Result<()> {
         let save = self
             .save
             .try_lock()
             .ok_or_else(|| Error::failed("cannot save the identity: the disk hangs"))?;
+
         let configs = Configs::new(change(&self.identity())?)?;
         save(&configs.identity)?;
         *self.current.write() = configs;
@@ -104,6 +105,7 @@ pub(super) fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
             .allow_unauthenticated()
             .build()
             .map_err(|error| invalid_file("ca.pem", &error))?;
+
     let (mut chain, key) = own_certificate(identity)?;
     // A joining node needs the CA certificate to verify the chain.
     chain.extend(ca_certificates(identity)?);
@@ -113,6 +115,7 @@ pub(super) fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .map_err(|error| invalid_file("node.pem", &error))?;
+
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.time_provider = Arc::new(FixedTime);
     config.enable_secret_extraction = true;
@@ -123,18 +126,21 @@ pub(super) fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
 /// Builds a member's client configuration. Connect with the [`name`] of the intended node.
 pub fn client(identity: &Identity) -> Result<Arc<ClientConfig>> {
     let (chain, key) = own_certificate(identity)?;
+
     let mut provider = CryptoProvider::clone(&provider());
-    // The client's order decides. Prefer AES-128: AES-256 is slower, and each byte of a large object passes through TLS
-    // several times.
+    // The client's order decides the cipher suite. Prefer AES-128, because AES-256 is slower and each byte of a large
+    // object passes through TLS several times.
     provider
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+
     let mut config = ClientConfig::builder_with_details(Arc::new(provider), Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| invalid_file("node.pem", &error))?
         .with_root_certificates(roots(identity)?)
         .with_client_auth_cert(chain, key)
         .map_err(|error| invalid_file("node.pem", &error))?;
+
     config.enable_secret_extraction = true;
     Ok(Arc::new(config))
 }
@@ -145,8 +151,8 @@ pub fn joining_client(ca_fingerprint: &[u8], issuer: &[u8]) -> io::Result<Arc<Cl
     applicant_client(Some((ca_fingerprint.to_vec(), issuer.to_vec())))
 }
 
-/// Builds a client configuration that accepts any node which holds the key of its certificate. The caller must authenticate
-/// that key, as [`super::discovery`] does.
+/// Builds a client configuration that accepts any certificate, provided that the node holds its private key. The caller
+/// must authenticate the public key, as [`super::discovery`] does.
 pub(super) fn discovering_client() -> io::Result<Arc<ClientConfig>> {
     applicant_client(None)
 }
@@ -156,12 +162,14 @@ fn applicant_client(pins: Option<(Vec<u8>, Vec<u8>)>) -> io::Result<Arc<ClientCo
         pins,
         provider: provider(),
     };
+
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
+
     config.enable_secret_extraction = true;
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     Ok(Arc::new(config))
@@ -239,7 +247,8 @@ impl rustls::time_provider::TimeProvider for FixedTime {
 /// Accepts only a certificate from one pinned CA for one pinned key.
 #[derive(Debug)]
 struct PinnedVerifier {
-    /// The fingerprint of the CA certificate, and the public key of the member that issued the token.
+    /// The fingerprint of the CA certificate, and the public key of the member that issued the token. With `None`, any
+    /// certificate is accepted.
     pins: Option<(Vec<u8>, Vec<u8>)>,
     provider: Arc<CryptoProvider>,
 }
@@ -256,6 +265,7 @@ impl ServerCertVerifier for PinnedVerifier {
         let Some((ca_fingerprint, issuer)) = &self.pins else {
             return Ok(ServerCertVerified::assertion());
         };
+
         let ca = chain
             .iter()
             .find(|certificate| fingerprint(certificate)[..] == ca_fingerprint[..]);
@@ -265,13 +275,15 @@ impl ServerCertVerifier for PinnedVerifier {
                 .clone()
                 .into_owned(),
         )?;
+
         let algorithms = self.provider.signature_verification_algorithms.all;
         if public_key(node).as_ref() != Some(issuer) {
             return Err(rustls::Error::General(
                 "the token was issued by another node".to_owned(),
             ));
         }
-        // Ignore the local clock: the member checks it during the join, and reports any skew.
+
+        // Ignore the local clock. The member checks it during the join, and reports any skew.
         let node = ParsedCertificate::try_from(node)?;
         verify_server_cert_signed_by_trust_anchor(
             &node,
