@@ -32,18 +32,18 @@ enum IdChoice {
 }
 
 impl<'a> Applicant<'a> {
-    /// Prepares a node to join the cluster that `record` names. Reuses the id and key of an earlier attempt to join
-    /// that cluster.
+    /// Prepares a node to join the cluster in `record`. Reuses the id and key of an earlier attempt to join that
+    /// cluster.
     ///
     /// # Errors
-    /// The data directory already holds a node.
+    /// Fails if the data directory already holds a node.
     pub fn new(data: &'a DataDir, record: &NodeRecord) -> Result<Applicant<'a>> {
         refuse_used(data.path())?;
         Applicant::resume(data, complete_record(record), IdChoice::ReuseEarlier)
     }
 
-    /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost
-    /// or damaged.
+    /// Prepares the member that `record` describes for readmission. The member keeps its key, or gets a new key if its
+    /// identity is lost or damaged.
     pub fn returning(data: &'a DataDir, record: NodeRecord) -> Result<Applicant<'a>> {
         let Some(identity) = super::salvage(data.path())? else {
             return Applicant::resume(data, record, IdChoice::KeepGiven);
@@ -65,6 +65,7 @@ impl<'a> Applicant<'a> {
             record.node = earlier.node;
             return Ok(Applicant { data, key, record });
         }
+
         discard(&directory)?;
         let key = certificates::new_key()?;
         let files = [
@@ -97,11 +98,15 @@ impl<'a> Applicant<'a> {
             next_ca_key: None,
         };
         certificates::check(&identity).map_err(|_| invalid_response())?;
+
+        // A readmitted member may still have an identity directory, whose files are replaced.
         if super::exists(self.data.path()) {
             super::save(self.data.path(), &identity)?;
             discard(&joining_dir(self.data.path()))?;
             return Ok(identity.record);
         }
+
+        // Complete the joining directory first. The rename then makes the whole identity appear atomically.
         let joining = joining_dir(self.data.path());
         for (name, bytes) in [
             (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),
@@ -121,6 +126,7 @@ fn read(directory: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
     let record: NodeRecord =
         record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
     let key = files::read_secret_text(&directory.join(NODE_KEY), Secrecy::Secret)?;
+
     // This fails if the key is corrupt.
     certificates::request(&key)?;
     Ok((record, key))

@@ -1,9 +1,9 @@
 //! The cluster's certificate authority (CA), which `init` creates, and the node certificates that it signs. All keys
 //! are Ed25519.
 //!
-//! A certificate names its node by id (as a DNS name), so a peer can be verified at any address. Certificates are valid
-//! for 100 years and are replaced only by `rotate-ca`, so that neither expiry nor a wrong clock stops a cluster. A node loses
-//! trust when it is replaced, because the members check its pinned key.
+//! A certificate identifies its node by id (as a DNS name), so a peer can be verified at any address. Certificates are
+//! valid for 100 years and are replaced only by `rotate-ca`, so that neither expiry nor a wrong clock can stop a
+//! cluster. A node that is replaced is no longer trusted, because the members also check each peer's pinned key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +65,7 @@ impl Ca {
         let key = KeyPair::from_pem(key).map_err(|error| invalid_file(CA_KEY, &error))?;
         let issuer = Issuer::from_ca_cert_der(&der, key)
             .map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
+
         let certificate = split_pem(certificates)
             .next()
             .unwrap_or_default()
@@ -202,17 +203,21 @@ pub fn requested_key(request: &[u8]) -> Option<PublicKey> {
 pub fn check(identity: &Identity) -> Result<()> {
     let ca = CertificateDer::from_pem_slice(identity.ca_certificate.as_bytes())
         .map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
-    // During a rotation, a second certificate follows.
+
+    // During a rotation, the file holds a second CA certificate.
     for trusted in CertificateDer::pem_slice_iter(identity.ca_certificate.as_bytes()) {
         let trusted = trusted.map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
         RootCertStore::empty()
             .add(trusted)
             .map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
     }
+
     let node = check_pair(
         (NODE_CERTIFICATE, &identity.node_certificate),
         (NODE_KEY, &identity.node_key),
     )?;
+
+    // The first CA must have issued the node's certificate, for the node id in the record.
     let mut roots = RootCertStore::empty();
     roots
         .add(ca)
@@ -246,12 +251,15 @@ fn ca_params(cluster: ClusterId, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     // rcgen's default marks the name as a test; start from an empty one.
     params.distinguished_name = DistinguishedName::new();
-    // During a rotation two CAs are trusted, and a certificate names its issuer only by name.
+
+    // Include part of the key in the name. Two CAs are trusted during a rotation, and a certificate identifies its
+    // issuer only by name.
     let name = format!(
         "hamster cluster {cluster} {}",
         hex::encode(&key.public_key_raw()[..4])
     );
     params.distinguished_name.push(DnType::CommonName, name);
+
     // The CA may sign end-entity certificates, but no intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -265,11 +273,13 @@ fn node_params(node: NodeId) -> Result<CertificateParams> {
     params
         .distinguished_name
         .push(DnType::CommonName, node.to_string());
+
     let name = node
         .to_string()
         .try_into()
         .map_err(|error| certificate_error(&error))?;
     params.subject_alt_names = vec![SanType::DnsName(name)];
+
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Every node is client and server.
@@ -294,7 +304,8 @@ fn key_pair() -> Result<KeyPair> {
         .map_err(|error| certificate_error(&error))
 }
 
-/// Sets a validity of 100 years. It begins before the first release, so that no correct clock is earlier.
+/// Sets a validity of 100 years. It begins before Hamster's first release, so that no correct clock shows an earlier
+/// time.
 fn set_validity(params: &mut CertificateParams) {
     params.not_before = date_time_ymd(2025, 1, 1);
     params.not_after = date_time_ymd(2125, 1, 1);

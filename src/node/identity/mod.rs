@@ -108,7 +108,8 @@ pub struct NodeRecord {
     /// When the record was created, milliseconds since 1970.
     #[prost(uint64, tag = "9")]
     pub created_unix_ms: u64,
-    /// The member's number in the cluster. Old records of a cluster's first node lack it: see [`NodeRecord::number`].
+    /// The member's number in the cluster. Old records of a cluster's first node do not have it: see
+    /// [`NodeRecord::number`].
     #[prost(uint32, tag = "10")]
     pub number: u32,
     /// The address that other nodes connect to; empty if it is the listen address.
@@ -118,7 +119,8 @@ pub struct NodeRecord {
     /// The members, by number, as this node last knew them. It trusts them until its own metadata supersedes this list.
     #[prost(btree_map = "uint32, message", tag = "13")]
     pub members: BTreeMap<u32, MemberRecord>,
-    /// 0, or the random number that the cluster's last recovery drew. Nodes of different timelines refuse each other.
+    /// The random number that the cluster's last recovery chose, or 0 if there was no recovery. Nodes on different
+    /// timelines reject each other.
     #[prost(fixed64, tag = "14")]
     pub timeline: u64,
 }
@@ -178,7 +180,7 @@ impl NodeRecord {
         self.peer_count() > 0
     }
 
-    /// The way back for this node if its data directory is damaged.
+    /// Returns the way to recover this node if its data directory is damaged.
     pub fn remedy(&self) -> Remedy {
         Remedy::with_peers(self.peer_count())
     }
@@ -260,7 +262,8 @@ pub fn exists(data_dir: &Path) -> bool {
     identity_dir(data_dir).exists()
 }
 
-/// Whether a data directory is known to hold no node. Unlike with [`exists`], one that cannot be read does not count.
+/// Whether a data directory is known to hold no node. Unlike the negation of [`exists`], this is false if the
+/// directory cannot be read.
 pub fn is_absent(data_dir: &Path) -> bool {
     matches!(identity_dir(data_dir).try_exists(), Ok(false))
 }
@@ -278,14 +281,15 @@ pub fn prepare_founder(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord
     })
 }
 
-/// Creates the identity of the node that `record` describes, with a new key and a new CA. It replaces
-/// what is left of a damaged one.
+/// Creates the identity of the node that `record` describes, with a new key and a new CA. Replaces the remains of a
+/// damaged identity.
 pub fn create(data: &DataDir, record: NodeRecord) -> Result<NodeRecord> {
     let identity = certificates::mint(record)?;
     if exists(data.path()) {
         save(data.path(), &identity)?;
         return Ok(identity.record);
     }
+
     let contents = stored::Contents::of(&identity);
     let files: Vec<_> = contents
         .files()
@@ -301,9 +305,12 @@ fn write_dir(data: &DataDir, target: &Path, files: &[(&str, &[u8])]) -> Result<(
     let temp = data.path().join("identity.new");
     discard(&temp)?;
     files::make_private_dir(&temp)?;
+
     for (name, bytes) in files {
         files::create_secret(&temp.join(name), bytes)?;
     }
+
+    // Sync before the rename, so that a crash cannot leave an incomplete directory under the final name.
     files::sync_dir(&temp)?;
     rename(data, &temp, target)
 }
@@ -315,7 +322,7 @@ fn rename(data: &DataDir, from: &Path, to: &Path) -> Result<()> {
     files::sync_dir(data.path().parent().unwrap_or(Path::new("/")))
 }
 
-/// Refuses a data directory that holds a node.
+/// Fails if the data directory holds a node.
 pub fn refuse_used(data_dir: &Path) -> Result<()> {
     if exists(data_dir) {
         return Err(Error::refused(format!(
@@ -327,7 +334,8 @@ pub fn refuse_used(data_dir: &Path) -> Result<()> {
     refuse_orphaned_data(data_dir)
 }
 
-/// Refuses a data directory that holds a node's data without its identity: a new identity would take over the data.
+/// Fails if the data directory holds a node's data without its identity, because a new identity would take over that
+/// data.
 fn refuse_orphaned_data(data_dir: &Path) -> Result<()> {
     if !data_dir::holds_data(data_dir)? {
         return Ok(());

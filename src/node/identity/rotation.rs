@@ -1,4 +1,4 @@
-//! The change of a node's certificates in each phase of a rotation of the CA. Pure.
+//! Computes a node's certificates for each phase of a CA rotation, without I/O.
 
 use raft::state::record::CaPhase;
 use zeroize::Zeroizing;
@@ -27,15 +27,15 @@ impl Identity {
         }
     }
 
-    /// Returns this identity once it has completed a phase of the rotation to `new_ca`. The node's
-    /// key stays the same.
+    /// Returns this identity as it is after the given phase of the rotation to `new_ca`. The node's key stays the same.
     pub fn after(&self, phase: CaPhase, new_ca: &Ca) -> Result<Identity> {
         let old_certificates = self
             .trusted()
             .filter(|certificate| *certificate != new_ca.certificate);
+
         if phase <= CaPhase::Trust {
-            // Keep only the CA that issued this node's certificate. Any other is from an abandoned
-            // round.
+            // Of the old CAs, keep only the CA that issued this node's certificate. Any other is left from an abandoned
+            // rotation.
             let ca_certificate = old_certificates
                 .take(1)
                 .chain([&new_ca.certificate[..]])
@@ -45,6 +45,7 @@ impl Identity {
                 ..self.with_next(new_ca)
             });
         }
+
         let mut ca_certificate = new_ca.certificate.clone();
         if phase == CaPhase::Reissue {
             // Other members may still have certificates from the old CA.

@@ -75,10 +75,13 @@ impl Contents {
 pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
     let directory = identity_dir(data_dir);
     let contents = Contents::of(identity);
+
+    // Store all new contents in one file first. While that file exists, `load` prefers it to the individual files.
     files::replace_secret(
         &directory.join(UPDATE),
         &Zeroizing::new(record::encode(UPDATE_RECORD, &contents)),
     )?;
+
     for (name, bytes) in contents.files() {
         let path = directory.join(name);
         if bytes.is_empty() {
@@ -89,24 +92,25 @@ pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
             files::replace_secret(&path, bytes)?;
         }
     }
+
     files::remove(&directory.join(UPDATE))
 }
 
 /// Loads the identity of a data directory, checking every file.
 ///
 /// # Errors
-/// The directory holds no usable identity. The error names the command that gives it one.
+/// Fails if the directory holds no usable identity. The error names the command that creates or restores the identity.
 pub fn load(data_dir: &Path) -> Result<Identity> {
     // The running node may replace the files while a command reads them.
     let attempt = || StoredFiles::open(data_dir)?.load();
     attempt().or_else(|_| attempt())
 }
 
-/// Like [`load`], for a node that starts. Logs the damage that the node can run with, and mends the
-/// node record.
+/// Like [`load`], but for a node's startup. Logs any damage that the node can tolerate, and repairs the node record.
 pub fn load_and_mend(data: &DataDir) -> Result<Identity> {
     let mut stored = StoredFiles::open(data.path())?;
     let identity = stored.load()?;
+
     for warning in &stored.warnings {
         tracing::warn!("{warning}");
     }
@@ -116,13 +120,13 @@ pub fn load_and_mend(data: &DataDir) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Like [`load`], for `recover` and `join --readmit`. If a key or a certificate is damaged, returns
-/// the same node with a new key and a new CA, which are not stored yet. Returns `None` if not even
-/// the node record is left.
+/// Like [`load`], but for `recover` and `join --readmit`. If a key or a certificate is damaged, returns the same node
+/// with a new key and a new CA, which are not stored yet. Returns `None` if the node record is lost too.
 pub fn salvage(data_dir: &Path) -> Result<Option<Identity>> {
     if is_absent(data_dir) {
         return Ok(None);
     }
+
     let mut stored = StoredFiles::open(data_dir)?;
     match stored.identity() {
         Err(Error::Damaged(_)) => match stored.record() {
@@ -166,7 +170,7 @@ struct StoredFiles {
     directory: PathBuf,
     /// The contents of an unfinished update, which take precedence over the files.
     updated: Option<Contents>,
-    /// The damage to files that the node can do without.
+    /// Descriptions of damage to files that the node can run without.
     warnings: Vec<String>,
 }
 
@@ -214,8 +218,9 @@ impl StoredFiles {
             ca_certificate,
             record,
         };
+
         if let Err(mismatch) = certificates::check(&identity) {
-            // The record may be that of another node.
+            // The record may belong to another node, so try its copy.
             identity.record = self.record_in(NODE_COPY).map_err(|_| mismatch)?;
             certificates::check(&identity)?;
         }
@@ -246,7 +251,7 @@ impl StoredFiles {
         Ok(record)
     }
 
-    /// Treats a damaged file as an absent one, and notes the consequence.
+    /// Treats a damaged file as absent, and records a warning that states the consequence.
     fn tolerate<T>(&mut self, read: Result<Option<T>>, consequence: &str) -> Result<Option<T>> {
         match read {
             Err(Error::Damaged(damage)) => {
@@ -266,6 +271,7 @@ impl StoredFiles {
                 .find(|(file, bytes)| *file == name && !bytes.is_empty());
             return Ok(entry.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
         }
+
         let path = self.directory.join(name);
         Ok(files::read_optional(&path, secrecy)?.map(Zeroizing::new))
     }

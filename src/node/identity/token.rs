@@ -1,8 +1,8 @@
 //! Join tokens: one line of text that lets one node join a cluster.
 //!
-//! A token holds the address of a member and the keys to expect there. It is signed by the cluster's CA, so that
-//! outsiders cannot forge it, and by the issuing member, so that removing the member revokes it. Issued tokens are not
-//! stored. The text is a prefix and a [record] in base64url.
+//! A token holds the address of a member, and the keys that the joining node must find at that address. The cluster's
+//! CA signs the token, so that outsiders cannot forge it. The issuing member signs it too, so that removing the member
+//! revokes the token. Issued tokens are not stored. The text of a token is a prefix and a [record] in base64url.
 //!
 //! The Raft state machine checks that each token admits only one node, and that its issuer is still a member.
 
@@ -49,7 +49,7 @@ pub struct Token {
     /// The issuer's [`super::NodeRecord::timeline`].
     #[prost(fixed64, tag = "7")]
     pub timeline: u64,
-    /// A generation that the cluster has reached for certain; 0 from version 0.3 and earlier.
+    /// A generation that the cluster is known to have reached. It is 0 in tokens from version 0.3 and earlier.
     #[prost(uint32, tag = "8")]
     pub generation_min: u32,
 }
@@ -74,6 +74,7 @@ impl Token {
         let ca = issuer.ca.as_ref().ok_or_else(|| {
             Error::refused("this node has no identity/ca.key: make the token at another member, or run `hamster rotate-ca`")
         })?;
+
         let token = Token {
             address,
             cluster: issuer.record.cluster.clone(),
@@ -84,6 +85,7 @@ impl Token {
             id: new_id(),
             expires_unix_ms: unix_ms() + ttl.as_millis() as u64,
         };
+
         let token = token.encode_to_vec();
         let text = signed_text(&token);
         let signed = SignedToken {
@@ -91,6 +93,7 @@ impl Token {
             issuer_signature: issuer.sign(&text)?,
             token,
         };
+
         let record = record::encode(TOKEN_RECORD, &signed);
         Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(record)))
     }
@@ -109,6 +112,7 @@ impl Token {
                  one with `hamster token` in this cluster",
             ));
         }
+
         let token = signed.token()?;
         if !verify(
             &token.issuer,
@@ -119,6 +123,7 @@ impl Token {
                 "the token's signature is invalid: make another with `hamster token`",
             ));
         }
+
         Ok(token)
     }
 }
