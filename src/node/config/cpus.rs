@@ -50,6 +50,7 @@ pub fn parse(text: &str) -> std::result::Result<CpuList, String> {
         }
         cpus.extend(first..=last);
     }
+
     cpus.sort_unstable();
     match cpus.windows(2).find(|pair| pair[0] == pair[1]) {
         Some(pair) => Err(format!("CPU {} is listed twice", pair[0])),
@@ -62,6 +63,7 @@ fn parse_number(text: &str) -> std::result::Result<usize, String> {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(SYNTAX_ERROR.to_owned());
     }
+
     match text.parse() {
         Ok(cpu) if cpu < CpuSet::MAX_CPU => Ok(cpu),
         Ok(_) => Err(format!(
@@ -75,7 +77,7 @@ fn parse_number(text: &str) -> std::result::Result<usize, String> {
 /// Restricts this process to `cpus`. Call it before any thread is started.
 ///
 /// # Errors
-/// The process is not allowed to use one of the CPUs.
+/// Fails if the process is not allowed to use one of the CPUs.
 pub fn set_affinity(cpus: &CpuList) -> Result<()> {
     let cannot =
         |error| Error::refused(format!("cannot run on CPUs {cpus} ({error}): omit --cpus"));
@@ -90,6 +92,7 @@ pub fn set_affinity(cpus: &CpuList) -> Result<()> {
             "CPU {cpu} is not available to this process: choose --cpus from {allowed}"
         )));
     }
+
     let mut set = CpuSet::new();
     for cpu in &cpus.0 {
         set.set(*cpu);

@@ -18,11 +18,11 @@ use crate::error::{Error, Result};
 pub const ACCESS_KEY_ID: &str = "HAMSTER_ACCESS_KEY_ID";
 /// The variable that holds the secret. With the suffix `_FILE`, it names a file that holds the secret.
 pub const SECRET_ACCESS_KEY: &str = "HAMSTER_SECRET_ACCESS_KEY";
-/// The variables of the previous credential, which a node needs while the credential is changed.
+/// The variables of the previous credential, which a node needs while the root credential is being changed.
 const OLD_VARIABLES: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
 const QUICKSTART_FILE: &str = "quickstart.env";
-/// The cost of a guess of the root secret. Every startup pays it, so the memory is less than the smallest node uses later. It
-/// exceeds OWASP's minimum of 19 MiB and 2 passes.
+/// The Argon2 cost of one guess of the root secret. Every startup pays this cost, so its memory is less than the
+/// smallest node uses later. It exceeds OWASP's minimum of 19 MiB and 2 passes.
 const ROOT_COST: Cost = Cost {
     memory_kib: 32 * 1024,
     passes: 2,
@@ -57,6 +57,7 @@ impl Credentials {
                 "{ACCESS_KEY_ID} takes 3 to 128 letters, digits and _-.@+/"
             )));
         }
+
         let secret_is_valid = (8..=128).contains(&secret_access_key.len())
             && !secret_access_key.contains(char::is_control);
         if !secret_is_valid {
@@ -64,6 +65,7 @@ impl Credentials {
                 "{SECRET_ACCESS_KEY} takes 8 to 128 bytes, without a line break or another control character"
             )));
         }
+
         Ok(Self {
             access_key_id: access_key_id.to_owned(),
             secret_access_key,
@@ -74,9 +76,10 @@ impl Credentials {
     /// call it before the cores start.
     ///
     /// # Errors
-    /// Argon2 refuses its input.
+    /// Fails if Argon2 rejects its input.
     pub fn root_key(&self, cluster: &[u8]) -> Result<RootKey> {
-        // The cluster's id is random. The prefix keeps this key apart from a master key with the same passphrase.
+        // The cluster's id is random. The prefix makes this key differ from a master key that is derived from the same
+        // passphrase.
         let salt = [b"hamster root ", cluster].concat();
         let secret = Secret::new(self.secret_access_key.as_str());
         let stretched = stretch(secret.expose(), &salt, ROOT_COST).map_err(|error| {
@@ -151,12 +154,14 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
             ))
         });
     }
+
     let credentials = random();
     let text = Zeroizing::new(format!(
         "{ACCESS_KEY_ID}={}\n{SECRET_ACCESS_KEY}={}\n",
         credentials.access_key_id,
         credentials.secret_access_key.as_str()
     ));
+
     files::replace_secret(&path, text.as_bytes())?;
     Ok(credentials)
 }
@@ -182,18 +187,21 @@ pub fn random() -> Credentials {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789xy";
     let mut bytes = Zeroizing::new([0u8; 56]);
     engine::io::fill_random(&mut bytes[..]);
+
     let mut access_key_id = String::from("HMST");
     access_key_id.extend(
         bytes[..16]
             .iter()
             .map(|byte| CAPITALS[usize::from(byte % 32)] as char),
     );
+
     let mut secret = Zeroizing::new(String::with_capacity(40));
     secret.extend(
         bytes[16..]
             .iter()
             .map(|byte| LETTERS[usize::from(byte % 64)] as char),
     );
+
     Credentials {
         access_key_id,
         secret_access_key: secret,

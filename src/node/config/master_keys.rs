@@ -17,14 +17,15 @@ use super::stretch::{Cost, stretch};
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 
-/// The cost of a guess of a passphrase (RFC 9106, section 4).
+/// The Argon2 cost of one guess of a passphrase (RFC 9106, section 4).
 const PASSPHRASE_COST: Cost = Cost {
     memory_kib: 64 * 1024,
     passes: 3,
 };
 /// The minimum length of a passphrase, in characters.
 const PASSPHRASE_CHARS_MIN: usize = 16;
-/// The time limit of a command. Vault's client gives up after 60 s, and its message says more than ours.
+/// The time limit of a key command. It exceeds the 60 s timeout of Vault's client, whose error message says more than
+/// ours.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Where a master key comes from.
@@ -38,7 +39,7 @@ pub enum KeySource {
     Passphrase(PathBuf),
 }
 
-/// Why a command has given no key.
+/// Why a command has not produced a key.
 #[derive(Debug, thiserror::Error)]
 enum CommandError {
     #[error("{0}")]
@@ -54,8 +55,8 @@ enum CommandError {
 /// Loads the keys from their sources, in order. `cluster` is the cluster's id.
 ///
 /// # Errors
-/// [`Error::Failed`] if a command fails. Its secret store may be down only for a while, and a service manager starts
-/// the node again after that error. Otherwise [`Error::Refused`].
+/// Returns [`Error::Failed`] if a command fails, because its secret store may be down only briefly, and a service
+/// manager restarts the node after that error. Any other failure is [`Error::Refused`].
 pub fn load(sources: &[KeySource], cluster: &[u8]) -> Result<KeyRing> {
     let keys = sources
         .iter()
@@ -100,6 +101,7 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     if let Ok(key) = bytes.try_into() {
         return Some(Zeroizing::new(key));
     }
+
     let text = bytes.trim_ascii();
     let mut key = Zeroizing::new([0; KEY_BYTES + 2]);
     let length = match text.len() {
@@ -109,6 +111,7 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
         44 => STANDARD.decode_slice(text, &mut key[..]).ok(),
         _ => None,
     };
+
     if length != Some(KEY_BYTES) {
         return None;
     }
@@ -130,12 +133,12 @@ fn run_command(
     let (sender, receiver) = flume::bounded(1);
     engine::io::spawn_thread("master-key", move || {
         let result = shell.wait_with_output();
-        // Nobody receives the result after the time limit.
+        // The send fails after the time limit, when nothing waits for the result any more.
         let _ = sender.send(result.map(|output| (output.status, Zeroizing::new(output.stdout))));
     })?;
 
     let Ok(result) = receiver.recv_timeout(timeout) else {
-        // The shell may have exited already, and have left its output open in another process.
+        // The kill can fail: the shell may already have exited, and left its output open in another process.
         if let Err(error) = kill_process(pid, Signal::KILL) {
             tracing::debug!(%error, "cannot kill the master key command");
         }
@@ -154,7 +157,7 @@ fn run_command(
     Ok(output)
 }
 
-/// The message leaves out the command, which may contain a secret.
+/// Returns the error for a failed command. The message omits the command, which may contain a secret.
 fn command_failed(cause: &CommandError) -> Error {
     Error::failed(format!(
         "the master key command failed ({cause}): check the command, and the secret store that it asks"

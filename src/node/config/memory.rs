@@ -1,8 +1,8 @@
 //! Divides `--memory` among the buffers of the cores, the replies of other servers, and the caches of the metadata.
 //!
-//! The index of the node's shards grows with the data and cannot be evicted, so it takes its memory
-//! from the cache of blocks. The default budget knows nothing of the data, and grows with the index
-//! for as long as the machine has room.
+//! The index of the node's shards grows with the data and cannot be evicted, so its memory is taken from the block
+//! cache. The default budget is chosen without knowing the amount of data, so it grows with the index for as long as
+//! the machine has room.
 //!
 //! The budget does not cover the state of connections, each core's caches of buckets, policies and
 //! identities, or messages from other nodes that wait for a slow disk.
@@ -17,15 +17,16 @@ use raft::state::kv::StoreMemory;
 use crate::error::{Error, Result};
 
 const MIB: u64 = 1 << 20;
-/// The program, its stacks and rings, and the queues of the logs.
+/// The memory for the program, its stacks and rings, and the queues of the logs.
 const OVERHEAD_BYTES: u64 = 32 * MIB;
-/// The least memory for the metadata, together with the replies of other servers.
+/// The minimum memory for the metadata and the replies of other servers together.
 const METADATA_MIN_BYTES: u64 = 32 * MIB;
 const REPLIES_MIN_BYTES: u64 = 12 * MIB;
 const REPLIES_MAX_BYTES: u64 = 256 * MIB;
-/// A thread that reads cold metadata keeps up to 2 MiB beyond the budget, so there is only one for this much of the budget.
+/// A thread that reads cold metadata holds up to 2 MiB outside the budget, so the node gets one such thread per this
+/// many bytes of budget.
 const BYTES_PER_COLD_READER: u64 = 32 * MIB;
-/// The default is this much for each core, and once more for the node.
+/// The default budget is this amount for each core, plus the same amount for the node.
 const DEFAULT_BYTES_PER_CORE: u64 = 256 * MIB;
 
 /// The sizes of a node's buffers and caches.
@@ -37,9 +38,9 @@ pub struct MemoryPlan {
     pub index_allowance: u64,
     /// The share of each core.
     pub core: CoreMemory,
-    /// The replies of other servers that are held at a time, bytes.
+    /// The memory for replies of other servers that are held at the same time, bytes.
     pub replies: usize,
-    /// The version records that all cores together cache, bytes.
+    /// The memory for cached version records, for all cores together, bytes.
     pub row_cache: usize,
     /// The share of the metadata store.
     pub store: StoreMemory,
@@ -52,8 +53,8 @@ impl MemoryPlan {
     /// `machine_bytes`, but is never below the minimum that the cores need.
     ///
     /// # Errors
-    /// `requested` or the machine has too little for this many cores, or `requested` is more than
-    /// the machine has.
+    /// Fails if `requested` or the machine's memory is too small for this many cores, or if `requested` exceeds the
+    /// machine's memory.
     pub fn new(
         requested: Option<u64>,
         cores: u16,
@@ -115,7 +116,7 @@ impl MemoryPlan {
         let available = total - OVERHEAD_BYTES;
         let for_cores = (available / 5 * 3).min(available - METADATA_MIN_BYTES);
         let mut core = CoreMemory::within((for_cores / cores) as usize);
-        // The cache of blocks gets half of all memory beyond twice the default of each core.
+        // Once the budget exceeds twice the default per core, half of the excess goes to the block cache.
         core.block_cache += (total / 2 / cores).saturating_sub(DEFAULT_BYTES_PER_CORE) as usize;
 
         let rest = available - cores * core.total() as u64;
@@ -136,7 +137,8 @@ impl MemoryPlan {
         })
     }
 
-    /// Limits the free memory that the allocator keeps. With a small budget, the allocator gives up speed for this.
+    /// Limits the free memory that the allocator keeps. With a small budget, the allocator also trades speed for
+    /// memory.
     pub fn configure_allocator(&self) {
         Allocator::return_memory_promptly();
         if self.total >= 2 * DEFAULT_BYTES_PER_CORE {
@@ -145,15 +147,15 @@ impl MemoryPlan {
 
         Allocator::return_large_ranges_at_once();
 
-        // The allocator asks for transparent huge pages, and partly used ones cost tens of MiB.
+        // The allocator requests transparent huge pages, and partly used huge pages waste tens of MiB.
         if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
             tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use more memory than --memory");
         }
     }
 }
 
-/// Returns the most cores that the `requested` bytes, or else the default budget, have room for. That is at least one,
-/// for which [`MemoryPlan::new`] takes more than half of a very small machine.
+/// Returns the largest number of cores that fit into the `requested` bytes, or else into the default budget. The result
+/// is at least 1, so on a very small machine [`MemoryPlan::new`] takes more than half of the memory.
 pub fn cores_that_fit(requested: Option<u64>, machine_bytes: Option<u64>) -> u16 {
     let budget_bytes = requested.unwrap_or(machine_bytes.unwrap_or(u64::MAX) / 2);
     let for_cores = budget_bytes.saturating_sub(OVERHEAD_BYTES + METADATA_MIN_BYTES);
@@ -178,7 +180,8 @@ pub fn of_machine() -> Option<u64> {
 /// Returns the lowest memory limit in bytes of the control groups that are mounted at `root`. `groups` is the text of
 /// `/proc/self/cgroup`.
 fn group_limit(root: &Path, groups: &str) -> Option<u64> {
-    // Version 2 names no controller. A container may see its own group as the root, so every level is read.
+    // With cgroup v2 the controller's name is empty. A container may see its own group as the root, so read every
+    // level.
     let limits = |mount: &Path, controller: &str, file: &str| {
         let group = groups.lines().find_map(|line| {
             let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;

@@ -1,5 +1,5 @@
-//! The configuration of a running node, with its defaults and parsers. It is validated once at start-up, then shared by
-//! all parts of the node.
+//! The configuration of a running node, with its defaults and parsers. It is validated once at startup, and then shared
+//! by all parts of the node.
 
 pub mod cpus;
 pub mod credentials;
@@ -84,7 +84,8 @@ pub struct Config {
     pub admin_tls: Option<TlsFiles>,
     pub event_log: event_log::Settings,
     pub access_log: AccessLog,
-    /// The repair rate in bytes per second while the cluster sets none; `None` derives it from the number of cores.
+    /// The repair rate in bytes per second, used unless the cluster sets a rate. `None` derives it from the number of
+    /// cores.
     pub repair_rate: Option<u64>,
     /// The sources of the master keys: the current key, then the next key.
     pub keys: Vec<KeySource>,
@@ -139,7 +140,7 @@ pub enum IoMode {
     Glommio,
 }
 
-/// The PEM files of the S3 port.
+/// The PEM files of a port that serves TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The certificate chain.
@@ -165,6 +166,7 @@ pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
     {
         return Ok(address.to_string());
     }
+
     match text.rsplit_once(':') {
         Some((host, port))
             if is_host_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0) =>
@@ -195,10 +197,12 @@ pub fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
         ("KiB", 1 << 10),
         ("B", 1),
     ];
+
     let (digits, unit) = UNITS
         .iter()
         .find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)))
         .unwrap_or((text, 1));
+
     let number: Option<u64> = digits.trim().parse().ok();
     match number.and_then(|number| number.checked_mul(unit)) {
         Some(bytes) if bytes > 0 => Ok(bytes),
@@ -252,7 +256,8 @@ fn is_valid_label(label: &str) -> bool {
         && !label.ends_with('-')
 }
 
-/// Validates the health check path of the S3 port. A path that could name a bucket requires `over_bucket`.
+/// Validates the health check path of the S3 port. A path that could be a bucket's name is accepted only with
+/// `over_bucket`.
 pub fn check_health(path: &str, over_bucket: bool) -> Result<HealthPath> {
     let health =
         HealthPath::parse(path).map_err(|why| Error::usage(format!("--s3-health: {why}")))?;

@@ -20,7 +20,7 @@ pub struct SsoConfig {
     pub issuer: String,
     /// The CA certificates for the provider's HTTPS, PEM; empty for those of the system.
     pub ca: String,
-    /// Hamster's registration there.
+    /// Hamster's registration at the provider.
     pub registration: Registration,
     /// The scopes to ask for, separated by spaces.
     pub scope: String,

@@ -1,4 +1,5 @@
-//! Turns a secret that a person may have chosen into a key, with Argon2id (RFC 9106), so that each guess of it is costly.
+//! Derives a key from a secret that a person may have chosen. Argon2id (RFC 9106) makes each guess of the secret
+//! costly.
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use engine::crypto::KEY_BYTES;
