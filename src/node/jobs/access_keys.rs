@@ -1,5 +1,6 @@
-//! Maintains the access keys: encrypts their secrets again for a new root credential or after an upgrade, records their use,
-//! and refreshes the keys of OpenID Connect issuers.
+//! The jobs that maintain access keys. [`KeySecrets`] re-encrypts their secrets for a new root credential or after an
+//! upgrade, [`KeyUse`] records when they were last used, and [`IssuerKeys`] refreshes the keys of OpenID Connect
+//! issuers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,12 +25,13 @@ use crate::telemetry::metrics::JobProgress;
 /// The interval at which the leader fetches the issuers' keys.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The interval at which a core looks at the keys that it has accepted.
+/// The interval at which a core checks which keys it has accepted requests from.
 const USE_INTERVAL: Duration = Duration::from_secs(10);
-/// A use is recorded only if the last one is older than this, milliseconds. A busy key then costs a few commands an hour.
+/// A use is recorded only if the last recorded use is older than this, milliseconds. A busy key therefore costs only a
+/// few Raft commands per hour.
 const USE_PRECISION_MS: u64 = 10 * 60 * 1000;
 
-/// This node's root credentials: the current one, and during a change the previous one.
+/// This node's root credentials: the current credential and, during a change, the previous credential.
 #[derive(Clone)]
 pub struct Roots {
     /// `None` if the node does not serve S3.
@@ -49,7 +51,8 @@ impl Roots {
             .unwrap_or_default()
     }
 
-    /// Returns what encrypts secrets for the root credential that all members have; `None` if this node does not have it.
+    /// Returns the writer that encrypts secrets for the *agreed* root credential, which is the credential that all
+    /// members have. Returns `None` if this node does not have that credential.
     pub async fn agreed(&self) -> raft::Result<Option<SecretWriter>> {
         let signing = self.group.signing().await?;
         let table = self.table();
@@ -61,7 +64,8 @@ impl Roots {
     }
 }
 
-/// Replaces a key. If the key has changed meanwhile, nothing happens, and the next step retries.
+/// Replaces a key's record. If the record has changed in the meantime, nothing happens, and the job's next step
+/// retries.
 async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::Result<()> {
     if new != *old {
         let change = ChangeKey {
@@ -77,8 +81,9 @@ async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::
     Ok(())
 }
 
-/// Keeps every secret encrypted for the agreed root credential, and converts what versions 0.3 and 0.4 have derived from
-/// the root secret. Afterwards it has the earlier ciphertexts erased from the drives. It runs on core 0.
+/// Keeps every secret encrypted for the agreed root credential, and converts the values that versions 0.3 and 0.4
+/// derived from the root secret. Afterwards the job commits a command that erases the earlier ciphertexts from the
+/// drives. It runs on core 0.
 pub struct KeySecrets {
     metadata: Metadata,
     roots: Roots,
@@ -86,9 +91,11 @@ pub struct KeySecrets {
     node: u16,
     /// Whether this job has replaced a value that may still be on the drives.
     owes_erasure: bool,
-    /// Whether the operator may be waiting for the line which says that the previous root credential can be removed.
+    /// Whether the job has yet to log that all secrets are re-encrypted. The operator may be waiting for that line
+    /// before removing the previous root credential.
     owes_confirmation: bool,
-    /// The version of the keys and the members at which no work was left. The agreed credential changes only with the members.
+    /// The version of the keys, and the member list, at which the job last found no work. The agreed credential changes
+    /// only when the members change.
     idle_at: Option<(u64, Arc<Vec<Member>>)>,
 }
 
@@ -135,7 +142,7 @@ impl KeySecrets {
         Ok(())
     }
 
-    /// Encrypts the secrets again that are not up to date.
+    /// Re-encrypts the secrets that are not up to date.
     async fn update_keys(&self, writer: &SecretWriter) -> raft::Result<Pass> {
         let table = self.roots.table();
         let mut pass = Pass::default();
@@ -171,7 +178,7 @@ impl KeySecrets {
         Ok(pass)
     }
 
-    /// Whether the agreed credential is this node's current one, and all targets' secrets are encrypted for it.
+    /// Whether the agreed credential is this node's current credential, and all targets' secrets are encrypted for it.
     async fn needs_only_current_root(&self, writer: &SecretWriter) -> raft::Result<bool> {
         let table = self.roots.table();
         let roots = table.root_keys();
@@ -190,7 +197,7 @@ impl KeySecrets {
             .all(|target| TargetSecrets::is_up_to_date(writer, target)))
     }
 
-    /// Whether a fingerprint or a target's secrets are yet to be converted, by another node or another job.
+    /// Whether another node or another job has yet to convert a fingerprint or a target's secrets.
     async fn awaits_others(&self, writer: &SecretWriter, members: &[Member]) -> raft::Result<bool> {
         let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
         if members
@@ -289,7 +296,7 @@ fn has_legacy_fingerprint(member: &Member) -> bool {
 pub struct KeyUse {
     metadata: Metadata,
     checked_at: Instant,
-    /// The names whose use is yet to be compared with the record.
+    /// The names of the used keys whose recorded last use has yet to be checked.
     pending: BTreeSet<String>,
 }
 
@@ -310,6 +317,7 @@ impl KeyUse {
                 outdated.push(name.clone());
             }
         }
+
         if !outdated.is_empty() {
             let command = RecordKeyUse { names: outdated };
             self.metadata
@@ -327,8 +335,10 @@ impl Job for KeyUse {
         if self.checked_at.elapsed() < USE_INTERVAL {
             return Ok(Next::Idle);
         }
+
         self.checked_at = now();
         self.pending.append(&mut self.metadata.keys().take_used());
+
         while !self.pending.is_empty() {
             let names: Vec<String> = self
                 .pending
@@ -338,7 +348,8 @@ impl Job for KeyUse {
                 .collect();
             match self.record(&names).await {
                 Ok(()) => {}
-                // An election or a lost quorum is not this job's fault, and health reports it. The names stay pending.
+                // An election or a lost quorum is not a failure of this job, and the health checks report it. The names
+                // stay pending.
                 Err(
                     error @ (raft::Error::Unavailable(_)
                     | raft::Error::OutcomeUnknown
@@ -357,8 +368,8 @@ impl Job for KeyUse {
     }
 }
 
-/// Fetches the JSON Web Key Set of an OpenID Connect issuer, and blocks meanwhile. `ca` has the trusted CA certificates as PEM, or is
-/// empty for those of the system.
+/// Fetches the JSON Web Key Set of an OpenID Connect issuer. Blocks. `ca` holds the trusted CA certificates as PEM, or
+/// is empty to use the system's certificates.
 pub type FetchIssuerKeys = fn(issuer: &str, ca: &str) -> Result<String, String>;
 
 /// Refreshes the issuers' keys in the records of roles. It works only while this node is the leader.
@@ -389,6 +400,8 @@ impl Job for IssuerKeys {
             return Ok(Next::Idle);
         }
         self.refreshed_at = now();
+
+        // Fetch the keys of each issuer once, even if several roles use that issuer.
         let keys = self.metadata.keys().all();
         let sources: BTreeSet<_> = keys.iter().filter_map(|key| issuer_and_ca(key)).collect();
         let fetch_keys = self.fetch_keys;
@@ -407,6 +420,7 @@ impl Job for IssuerKeys {
                 )),
             }
         }
+
         for old in &keys {
             if let Some(jwks) = issuer_and_ca(old).and_then(|source| fetched.get(&source)) {
                 let mut new = KeyRecord::clone(old);

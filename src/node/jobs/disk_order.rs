@@ -1,8 +1,9 @@
-//! Puts the shards that the placement index names on one drive into the order in which they lie on it.
+//! Sorts the shards that the placement index lists for one drive by their position on that drive.
 //!
-//! The index is ordered by partition, so neighbours in it are far apart on the drive. Sorting all its entries would triple the node's
-//! memory for each shard. Instead, a *window* keeps the first shards after a given place while the caller scans the index, and the
-//! next window takes another scan. A window holds a fixed share of the shards, so the number of scans does not grow with the drive.
+//! The index is ordered by partition, so shards that are neighbours in the index are far apart on the drive. Sorting
+//! all entries at once would triple the memory that the node needs per shard. Instead, the caller scans the index and
+//! offers each shard to a *window*, which keeps only the first shards after a given position. The next window needs
+//! another scan. A window holds a fixed fraction of the shards, so the number of scans does not grow with the drive.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -15,7 +16,8 @@ use raft::state::cluster::index::IndexEntry;
 
 use crate::limits::{DISK_ORDER_MIN_SHARDS, DISK_ORDER_WINDOWS};
 
-/// What a [`Place`] does not say of a shard. A window holds millions.
+/// The fields of a shard that its [`Place`] does not contain. The type is kept small, because a window may hold
+/// millions.
 struct Details {
     stored_as: DataId,
     size: u64,
@@ -32,12 +34,13 @@ const _: () = assert!(size_of::<Place>() + size_of::<Details>() <= 60);
 pub struct OrderedShard {
     pub place: Place,
     pub shard: ExpectedShard,
-    /// Whether its record said that it is damaged.
+    /// Whether the blob's record marked the shard as damaged.
     pub is_damaged: bool,
 }
 
 impl OrderedShard {
-    /// Returns the shard that an entry has on a drive, if any. Its place is still unknown.
+    /// Returns the shard that an index entry has on a drive, if any. Its place is unknown until [`find_places`] sets
+    /// it.
     pub fn on(drive: DriveId, entry: &IndexEntry) -> Option<OrderedShard> {
         let index = entry.group.drives.iter().position(|id| *id == drive)?;
         let address = entry.shard(index);
@@ -53,7 +56,7 @@ impl OrderedShard {
         })
     }
 
-    /// Roughly the bytes that it takes on the drive; never 0.
+    /// The approximate number of bytes that the shard occupies on the drive; never 0.
     pub fn cost(&self) -> u64 {
         self.shard.bytes() + ALIGNMENT as u64
     }
@@ -62,7 +65,7 @@ impl OrderedShard {
 /// Asks a drive for the places of its shards.
 ///
 /// # Errors
-/// The errors of [`Drive::places`]. The shards are unchanged then.
+/// Returns the errors of [`Drive::places`], and leaves the shards unchanged in that case.
 pub async fn find_places(drive: &Drive, shards: &mut [OrderedShard]) -> engine::Result<()> {
     let expected: Vec<_> = shards.iter().map(|ordered| ordered.shard).collect();
     let places = drive.places(&expected).await?;
@@ -77,7 +80,7 @@ pub struct Window {
     range: (Bound<Place>, Bound<Place>),
     capacity: usize,
     shards: BTreeMap<Place, Details>,
-    /// The last place in the range that has a shard, even if the window had no room for it.
+    /// The last place in the range that has a shard, even if the window had no room for that shard.
     last: Option<Place>,
     /// The sum of [`OrderedShard::cost`] over all shards in the range.
     cost: u64,
@@ -85,7 +88,8 @@ pub struct Window {
 }
 
 impl Window {
-    /// Creates an empty window for the shards after one place and up to another. `total_shards` is the number in all windows.
+    /// Creates an empty window for the shards after the place `after`, up to and including `until`. `total_shards` is
+    /// the number of shards in all windows together.
     pub fn new(after: Option<Place>, until: Option<Place>, total_shards: u64) -> Window {
         Window {
             range: (
@@ -106,8 +110,10 @@ impl Window {
         if !self.range.contains(&ordered.place) {
             return;
         }
+
         self.last = self.last.max(Some(ordered.place));
         self.cost += ordered.cost();
+
         let ExpectedShard {
             blob,
             stored_as,
@@ -121,6 +127,7 @@ impl Window {
             index,
             is_damaged: ordered.is_damaged,
         };
+
         self.shards.insert(ordered.place, details);
         if self.shards.len() > self.capacity {
             self.shards.pop_last();
@@ -128,7 +135,7 @@ impl Window {
         }
     }
 
-    /// Takes the first shard. Call it only after the scan has ended.
+    /// Removes and returns the first shard. Call it only after the scan has ended.
     pub fn pop(&mut self) -> Option<OrderedShard> {
         let (place, details) = self.shards.pop_first()?;
         let blob = BlobRef::new(

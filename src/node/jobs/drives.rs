@@ -1,8 +1,8 @@
 //! Changes the drives of a running node: adds a drive at an operator's request, closes missing or
 //! removed drives so that they can be unmounted, and reopens a drive that is mounted again.
 //!
-//! A new drive is recorded in the data directory first, then opened, and then reported to the
-//! metadata. Only then does it get shards. After a crash in between, the next start reports it.
+//! A new drive is first recorded in the data directory, then opened, and then reported to the metadata. Only then does
+//! it receive shards. If the node crashes in between, it reports the drive at the next startup.
 
 use engine::placement::DriveId;
 use raft::state::generation::DRIVE_CLASS_GENERATION;
@@ -26,19 +26,19 @@ use crate::data_dir::drives::{DriveSource, FileSystem, FoundDrive};
 use crate::limits::JOB_POLL_INTERVAL;
 use crate::telemetry::metrics::JobProgress;
 
-/// The time within which a directory must be examined and made a drive. Each of those steps has a shorter limit of its own.
+/// The time limit for examining a directory and making it a drive. Each individual step has a shorter limit of its own.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time limit of checking whether a missing drive is mounted again. After it, a new thread
-/// tries.
+/// The time limit of checking whether a missing drive is mounted again. After this time, a new thread repeats the
+/// check.
 const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
+/// A removed drive is closed after this long, even if downloads are still reading its shards, which have been moved.
 const PIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// The pause before taking back a drive that keeps going missing. The back-off is reset
-/// once the drive has worked for twice as long.
+/// The pause before reopening a drive that keeps going missing. The back-off is reset once the drive has worked for
+/// twice the longest pause.
 const RETURN_BACKOFF: Backoff = Backoff::new(JOB_POLL_INTERVAL, Duration::from_secs(600));
 
-/// The most times that one drive is taken back automatically. Each time uses up a slot, which
-/// another drive may need.
+/// The maximum number of times that one drive is reopened automatically. Each opening uses up one of the node's drive
+/// slots, which another drive may need.
 const RETURNS_MAX: u32 = 32;
 
 /// The job, and the handle with which admin operations add drives. It stays on core 0.
@@ -55,21 +55,21 @@ struct KeeperState {
     /// Held while a drive is being opened or released.
     changing: Semaphore,
     drives: RefCell<BTreeMap<u16, Absence>>,
-    /// The records that the metadata may still lack.
+    /// The drive records that may not have reached the metadata yet.
     unreported: RefCell<Option<Vec<DriveRecord>>>,
 }
 
-/// The progress of closing or taking back a drive that is or was missing, or is removed.
+/// The progress of closing or reopening a drive that is missing, was missing, or has been removed.
 #[derive(Default)]
 struct Absence {
     /// Whether its files are closed, and its directory is unlocked.
     is_released: bool,
     /// Whether a task is checking if the drive is mounted again.
     is_checking_mount: bool,
-    /// The number of times that the drive was taken back recently.
+    /// The number of times that the drive was reopened recently.
     returns: u32,
     returned_at: Instant,
-    /// How often the drive was opened again since the node's start.
+    /// How often this job has opened the drive since the node started.
     openings: u32,
     /// When the drive was first seen as removed.
     removed_at: Option<Instant>,
@@ -109,7 +109,7 @@ impl DriveKeeper {
             .collect()
     }
 
-    /// The numbers of the drives that this process may still write.
+    /// The numbers of the drives that this process may still write to.
     fn in_use(&self) -> Vec<u16> {
         let open_drives = self
             .context
@@ -122,16 +122,16 @@ impl DriveKeeper {
     /// See [`DriveSource::inspect`].
     ///
     /// # Errors
-    /// The directory does not exist or does not respond.
+    /// Fails if the directory does not exist or does not respond.
     pub async fn inspect(&self, path: PathBuf) -> Result<FileSystem, JobError> {
         let source = self.source.clone();
         blocking(SOURCE_TIMEOUT, move || source.inspect(&path)).await
     }
 
-    /// Ends the retirement of a drive. The work continues even if the caller stops waiting.
+    /// Cancels the retirement of a drive. The work continues even if the caller stops waiting.
     ///
     /// # Errors
-    /// [`DriveSource::reinstate`] fails, or the change is not reported yet.
+    /// Fails if [`DriveSource::reinstate`] fails, or if the change could not be reported to the metadata yet.
     pub async fn reinstate(&self, number: u16) -> Result<(), JobError> {
         let keeper = self.clone();
         let task = spawn(async move {
@@ -148,12 +148,14 @@ impl DriveKeeper {
     /// the caller stops waiting.
     ///
     /// # Errors
-    /// [`DriveSource::add`] fails, or the drive was added, but is not in use or not reported yet.
+    /// Fails if [`DriveSource::add`] fails. Also fails if the drive was added, but is missing or could not be reported
+    /// to the metadata yet.
     pub async fn add(&self, path: PathBuf, replaces: Option<u16>) -> Result<u16, JobError> {
         let keeper = self.clone();
         let task = spawn(async move {
             let _changing = keeper.state.changing.acquire(1).await;
             keeper.context.shards.node_drives().check_free_slot()?;
+
             let source = keeper.source.clone();
             let in_use = keeper.in_use();
             let removed = keeper.removed();
@@ -161,6 +163,7 @@ impl DriveKeeper {
                 source.add(&path, replaces, &in_use, &removed)
             })
             .await?;
+
             let drive = keeper.open(found_drive).await?;
             let number = drive.id().number();
             keeper.report().await.map_err(|error| {
@@ -172,7 +175,8 @@ impl DriveKeeper {
             Ok::<_, JobError>(drive)
         });
         let drive = task.await.ok_or("the node is stopping")??;
-        // Other drives may be added or taken back meanwhile.
+
+        // Wait without holding `changing`, so that other drives can be added or reopened in the meantime.
         drive.wait_until_open().await;
         let number = drive.id().number();
         match drive.disk().missing_cause() {
@@ -187,6 +191,8 @@ impl DriveKeeper {
         FoundDrive { config, records }: FoundDrive,
     ) -> Result<LocalDrive, JobError> {
         let shards = &self.context.shards;
+
+        // A drive that is reopened keeps its fault counts.
         if let Some(old) = shards
             .drives()
             .find(|drive| drive.id().number() == config.number)
@@ -194,6 +200,7 @@ impl DriveKeeper {
             let history = old.disk().fault_counts();
             config.disk.update_fault_counts(|new| *new = history);
         }
+
         let drive = shards.open_drive(config, self.sizes).await?;
         self.with_absence(&drive, |absence| {
             absence.is_released = false;
@@ -202,17 +209,19 @@ impl DriveKeeper {
         if !records.is_empty() {
             self.state.unreported.replace(Some(records));
         }
+
         spawn(log_opening(drive.clone()));
         Ok(drive)
     }
 
-    /// Commits what the metadata may lack about the drives. The caller holds `changing`.
+    /// Commits the changes of the drives that the metadata may be missing. The caller holds `changing`.
     async fn report(&self) -> Result<(), JobError> {
         self.report_records().await?;
         self.report_classes().await
     }
 
-    /// Commits the detected classes that differ from the recorded ones, and tells the disks of the chosen ones.
+    /// Commits the detected drive classes that differ from the recorded classes, and passes the classes that the
+    /// operator chose on to the disks.
     async fn report_classes(&self) -> Result<(), JobError> {
         let Context {
             metadata,
@@ -223,6 +232,7 @@ impl DriveKeeper {
         if metadata.generation() < DRIVE_CLASS_GENERATION {
             return Ok(());
         }
+
         let members = metadata.members();
         let own_member = members.iter().filter(|member| {
             member.number == cluster.number() && member.record.state() != MemberState::Removed
@@ -233,6 +243,7 @@ impl DriveKeeper {
             if let Some(drive) = &drive {
                 drive.disk().declare_class(record.chosen_class().class());
             }
+
             let detected = drive.and_then(|drive| drive.disk().device()?.class);
             if record.state() != DriveState::Removed
                 && detected.is_some()
@@ -244,12 +255,13 @@ impl DriveKeeper {
         if classes.is_empty() {
             return Ok(());
         }
+
         let change = ChangeDriveClasses {
             node: cluster.number().into(),
             classes,
             is_detected: true,
         };
-        // A refusal means that a drive has just been removed. The next step leaves it out.
+        // If apply rejects the command, a drive has just been removed. The next step omits that drive.
         metadata
             .commit(CommandKind::ChangeDriveClasses(change))
             .await?;
@@ -263,6 +275,7 @@ impl DriveKeeper {
         let Some(drives) = self.state.unreported.borrow().clone() else {
             return Ok(());
         };
+
         let report = ReportDrives {
             node: cluster.number().into(),
             drives,
@@ -273,11 +286,12 @@ impl DriveKeeper {
                 format!("the cluster refused this node's list of drives: {outcome}").into(),
             );
         }
+
         self.state.unreported.take();
         Ok(())
     }
 
-    /// Tries to close a drive that is missing or removed. If it is in use, a later step retries.
+    /// Tries to close a drive that is missing or removed. If the drive is in use, a later step retries.
     async fn close(&self, drive: LocalDrive, is_removed: bool) -> Result<(), JobError> {
         if is_removed && !drive.shared().is_gone() {
             let removed_at = self.with_absence(&drive, |absence| {
@@ -287,9 +301,11 @@ impl DriveKeeper {
                 return Ok(());
             }
         }
+
         if !drive.close().await? {
             return Ok(());
         }
+
         let source = self.source.clone();
         let number = drive.id().number();
         blocking(SOURCE_TIMEOUT, move || {
@@ -298,6 +314,7 @@ impl DriveKeeper {
         })
         .await?;
         self.with_absence(&drive, |absence| absence.is_released = true);
+
         if is_removed {
             engine::reach!("removed-drive-closed");
             tracing::info!(drive = %drive.id(), path = %drive.disk().path().display(), "closed a removed drive");
@@ -306,7 +323,8 @@ impl DriveKeeper {
         Ok(())
     }
 
-    /// Starts to look for a missing drive that is closed, unless that is under way or the drive has only just returned.
+    /// Starts to check whether a closed, missing drive is mounted again. Does nothing if a check is already running, or
+    /// if the drive was reopened too recently.
     fn start_mount_check(&self, drive: LocalDrive, progress: Arc<JobProgress>) {
         let is_due = self.with_absence(&drive, |absence| {
             if absence.is_checking_mount {
@@ -323,6 +341,7 @@ impl DriveKeeper {
         if !is_due {
             return;
         }
+
         let keeper = self.clone();
         spawn(async move {
             if let Err(error) = keeper.take_back(&drive).await {
@@ -340,7 +359,8 @@ impl DriveKeeper {
         };
         let source = self.source.clone();
         let config_to_check = old.clone();
-        // A directory that hangs keeps only this task and its thread waiting.
+
+        // If the directory hangs, only this task and its thread wait for it.
         if !blocking(MOUNT_CHECK_TIMEOUT, move || {
             Ok(source.is_mounted(&config_to_check))
         })
@@ -348,6 +368,7 @@ impl DriveKeeper {
         {
             return Ok(());
         }
+
         let _changing = self.state.changing.acquire(1).await;
         // An operator may have added the drive again meanwhile.
         let is_current = self
@@ -358,6 +379,7 @@ impl DriveKeeper {
         if !is_current {
             return Ok(());
         }
+
         self.with_absence(drive, |absence| {
             let has_worked = absence.returned_at.elapsed() > 2 * RETURN_BACKOFF.longest;
             absence.returns = if has_worked { 1 } else { absence.returns + 1 };
@@ -369,6 +391,7 @@ impl DriveKeeper {
                     .into(),
             );
         }
+
         self.context.shards.node_drives().check_free_slot()?;
         let source = self.source.clone();
         let in_use = self.in_use();
@@ -378,13 +401,14 @@ impl DriveKeeper {
             found.inspect_err(|error| old.disk.set_refusal(error.to_string()))
         })
         .await?;
+
         engine::reach!("drive-taken-back");
         self.open(found_drive).await?;
         Ok(())
     }
 }
 
-/// Logs the end of a drive's opening. A failure is logged where it happens.
+/// Waits until a drive is open, and logs that. A failure is logged where it happens.
 pub(crate) async fn log_opening(drive: LocalDrive) {
     drive.wait_until_open().await;
     if !drive.shared().is_gone() {
@@ -399,6 +423,7 @@ impl Job for DriveKeeper {
         let Some(_changing) = self.state.changing.try_acquire(1) else {
             return Ok(Next::Idle);
         };
+
         let removed = self.removed();
         for drive in self.context.shards.drives().collect::<Vec<_>>() {
             let is_removed = removed.contains(&drive.id().number().into());
@@ -409,6 +434,7 @@ impl Job for DriveKeeper {
                 self.start_mount_check(drive, progress.clone());
             }
         }
+
         self.report().await?;
         Ok(Next::Idle)
     }

@@ -1,7 +1,8 @@
-//! Keeps this node's identity files current: takes the node through each phase of a rotation of the CA, and saves the list of
-//! members, with which the node finds and checks its peers if it loses its metadata.
+//! Keeps this node's identity files current. The job takes the node through each phase of a CA rotation. It also saves
+//! the member list, which lets the node find and verify its peers if it loses its metadata.
 //!
-//! Each change is durable and in use before the node reports it, and can be repeated after a crash.
+//! Each change is durable and in use before the node reports it to the cluster, and can safely be repeated after a
+//! crash.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -46,7 +47,8 @@ impl IdentityUpdater {
         blocking(SAVE_TIMEOUT, move || keys.update(change)).await
     }
 
-    /// Commits a step. A refusal means that the rotation has changed meanwhile, which the next step sees.
+    /// Commits a step of the rotation. If apply rejects it, the rotation has changed in the meantime, and the job's
+    /// next step sees the new state.
     async fn commit(&self, round: u32, step: CaStep) -> Result<Next, JobError> {
         let change = ChangeCa {
             step: Some(step),
@@ -60,7 +62,7 @@ impl IdentityUpdater {
         Ok(Next::Continue)
     }
 
-    /// Generates the CA of the next round. Its key is durable before any member hears of it.
+    /// Generates the CA of the next round. The CA's key is saved durably before any other member learns of the CA.
     async fn introduce_ca(&self, state: &CaRecord) -> Result<Next, JobError> {
         let new = Ca::generate(self.keys.identity().record.cluster_id())?;
         let certificate = new.certificate.clone();
@@ -70,20 +72,24 @@ impl IdentityUpdater {
             .await
     }
 
-    /// Returns the round's CA. If this node lacks its key, asks the other members for it.
+    /// Returns the CA of the current round. If this node does not have the CA's key, it asks the other members for the
+    /// key.
     async fn fetch_ca(&self, state: &CaRecord) -> Option<Ca> {
         if let Some(ca) = self.keys.identity().ca_of(&state.certificate) {
             return Some(ca);
         }
+
         let Context {
             metadata, cluster, ..
         } = &self.context;
         let request = encode(RpcKind::GetCaKey, &state.certificate);
         let members = metadata.members();
+
         for member in members.iter() {
             if member.number == cluster.number() || !cluster.is_reachable(member.number) {
                 continue;
             }
+
             let key = self
                 .dialler
                 .call(&member.record, &request, RpcKind::CaKey as u16)
@@ -111,6 +117,8 @@ impl Job for IdentityUpdater {
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let metadata = &self.context.metadata;
         let own_number = u32::from(self.context.cluster.number());
+
+        // Keep the member list in the identity files current.
         let members = NodeRecord::known_members(metadata.members().iter());
         if members != self.keys.identity().record.members {
             self.update(move |old| {
@@ -125,16 +133,20 @@ impl Job for IdentityUpdater {
             })
             .await?;
         }
+
         let mut state = metadata.read_applied(|rows| read::ca(rows)).await?;
         self.seen.replace(state.clone());
         if !state.is_requested {
             return Ok(Next::Idle);
         }
-        // `status` reports a lost quorum, so it is not an error of this job.
+
+        // Act only on the latest state. A failed read barrier is not an error of this job, because `status` reports a
+        // lost quorum.
         if metadata.read_barrier().await.is_err() {
             return Ok(Next::Wait);
         }
         state = metadata.read_applied(|rows| read::ca(rows)).await?;
+
         let phase = state.phase();
         if phase == CaPhase::Idle && state.is_requested && self.group.is_leader() {
             return self.introduce_ca(&state).await;
@@ -142,16 +154,20 @@ impl Job for IdentityUpdater {
         if phase == CaPhase::Idle || state.done.contains(&own_number) {
             return Ok(Next::Wait);
         }
+
         match self.fetch_ca(&state).await {
             Some(new) => {
                 self.update(move |identity| identity.after(phase, &new))
                     .await?
             }
+
+            // This node created the CA, but no reachable member has the key, so it begins a new round.
             None if phase == CaPhase::Trust && state.creator == own_number => {
                 return self.introduce_ca(&state).await;
             }
             None => return Ok(Next::Wait),
         }
+
         engine::reach!("ca-phase-completed");
         tracing::info!(
             round = state.round,

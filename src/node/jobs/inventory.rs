@@ -34,7 +34,7 @@ use crate::telemetry::metrics::JobProgress;
 pub struct Inventory {
     context: Context,
     drives: Vec<DriveInventory>,
-    /// When the writers of undecided shards were last asked.
+    /// When the writers of undecided shards were last queried.
     writers_asked_at: Instant,
     /// When the progress of repair was last looked up.
     repair_checked_at: Instant,
@@ -42,27 +42,30 @@ pub struct Inventory {
 
 struct DriveInventory {
     drive: LocalDrive,
-    /// When the drive's last inventory began, and its count of orphan events then; `None` before
-    /// the first.
+    /// When the drive's last successful inventory began, and the drive's count of orphan events at that time; `None`
+    /// before the first inventory.
     last: Option<(Instant, u64)>,
     withholds_space: bool,
     /// The numbers of missing shards and of strays that the last inventory found.
     missing: u64,
     strays: u64,
-    /// Whether strays that are no longer named may still be marked.
+    /// Whether strays that the index no longer lists may still be marked.
     has_stale_marks: bool,
-    /// Whether the last inventory has failed, or repair has got so far that another would free space.
+    /// Whether another inventory is due, because the last one failed, or because repair has progressed so far that an
+    /// inventory would free space.
     is_outdated: bool,
-    /// The shards that no record named, and whose writes may still have been in flight.
+    /// The shards that no record referred to, but whose writes may still have been in flight.
     undecided: BTreeSet<DataId>,
     /// Whether the last inventory kept the orphans, because the sweep was held.
     is_held: bool,
-    /// The held orphans whose writers still run, and have reported that the writes have ended. They are not
-    /// asked again.
+    /// The orphans that a held sweep has kept, and whose writers are still running and have reported that the writes
+    /// have ended. The writers are not queried about these shards again.
     abandoned: BTreeSet<DataId>,
-    /// Whether the last inventory kept the orphans, because a recovery was not confirmed yet.
+    /// Whether the last inventory kept the orphans, because the metadata might have been wrong, as after an unconfirmed
+    /// recovery.
     keeps_orphans: bool,
-    /// How often in a row its inventory has failed, and when to try again. Its failures hold up no other drive.
+    /// The number of consecutive failed inventories, and when to try again. The failures of one drive do not delay the
+    /// other drives.
     failures: u32,
     retry_at: Instant,
 }
@@ -77,8 +80,8 @@ impl DriveInventory {
         self.withholds_space || self.strays > 0 || self.is_held
     }
 
-    /// Notes that the records now list this many of the drive's shards as damaged. They include all that are
-    /// still missing.
+    /// Makes another inventory due if repair has progressed enough to free space. `damaged` is the number of the
+    /// drive's shards that the records now mark as damaged, which includes all shards that are still missing.
     fn note_repair_progress(&mut self, damaged: u64) {
         let is_repaired = self.missing > 0 && damaged == 0;
         let would_end_hold = self.drive.shared().sweep_hold.cause().is_some_and(|cause| {
@@ -93,19 +96,21 @@ impl DriveInventory {
         // A pass that fails must be repeated, whatever made it due.
         self.is_outdated = true;
 
-        // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
-        // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
+        // Opening a drive leaves all its shards unmarked. New shards are marked, but their writes may have been
+        // abandoned since, so the marks are removed after an orphan event. A pass that only decides about earlier
+        // shards keeps the marks. Under load it would otherwise always find new undecided shards.
         let has_events =
             self.drive.disk().orphan_events() != self.last.map_or(0, |(_, events)| events);
         if !has_events && !self.has_stale_marks {
             return Ok(false);
         }
+
         self.drive.unmark().await?;
         self.has_stale_marks = false;
         Ok(true)
     }
 
-    /// Ends the marking of a pass that has seen the whole index, and decides whether the sweep is held.
+    /// Completes the marking after a pass has seen the whole index, and decides whether the sweep is held.
     async fn conclude(&mut self, findings: &Findings) -> Result<(), JobError> {
         let strays = findings.strays + self.drive.mark_duplicates().await?;
         if strays > self.strays {
@@ -117,7 +122,7 @@ impl DriveInventory {
         self.strays = strays;
         self.missing = findings.missing;
 
-        // Counting scans the drive's index, and only a drive with missing shards can be held.
+        // Counting scans the drive's index, so skip it if no shards are missing. Such a drive is never held.
         let unnamed = match self.missing {
             0 => BlobCount::default(),
             _ => self.drive.count_unmarked().await?,
@@ -136,10 +141,11 @@ impl DriveInventory {
         is_orphan: impl Fn(&(Partition, DataId)) -> bool,
         progress: &JobProgress,
     ) -> Result<(), JobError> {
-        // The shards that the pass has not reached are unmarked too.
+        // Never sweep after an incomplete pass, because the shards that it did not reach are unmarked too.
         if let Some(error) = findings.error {
             return Err(error);
         }
+
         let drive = self.drive.id();
         let hold = self.drive.shared().sweep_hold.cause();
         if let Some(Mismatch { missing, unnamed }) = hold
@@ -169,12 +175,13 @@ impl DriveInventory {
         }
 
         let kept = Withheld {
-            // A shard also looks missing if it was deleted during the pass, but then it is not counted.
+            // A shard that was deleted during the pass also looks missing, but is not counted in `missing`.
             extents: findings.is_large_shard_missing && findings.missing > 0,
             logs: findings.missing > 0 || self.keeps_orphans,
         };
         self.withholds_space = self.drive.end_withholding(kept).await?;
         self.undecided = undecided.into_iter().map(|(_, id)| id).collect();
+
         if findings.newly_missing > 0 {
             let shards = findings.newly_missing;
             tracing::error!(%drive, shards, "a drive lacks shards; repair rebuilds them where it can");
@@ -186,7 +193,7 @@ impl DriveInventory {
         Ok(())
     }
 
-    /// Deletes orphans. `undecided` is the number of unnamed shards that stay for now.
+    /// Deletes orphans. `undecided` is the number of unreferenced shards that are kept for now.
     async fn delete_orphans(
         &mut self,
         orphans: Vec<(Partition, DataId)>,
@@ -211,11 +218,12 @@ impl DriveInventory {
         Ok(())
     }
 
-    /// The time until the next inventory; `None` if it needs none.
+    /// The time until the drive's next inventory; `None` if the drive needs no inventory.
     fn due_in(&self) -> Option<Duration> {
         let Some((started_at, events)) = self.last else {
             return Some(Duration::ZERO);
         };
+
         let has_events = events != self.drive.disk().orphan_events();
         let delay =
             if self.drive.shared().needs_inventory() || self.is_outdated || self.has_stale_marks {
@@ -235,6 +243,7 @@ impl DriveInventory {
         if self.retry_at > now() {
             return false;
         }
+
         let may_delete_kept_orphans = self.keeps_orphans && !must_keep_orphans;
         let is_released = self.is_held && self.drive.shared().sweep_hold.cause().is_none();
         self.due_in() == Some(Duration::ZERO)
@@ -252,15 +261,16 @@ impl DriveInventory {
 /// The findings of a pass on one drive.
 #[derive(Default)]
 struct Findings {
-    /// The number of named shards that the drive cannot provide, including those that were known to be damaged.
+    /// The number of listed shards that the drive cannot provide, including those that were already known to be
+    /// damaged.
     missing: u64,
-    /// How many of those this pass has discovered.
+    /// How many of the missing shards this pass has discovered.
     newly_missing: u64,
     is_large_shard_missing: bool,
     strays: u64,
     /// Whether the pass began by removing the marks.
     has_unmarked: bool,
-    /// Why the pass was given up on this drive.
+    /// Why the pass was abandoned on this drive.
     error: Option<JobError>,
 }
 
@@ -275,11 +285,12 @@ impl Inventory {
         }
     }
 
-    /// Follows the drives that are opened and closed. Each opening needs an inventory.
+    /// Updates the list of drives as they are opened and closed. A drive needs an inventory each time it is opened.
     fn update_drives(&mut self) {
         let current: Vec<LocalDrive> = self.context.shards.drives().collect();
         self.drives
             .retain(|state| current.iter().any(|drive| drive.is_same(&state.drive)));
+
         for drive in current {
             if !self.drives.iter().any(|state| state.drive.is_same(&drive)) {
                 self.drives.push(DriveInventory {
@@ -301,7 +312,7 @@ impl Inventory {
         }
     }
 
-    /// Tells the drives that wait for repair how far it has got. It reads only the census, which is in memory.
+    /// Informs the drives that wait for repair of its progress. This reads only the census, which is in memory.
     async fn follow_repair(&mut self) {
         let is_waiting = self.drives.iter().any(DriveInventory::waits_for_repair);
         if !is_waiting || self.repair_checked_at.elapsed() < ORPHAN_GC_INTERVAL {
@@ -328,7 +339,7 @@ impl Inventory {
         self.repair_checked_at = now();
     }
 
-    /// Marks the shards that the index names on the `due` drives, and records which are damaged.
+    /// Marks the shards that the index lists for the `due` drives, and records the missing shards as damaged.
     async fn mark(
         &self,
         due: &[usize],
@@ -338,6 +349,7 @@ impl Inventory {
         let Context {
             metadata, cluster, ..
         } = &self.context;
+
         let mut cursor = IndexCursor::new(cluster.number());
         while let Some(entries) = metadata.next_entries(&mut cursor).await? {
             for (index, findings) in due.iter().zip(&mut *findings) {
@@ -348,12 +360,14 @@ impl Inventory {
                         .err();
                 }
             }
+
             if let Some(last) = entries.last() {
                 progress.set_fraction(Some(
                     f64::from(last.group.partition) / f64::from(PARTITIONS),
                 ));
             }
         }
+
         progress.set_fraction(None);
         Ok(())
     }
@@ -380,6 +394,7 @@ impl Inventory {
         ended: &BTreeSet<DataId>,
         progress: &JobProgress,
     ) -> Result<(), JobError> {
+        // Read the drives' counters before the pass, so that an event during the pass makes another pass due.
         let lost_files: Vec<u64> = due
             .iter()
             .map(|index| self.drives[*index].drive.disk().lost_files())
@@ -388,6 +403,7 @@ impl Inventory {
             .iter()
             .map(|index| (now(), self.drives[*index].drive.disk().orphan_events()))
             .collect();
+
         let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
         for (index, findings) in due.iter().zip(&mut findings) {
             match self.drives[*index].begin().await {
@@ -396,10 +412,13 @@ impl Inventory {
             }
         }
 
+        // Read the incarnations before the index. A writer that has stopped by now cannot add a reference that the scan
+        // misses.
         let keeps_orphans = self.context.keeps_orphans();
         let failed_checks = self.context.metadata.failed_checks();
         let incarnations = self.context.metadata.incarnations().await?;
         let marked = self.mark(due, &mut findings, progress).await;
+
         for ((index, findings), lost_files) in due.iter().zip(&mut findings).zip(lost_files) {
             let state = &mut self.drives[*index];
             if marked.is_ok() && findings.error.is_none() {
@@ -408,25 +427,28 @@ impl Inventory {
             if marked.is_ok() && findings.error.is_none() {
                 state.drive.shared().set_verified(lost_files);
             } else {
-                // The next pass cannot tell whether the strays of this one are still named.
+                // The next pass cannot tell whether the index still lists the strays that this pass has marked.
                 state.has_stale_marks |= findings.strays > 0;
             }
         }
         marked?;
 
-        // A core that lags may still hand out a record that names an unmarked shard.
+        // A core that lags may still hand out a record that refers to an unmarked shard.
         self.context.metadata.wait_for_cores().await?;
-        // Rows that have failed a check during the pass may have hidden a shard, even if they are rebuilt by now.
+
+        // Rows that failed a check during the pass may have hidden a shard, even if they have been rebuilt since.
         let keeps_orphans = keeps_orphans || self.context.metadata.failed_checks() != failed_checks;
         if !keeps_orphans {
             self.context.metadata.permit_deletes().await?;
         }
+
         let is_orphan = |(_, id): &(Partition, DataId)| {
             let writer_is_running = Origin::of(id.0).is_some_and(|(origin, _)| {
                 incarnations.get(&origin.node) == Some(&origin.incarnation)
             });
             ended.contains(id) || !writer_is_running
         };
+
         for ((index, began), findings) in due.iter().zip(began).zip(findings) {
             let state = &mut self.drives[*index];
             state.keeps_orphans = keeps_orphans;
@@ -447,8 +469,8 @@ impl Inventory {
     }
 }
 
-/// Marks a drive's shards of these entries. Returns the shards whose presence contradicts their
-/// records.
+/// Marks the shards that these entries have on a drive. Returns the shards that are missing, but are not recorded as
+/// damaged yet.
 async fn mark_entries(
     drive: &LocalDrive,
     entries: &[IndexEntry],
@@ -466,6 +488,7 @@ async fn mark_entries(
         is_stored.then(|| (blob, entry.group.is_small, entry.shard(index)))
     };
     let shards: Vec<_> = entries.iter().filter_map(shard_of).collect();
+
     let expected = shards
         .iter()
         .map(|(blob, _, shard)| (blob.partition, shard.stored_as));
@@ -473,7 +496,7 @@ async fn mark_entries(
     findings.strays += marked.strays;
     let missing = BTreeSet::from_iter(marked.missing);
 
-    // A file that was put back under the running node still counts as missing.
+    // A file that was restored while the node was running still counts as missing.
     let has_changed_files = drive.disk().lost_files() > 0 && drive.shared().needs_inventory();
     let mut suspects = Vec::new();
     for (blob, is_small, shard) in shards {
@@ -487,8 +510,8 @@ async fn mark_entries(
         };
         match (is_missing, shard.is_damaged) {
             (true, false) => suspects.push(suspect),
-            // Its file may have been restored. Reading it is slow and the record errs on the safe
-            // side, so leave it to the verify job.
+            // The shard's file may have been restored. Reading the shard is slow, and the record errs on the safe side,
+            // so leave the shard to the verify job.
             (_, true) if !is_missing || has_changed_files => {
                 drive.node_drives().suspects.add(suspect);
             }
@@ -511,6 +534,8 @@ impl Job for Inventory {
         let has_undecided = working
             .iter()
             .any(|index| !self.drives[*index].undecided.is_empty());
+
+        // Ask the writers of the undecided shards which writes have ended.
         let mut ended = BTreeSet::new();
         if has_undecided && self.writers_asked_at.elapsed() >= ORPHAN_GC_INTERVAL {
             let undecided = working
@@ -518,10 +543,13 @@ impl Job for Inventory {
                 .flat_map(|index| self.drives[*index].undecided.iter().copied());
             ended = self.context.ended_writes(undecided).await?;
             self.writers_asked_at = now();
-            // A write of this node that is still in flight deletes its shard itself, or reports that it could not.
+
+            // Forget this node's own writes that are still in flight. Each deletes its shard itself if it fails, or
+            // reports that it could not.
             let own_number = self.context.cluster.number();
             for state in &mut self.drives {
-                // It may still commit a shard that was in a lost file, which only another pass would find.
+                // Keep them if the drive has lost a file. A write may still commit a shard that was in that file, and
+                // only another pass would find that the shard is missing.
                 if state.drive.disk().lost_files() > 0 {
                     continue;
                 }
@@ -532,6 +560,7 @@ impl Job for Inventory {
                 });
             }
         }
+
         let must_keep_orphans = self.context.keeps_orphans();
         let due: Vec<usize> = working
             .iter()
@@ -542,6 +571,7 @@ impl Job for Inventory {
             let has_work = working.iter().any(|index| self.drives[*index].has_work());
             return Ok(if has_work { Next::Wait } else { Next::Idle });
         }
+
         let _busy = progress.busy();
         tracing::info!(drives = due.len(), "inventory started");
         self.run(&due, &ended, progress).await?;

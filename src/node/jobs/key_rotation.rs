@@ -1,9 +1,9 @@
 //! The key rotation job: rewraps every data key with the new master key, then retires the old master key.
 //!
 //! A rotation is recorded in the cluster's metadata. While it lasts, the Raft leader scans all blob records repeatedly,
-//! and rewraps each data key (the key that encrypts one blob) that the old master key wraps. The state machine accepts
-//! no new keys under the old master key, and a scan sees every blob that existed when it began. So once a scan finds no
-//! such key, the old master key is no longer needed.
+//! and rewraps each data key (the key that encrypts one blob) that is still wrapped by the old master key. The state
+//! machine accepts no new data keys under the old master key, and a scan sees every blob that existed when the scan
+//! began. Once a scan finds no such data key, the old master key is therefore no longer needed.
 
 use std::sync::Arc;
 
@@ -56,8 +56,10 @@ impl KeyRotation {
         if before == Some(record) {
             return;
         }
+
         self.scan = None;
         self.pending = 0;
+
         if before.is_none_or(|before| before.master != record.master)
             && self.keys.get(record.master).is_none()
         {
@@ -67,6 +69,7 @@ impl KeyRotation {
                 format_fingerprint(record.master)
             );
         }
+
         if let Some(old) = before.and_then(|before| before.retiring) {
             tracing::info!(
                 old_key = format_fingerprint(old),
@@ -78,7 +81,7 @@ impl KeyRotation {
         }
     }
 
-    /// Rewraps the data keys of some blobs, concurrently. A key that fails is found again by the next scan.
+    /// Rewraps the data keys of some blobs concurrently. If a key fails, the next scan finds it again.
     async fn rewrap(
         &self,
         blobs: Vec<ReferencedBlob>,
@@ -101,6 +104,7 @@ impl KeyRotation {
                          master keys"
                     ));
                 };
+
                 let new = RewrappedKey {
                     data_id: blob.data_id,
                     key: *key,
@@ -114,6 +118,7 @@ impl KeyRotation {
                     retiring,
                     new,
                 }));
+
                 metadata
                     .commit(change)
                     .await
@@ -121,6 +126,7 @@ impl KeyRotation {
                     .map_err(|error| format!("cannot commit a data key: {error}"))
             }));
         }
+
         for task in tasks {
             match task.await {
                 Some(Ok(size)) => progress.add(BlobCount::one(size)),
@@ -138,12 +144,14 @@ impl Job for KeyRotation {
         let metadata = self.context.metadata.clone();
         let record = self.context.metadata.encryption();
         self.observe(record);
+
         let held = self.keys.fingerprints().collect();
         self.context.registry.publish_keys(KeyStats {
             held,
             record,
             pending_blobs: self.pending,
         });
+
         let rotation = if self.group.is_leader() { record } else { None };
         let Some(EncryptionRecord {
             master,
@@ -154,10 +162,13 @@ impl Job for KeyRotation {
             self.pending = 0;
             return Ok(Next::Idle);
         };
+
+        // A scan begins with a read barrier, so that it sees every blob that was committed before it.
         let (start, old_key_count) = self.scan.clone().unzip();
         if start.is_none() {
             metadata.read_barrier().await?;
         }
+
         let (mut blobs, next) = metadata.all_blobs(start).await?;
         blobs.retain(|(_, blob)| {
             blob.key
@@ -166,12 +177,16 @@ impl Job for KeyRotation {
         });
         let old_key_count = old_key_count.unwrap_or(0) + blobs.len() as u64;
         self.rewrap(blobs, old, master, progress).await;
+
         self.scan = next.map(|next| (next, old_key_count));
         if self.scan.is_some() {
             return Ok(Next::Continue);
         }
+
         engine::reach!("keys-replaced", old_key_count > 0);
         self.pending = old_key_count;
+
+        // Only a complete scan that finds no old data key retires the old master key.
         if old_key_count == 0 {
             let to = EncryptionRecord {
                 master,

@@ -1,4 +1,5 @@
-//! Runs a job's steps for each drive in a task of its own, so that a drive that is slow or fails holds up no other.
+//! Runs a job's steps for each drive in a separate task, so that a slow or failing drive does not delay the other
+//! drives.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -80,6 +81,7 @@ impl<T: 'static> Lanes<T> {
         step: impl Future<Output = (Option<T>, Option<JobError>)> + 'static,
     ) {
         self.lanes.entry(drive).or_default().is_running = true;
+
         let ended = self.ended.clone();
         spawn(async move {
             let (output, error) = step.await;
@@ -93,8 +95,8 @@ impl<T: 'static> Lanes<T> {
         });
     }
 
-    /// Returns the results of the steps that have ended, and reports their errors. If there are none, waits for one for at most
-    /// [`JOB_POLL_INTERVAL`].
+    /// Returns the outputs of the steps that have ended, and reports their errors. If steps are running and none has
+    /// ended, waits up to [`JOB_POLL_INTERVAL`] for one to end.
     pub async fn collect(&mut self, progress: &JobProgress) -> Vec<(DriveId, T)> {
         if self.is_running() {
             let waited = timeout(JOB_POLL_INTERVAL, self.ended.event.wait()).await;
@@ -102,6 +104,7 @@ impl<T: 'static> Lanes<T> {
                 return Vec::new();
             }
         }
+
         let mut outputs = Vec::new();
         for StepResult {
             drive,
@@ -112,6 +115,7 @@ impl<T: 'static> Lanes<T> {
             let lane = self.lanes.entry(drive).or_default();
             lane.is_running = false;
             outputs.extend(output.map(|output| (drive, output)));
+
             match error {
                 None => lane.failures = 0,
                 Some(error) => {

@@ -2,8 +2,8 @@
 //!
 //! `startup/jobs.rs` lists them, with the core on which each runs.
 //!
-//! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
-//! To add one, implement [`Job`] and start it in that list. `usage.rs` is a short example.
+//! A job works in bounded steps. The runner repeats the steps, backs off after errors, and logs and counts each error.
+//! To add a job, implement [`Job`] and start it in that list. `usage.rs` is a short example.
 
 pub(crate) mod access_keys;
 mod disk_order;
@@ -56,11 +56,11 @@ pub type JobError = Box<dyn std::error::Error>;
 /// What the runner does after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Take the next step at once.
+    /// Take the next step immediately.
     Continue,
     /// Work is left, but must wait for [`JOB_POLL_INTERVAL`].
     Wait,
-    /// No work is left. A step that finds none must be cheap: it only compares counters that events have changed.
+    /// No work is left. A step that finds no work must be cheap, and should only compare counters that events change.
     Idle,
 }
 
@@ -69,7 +69,7 @@ pub trait Job: 'static {
     /// Its name in `hamster jobs`, in metrics and in the log.
     const NAME: &'static str;
 
-    /// Does a bounded amount of work. After an error, the next step must be able to go on.
+    /// Does a bounded amount of work. After an error, the next step must be able to continue.
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError>;
 }
 
@@ -81,11 +81,13 @@ pub(crate) fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
         let mut busy = None;
         loop {
             let next = job.step(&progress).await;
+
             if matches!(next, Ok(Next::Idle)) {
                 busy = None;
             } else {
                 busy.get_or_insert_with(|| progress.busy());
             }
+
             failures = if next.is_err() { failures + 1 } else { 0 };
             match next {
                 Ok(Next::Continue) => yield_if_needed().await,
@@ -99,14 +101,15 @@ pub(crate) fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
     });
 }
 
-/// Returns the pause after a scan that has taken `scan_time`: `factor` times as long, and at least `least`. It is at most
-/// a minute, because a scan also seems slow if the process was frozen meanwhile, and other work waits for the next scan.
+/// Returns the pause after a scan that took `scan_time`. The pause is `factor` times as long as the scan, and at least
+/// `least`. It is capped at a minute, because a scan also seems slow if the process was frozen, and other work waits
+/// for the next scan.
 fn pause_after_scan(scan_time: Duration, factor: u32, least: Duration) -> Duration {
     const LONGEST: Duration = Duration::from_secs(60);
     scan_time.saturating_mul(factor).min(LONGEST).max(least)
 }
 
-/// Runs a call that may block on a thread of its own. After `limit` it fails, and the thread goes on alone.
+/// Runs a blocking call on its own thread. Fails after `limit`, and leaves the thread running.
 pub(crate) async fn blocking<T: Send + 'static>(
     limit: Duration,
     call: impl FnOnce() -> crate::error::Result<T> + Send + 'static,
@@ -121,9 +124,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
     Ok(result?)
 }
 
-/// Builds the command that replaces the record of the blob that `row` references, if it is still `old`.
+/// Builds the command that replaces the record of the blob that `row` references, provided that the record still equals
+/// `old`.
 fn change_blob(row: &[u8], old: BlobRecord, new: BlobRecord) -> CommandKind {
-    // Apply refuses a row that has no blob.
+    // If the row cannot have a blob, the names stay empty, and apply rejects the command.
     let (bucket, key) = object_name(row)
         .map(|name| (name.bucket().to_owned(), name.key().to_owned()))
         .unwrap_or_default();

@@ -21,7 +21,7 @@ use crate::limits::ORPHAN_GC_INTERVAL;
 use crate::telemetry::metrics::JobProgress;
 
 impl Context {
-    /// Whether shards that the metadata does not name must stay, because the metadata may be wrong.
+    /// Whether shards that the metadata does not refer to must be kept, because the metadata may be wrong.
     pub(super) fn keeps_orphans(&self) -> bool {
         let settings = self.metadata.settings();
         settings.is_recovering
@@ -29,12 +29,15 @@ impl Context {
             || !self.metadata.is_trusted()
     }
 
-    /// Returns the subset of `ids` that no command can newly reference from now on. Leaves out those whose writers are down.
+    /// Returns the subset of `ids` that no command can newly reference from now on. Omits the ids whose writers are
+    /// unreachable.
     pub(super) async fn ended_writes(
         &self,
         ids: impl Iterator<Item = DataId>,
     ) -> Result<BTreeSet<DataId>, JobError> {
         let incarnations = self.metadata.incarnations().await?;
+
+        // The writes of an earlier incarnation have all ended. For the others, the writer must be queried.
         let mut ended = BTreeSet::new();
         let mut by_node = BTreeMap::<u16, Vec<DataId>>::new();
         for id in ids {
@@ -47,6 +50,7 @@ impl Context {
                 }
             }
         }
+
         for (node, ids) in by_node {
             if !self.cluster.is_reachable(node) {
                 continue;
@@ -57,7 +61,7 @@ impl Context {
                     engine::reach!("orphans-of-a-live-writer", in_flight.len() < ids.len());
                     ended.extend(ids.into_iter().filter(|id| !in_flight.contains(id)));
                 }
-                // One node that is starting or stopping must not hold up the shards of the others.
+                // A node that is starting or stopping must not delay the decision about other nodes' shards.
                 Err(error) => self.registry.job(OrphanGc::NAME).fail(&format_args!(
                     "cannot ask member {node} for its writes in flight: {error}"
                 )),
@@ -99,6 +103,7 @@ impl Job for OrphanGc {
                 Next::Idle
             });
         }
+
         let context = &self.context;
         let arrivals = &self.context.shards.node_drives().arrivals;
         let shards = arrivals.older_than(ORPHAN_GC_INTERVAL);
@@ -107,15 +112,20 @@ impl Job for OrphanGc {
         if shards.is_empty() {
             return Ok(Next::Idle);
         }
+
+        // Learn which writes have ended before looking for references. The read barrier then makes every reference that
+        // those writes have committed visible.
         let ended = context
             .ended_writes(shards.iter().map(|shard| shard.data_id))
             .await?;
         context.metadata.read_barrier().await?;
+
         let mut orphans = BTreeMap::<_, Vec<_>>::new();
         for shard in shards {
             if !ended.contains(&shard.data_id) {
                 continue;
             }
+
             let found = context
                 .metadata
                 .find_blob(shard.partition, shard.data_id)
@@ -128,6 +138,7 @@ impl Job for OrphanGc {
                 arrivals.remove(shard.drive, shard.data_id);
                 continue;
             }
+
             let referenced_blob = found?;
             let is_referenced = referenced_blob.is_some_and(|(_, blob)| {
                 blob.shards().any(|address| {
@@ -143,9 +154,11 @@ impl Job for OrphanGc {
                     .push((shard.partition, shard.data_id));
             }
         }
-        // A core that lags may still hand out a record that names such a shard.
+
+        // A core that lags may still hand out a record that refers to one of these shards.
         context.metadata.wait_for_cores().await?;
         context.metadata.permit_deletes().await?;
+
         for (id, shards) in orphans {
             let drive = context.shards.drive(id);
             let Some(drive) = drive.filter(|drive| !drive.shared().is_opening()) else {
@@ -158,6 +171,7 @@ impl Job for OrphanGc {
                 ));
                 drive.disk().note_orphans();
             }
+
             for (_, data_id) in &shards {
                 arrivals.remove(drive.id(), *data_id);
             }

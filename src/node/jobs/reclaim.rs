@@ -8,7 +8,8 @@ use raft::state::record::{Bytes16, ReleasedBlob};
 
 use super::Context;
 
-/// Makes this core delete the blobs that apply releases. The metadata calls it when there is work.
+/// Makes this core delete the blobs that apply releases. The metadata calls the registered function whenever there is
+/// work.
 pub fn start(context: &Context) {
     let shards = context.shards.clone();
     context.metadata.start_reclaim(Box::new(move |blobs| {
@@ -19,7 +20,7 @@ pub fn start(context: &Context) {
 /// Deletes this node's shards of the blobs. Returns their ids, or none if the batch must be retried.
 async fn reclaim(store: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     let mut tasks = Vec::new();
-    // The inventory that follows each opening deletes the shards of the drives that are not open now.
+    // Skip the drives that are not open. The inventory that follows their next opening deletes the shards.
     let is_open = |drive: &LocalDrive| !drive.shared().is_opening() && !drive.shared().is_gone();
     for drive in store.drives().filter(is_open) {
         let shards = blobs
@@ -29,6 +30,7 @@ async fn reclaim(store: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
             .collect();
         tasks.push(spawn(delete_from(drive, shards)));
     }
+
     let mut is_done = true;
     for task in tasks {
         is_done &= task.await == Some(true);
@@ -36,15 +38,17 @@ async fn reclaim(store: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     if !is_done {
         return Vec::new();
     }
+
     blobs.iter().map(|blob| blob.data_id).collect()
 }
 
-/// Returns whether the shards need no further attempt. Shards on a faulty drive are left to its
-/// next inventory, so that they do not hold up the other drives.
+/// Deletes shards from one drive. Returns false if the deletion must be retried. Shards on a faulty drive are left to
+/// the drive's next inventory, so that they do not delay the other drives.
 async fn delete_from(drive: LocalDrive, shards: Vec<(Partition, DataId)>) -> bool {
     let Err(error) = drive.delete_all(shards).await else {
         return true;
     };
+
     tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
     let is_faulty = drive.disk().fault().is_some() || drive.shared().is_gone();
     if is_faulty {

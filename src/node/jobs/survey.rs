@@ -35,11 +35,13 @@ impl RedundancyCalculator {
 
     /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
     pub async fn assess(&self, topology: &Topology) -> Redundancy {
-        // The cache is taken out, so a concurrent call assesses all groups itself.
+        // Take the cache instead of borrowing it across the await. A concurrent call finds no cache, and assesses all
+        // groups itself.
         let mut assessments = match self.assessments.take() {
             Some((cached_for, assessments)) if cached_for == *topology => assessments,
             _ => Assessments::new(),
         };
+
         let healthy = Topology::healthy(topology.layout.clone());
         let mut redundancy = Redundancy::default();
         let mut groups = 0;
@@ -61,7 +63,8 @@ impl RedundancyCalculator {
                 },
             )
             .await;
-        // Groups that no longer exist must not pile up.
+
+        // Drop the cache once it mostly holds groups that no longer exist.
         let cache = if assessments.len() <= 2 * groups {
             Some((topology.clone(), assessments))
         } else {

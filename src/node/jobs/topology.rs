@@ -1,6 +1,10 @@
-//! The leader's upkeep of drives and settings: marks a drive out once it has been missing or faulty for the out delay, and in
-//! again when it works; removes retired drives once they are empty; ends `optimize`; and takes removed members out of the
-//! reclaim queue. Whole nodes are marked out by the Raft group itself.
+//! The leader's maintenance of drives and settings. The job:
+//! - marks a drive out once it has been missing or faulty for the out delay, and marks it in again when it works;
+//! - removes retired drives once they are empty;
+//! - ends `optimize`;
+//! - takes removed members out of the reclaim queue.
+//!
+//! Whole nodes are marked out by the Raft group itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,16 +54,19 @@ impl TopologyMaintenance {
             change: change.into(),
             ..ChangeTopology::default()
         };
+
         if drive.state() == DriveState::Draining && drive.is_retired {
             // Apply checks again that the drive is empty.
             if registry.redundancy().drives.contains_key(&id) {
                 return None;
             }
             let mut remove = command(TopologyChange::Remove);
-            // `hamster drive add` may take the drive back before this is applied.
+            // Apply checks the drives, because `hamster drive add` may reinstate this drive before the command is
+            // applied.
             remove.expected_drives = staying_drives(&cluster.layout());
             return Some(remove);
         }
+
         let status = cluster.drive_status(id)?;
         let delay = metadata.settings().out_delay();
         let observation = match drive.state() {
@@ -73,6 +80,7 @@ impl TopologyMaintenance {
             .entry(id)
             .or_insert_with(|| OutageClock::resume(drive.outage_ms, now()));
         clock.observe(observation, now(), delay);
+
         let works = status.fault.is_none() && status.is_verified && !status.is_unstable;
         if observation == Observation::Out && works {
             return Some(command(TopologyChange::MarkIn));
@@ -80,6 +88,7 @@ impl TopologyMaintenance {
         if clock.is_overdue(delay) {
             return Some(command(TopologyChange::MarkOut));
         }
+
         let outage_ms = clock.to_save(drive.outage_ms, delay)?;
         Some(ChangeTopology::save_outage(
             id.node(),
@@ -96,6 +105,7 @@ impl TopologyMaintenance {
         let Some(profile) = metadata.settings().optimize_to else {
             return Ok(());
         };
+
         let layout = cluster.layout();
         let mut is_done = true;
         if layout.is_optimizing() {
@@ -107,6 +117,7 @@ impl TopologyMaintenance {
                 )
                 .await;
         }
+
         if is_done {
             let end = ChangeSettings {
                 end_optimize: Some(profile),
@@ -125,6 +136,8 @@ impl Job for TopologyMaintenance {
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let metadata = self.context.metadata.clone();
+
+        // Followers observe the drives too, so that their outage clocks are current if they become the leader.
         let mut commands = Vec::new();
         let members = metadata.members();
         for member in members.iter().filter(|member| member.record.is_counted()) {
@@ -138,8 +151,9 @@ impl Job for TopologyMaintenance {
         if !self.group.is_leader() {
             return Ok(Next::Idle);
         }
+
         for command in commands {
-            // A refusal means that this node's view was out of date.
+            // If apply rejects the command, this node's view was out of date.
             let outcome = metadata
                 .commit(CommandKind::ChangeTopology(command.clone()))
                 .await?;
@@ -158,7 +172,9 @@ impl Job for TopologyMaintenance {
                 );
             }
         }
+
         self.end_optimize().await?;
+
         for member in members.iter() {
             let is_removed = member.record.state() == MemberState::Removed;
             if is_removed && !self.reclaimed.contains(&member.number) {

@@ -1,4 +1,4 @@
-//! Ends the traffic series of deleted buckets and revoked keys.
+//! Removes the traffic metrics of deleted buckets and revoked access keys.
 
 use std::sync::Arc;
 use std::time::Duration;

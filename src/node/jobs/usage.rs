@@ -1,5 +1,6 @@
-//! Publishes the usage of the fullest buckets, tenants and folders, and the state of all histories. On the leader, it also
-//! counts the contents that are older than their usage record.
+//! Publishes the usage of the fullest buckets, tenants and folders, and the state of every bucket's history. On the
+//! leader, the job also counts the contents of any bucket, tenant or folder that already had objects when its usage
+//! record was created.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::telemetry::metrics::{HistoryStats, JobProgress};
 const SHOWN_BUCKETS: usize = 100;
 /// The number of tenants and folders that have metrics.
 const SHOWN_PREFIXES: usize = 1000;
-/// The least time between two scans of the buckets.
+/// The minimum time between two scans of the buckets.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The pause is this multiple of a scan's duration, within limits.
 const PAUSE_FACTOR: u32 = 20;
@@ -38,7 +39,7 @@ impl BucketUsage {
         }
     }
 
-    /// Publishes the usage and the histories of the buckets. Returns the buckets that must be counted.
+    /// Publishes the usage and the histories of the buckets. Returns the buckets whose contents have yet to be counted.
     async fn publish_buckets(&self) -> raft::Result<Vec<String>> {
         let metadata = &self.context.metadata;
         let tracks_metadata = metadata.generation() >= QUOTA_GENERATION;
@@ -79,7 +80,7 @@ impl BucketUsage {
         Ok(uncounted)
     }
 
-    /// Publishes the usage of the tenants and folders. Returns those that must be counted.
+    /// Publishes the usage of the tenants and folders. Returns those whose contents have yet to be counted.
     async fn publish_prefixes(&self) -> raft::Result<Vec<QuotaPrefix>> {
         let mut shown = Vec::new();
         let mut uncounted = Vec::new();

@@ -1,8 +1,8 @@
-//! Verifies single shards of this node, and records the result in their blobs' records. Reads, the inventory and the scrub
-//! only raise suspicions: they may have raced with a delete or a move.
+//! Verifies individual shards of this node, and records the result in their blobs' records. Reads, the inventory and
+//! the scrub only report *suspects*, because they may have raced with a delete or a move.
 //!
-//! A damaged shard stays in its record, so that its good blocks can still be used. If it is found intact again, as after its
-//! file was restored, the mark is removed.
+//! A damaged shard stays in its record with a damage mark, so that its good blocks can still be used. If the shard is
+//! later found intact, for example after its file was restored, the mark is removed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use super::{Context, Job, JobError, Next, change_blob, object_of};
 use crate::limits::VERIFY_CONCURRENCY;
 use crate::telemetry::metrics::JobProgress;
 
-/// How often a shard is verified again because its record changed meanwhile.
+/// The maximum number of attempts to verify a shard whose record keeps changing.
 const ATTEMPTS: usize = 8;
 
 /// A shard counts as damaged after this many verifications in which its drive hung. A disk can retry a bad sector for minutes.
@@ -41,8 +41,8 @@ enum Method {
 }
 
 impl Context {
-    /// Verifies a shard, and commits the result if it differs from the record. Returns whether the shard is damaged; false
-    /// if no record names it.
+    /// Verifies a shard, and commits the result if it differs from the record. Returns whether the shard is damaged, or
+    /// false if no record refers to it.
     async fn verify(&self, shard: UnconfirmedShard) -> Result<bool, JobError> {
         self.record_verdict(shard, Method::Read).await
     }
@@ -59,7 +59,8 @@ impl Context {
                 .metadata
                 .find_blob(shard.partition, shard.data_id)
                 .await;
-            // Another attempt would fail too, and would hold up the scrub and the inventory for ever.
+            // Give up on a corrupt record. Another attempt would fail too, and would block the scrub and the inventory
+            // indefinitely.
             if let Err(error @ raft::Error::Corrupt { .. }) = &found {
                 self.registry.job(Verify::NAME).fail(&format_args!(
                     "cannot verify a shard of blob {}: {error}",
@@ -67,6 +68,7 @@ impl Context {
                 ));
                 return Ok(false);
             }
+
             let Some((row, old)) = found? else {
                 return Ok(false);
             };
@@ -76,6 +78,7 @@ impl Context {
             let (Some((index, address)), Some(blob)) = (indexed_address, old.to_ref()) else {
                 return Ok(false);
             };
+
             let holder = self.cluster.holders([address].into_iter()).remove(0);
             engine::reach!("shard-keeps-stalling", keeps_stalling);
             let verdict = if keeps_stalling {
@@ -87,6 +90,8 @@ impl Context {
             if is_damaged == address.is_damaged {
                 return Ok(is_damaged);
             }
+
+            // Flip the shard's damage bit. If the record has changed in the meantime, verify the shard again.
             let new = BlobRecord {
                 damaged: old.damaged ^ (1 << index),
                 ..old.clone()
@@ -94,6 +99,7 @@ impl Context {
             if self.metadata.commit(change_blob(&row, old, new)).await? != Outcome::Done {
                 continue;
             }
+
             let object = object_of(&row);
             let drive = shard.drive;
             engine::reach!("damaged-blob-found", is_damaged);
@@ -114,6 +120,7 @@ impl Context {
             }
             return Ok(is_damaged);
         }
+
         Err(format!(
             "cannot record the state of a shard of blob {}: its record keeps changing",
             shard.data_id
@@ -141,7 +148,7 @@ impl Context {
     }
 }
 
-/// Whether the drive has returned wrong bytes or none. A file that was deleted is not the drive's fault.
+/// Whether the drive has returned wrong bytes, or has failed to read. A deleted file is not the drive's fault.
 fn is_corruption(error: &engine::Error) -> bool {
     match error {
         engine::Error::Io { kind, .. } => *kind != std::io::ErrorKind::NotFound,
@@ -171,7 +178,8 @@ impl Verify {
     }
 }
 
-/// Verifies suspects, and removes those whose state is then known. Fails if no state is known.
+/// Verifies suspects, and removes those whose state is then known from the queue. Fails if no suspect's state could be
+/// determined.
 async fn verify_suspects(
     context: Context,
     shards: Vec<UnconfirmedShard>,
@@ -180,24 +188,28 @@ async fn verify_suspects(
 ) -> Result<(), JobError> {
     // The reader may have seen a record that this node has not applied yet.
     context.metadata.read_barrier().await?;
+
     let mut results = context.verify_all(&shards).await;
     for (shard, result) in shards.iter().zip(&mut results) {
         if let Err(error) = result
             && error.downcast_ref() == Some(&engine::Error::DiskStalled)
         {
-            // In a batch, the read may only have queued behind another.
+            // Count a stall only if the shard was read alone. In a batch, its read may only have been queued behind
+            // another.
             let count = stalls.borrow().get(shard).unwrap_or(&0) + u32::from(shards.len() == 1);
             stalls.borrow_mut().insert(*shard, count);
             if count >= STALLS_MAX {
                 *result = context.record_verdict(*shard, Method::AssumeDamaged).await;
             }
         }
+
         if result.is_ok() {
             stalls.borrow_mut().remove(shard);
             context.shards.node_drives().suspects.remove(shard);
             progress.add(BlobCount::one(0));
         }
     }
+
     if results.iter().any(Result::is_ok) {
         return Ok(());
     }
@@ -216,6 +228,7 @@ impl Job for Verify {
             return Ok(Next::Idle);
         }
         let _busy = progress.busy();
+
         // A faulty or opening drive cannot tell which of its shards are damaged, so its suspects wait until it works.
         for drive in drives.all().filter(|drive| drive.is_working()) {
             let mut shards = drives.suspects.next(
@@ -223,12 +236,15 @@ impl Job for Verify {
                 self.last_tried.get(&drive.id).copied(),
                 VERIFY_CONCURRENCY,
             );
+
+            // Verify one shard at a time after a stall, to find out which shard causes it.
             if shards
                 .iter()
                 .any(|shard| self.stalls.borrow().contains_key(shard))
             {
                 shards.truncate(1);
             }
+
             if let Some(last) = shards.last()
                 && self.lanes.is_ready(drive.id)
             {
@@ -242,6 +258,7 @@ impl Job for Verify {
                 self.lanes.start(drive.id, step);
             }
         }
+
         let next = if self.lanes.is_running() {
             Next::Continue
         } else {

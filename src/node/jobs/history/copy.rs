@@ -1,7 +1,9 @@
-//! Makes one key equal to a view with the commands that a client's copy or delete would make, and so with a copy of its bytes.
+//! Restores one key to its state in a view by copying its bytes. It uses the same commands as a client's CopyObject or
+//! DeleteObject.
 //!
-//! A rewind needs this only while the cluster is below generation 10, and for a blob that has too many owners or too few intact
-//! shards. The blobs are copied as they are stored, part by part. The object keeps its ETag and checksum, and needs no client's key.
+//! A rewind needs this only while the cluster is below generation 10, or for a blob that has too many owners or too few
+//! intact shards. The blobs are copied in their stored form, part by part. The object therefore keeps its ETag and
+//! checksum, and a client's encryption key is not needed.
 
 use std::sync::Arc;
 
@@ -33,15 +35,15 @@ pub(super) const VERSIONING_SUSPENDED: &str = "versioning is suspended";
 
 /// Why a key was not restored.
 pub(super) enum Failure {
-    /// A client has changed it since the rewind began.
+    /// A client has changed the key since the rewind began.
     Overtaken,
     /// The rewind has ended.
     Cancelled,
-    /// The metadata is unavailable. That says nothing about this key, so the rewind must not pass it.
+    /// The metadata is unavailable. This says nothing about the key, so the rewind must not advance past it.
     Interrupted(raft::Error),
     /// Another attempt may succeed.
     Transient(String),
-    /// Apply has refused it.
+    /// Apply has rejected the change.
     Refused(String),
 }
 
@@ -64,7 +66,7 @@ impl From<engine::Error> for Failure {
 impl From<Outcome> for Failure {
     fn from(refusal: Outcome) -> Failure {
         match refusal {
-            // A conflict may be the work of a lifecycle rule, so the key must be compared again.
+            // A lifecycle rule may have caused a conflict, so the key must be compared with the view again.
             Outcome::Conflict
             | Outcome::LayoutChanged
             | Outcome::NotEncrypted
@@ -96,7 +98,7 @@ impl Copier {
         let bucket = metadata.local_bucket(&self.bucket).await?;
         let bucket = bucket.ok_or(Failure::Cancelled)?;
 
-        // A write would replace the null version, which no view has unless it is current.
+        // A write would replace the null version, which a view contains only while it is the current version.
         if bucket.versioning() == Versioning::Suspended {
             return Err(Failure::Refused(VERSIONING_SUSPENDED.to_owned()));
         }
@@ -120,7 +122,7 @@ impl Copier {
         }
 
         let object = metadata.resolve_in_view(&self.bucket, key, self.rewind.to_s);
-        // An operator has purged the key.
+        // If the view no longer has the object, an operator has purged the key.
         let mut object = Arc::unwrap_or_clone(object.await?.ok_or(Failure::Overtaken)?);
         if !bucket.accepts_grants() {
             object.grants = 0;
@@ -133,7 +135,8 @@ impl Copier {
             return self.put(key, object, precondition).await;
         }
 
-        // An attempt that a crash has interrupted has left an upload with the same id.
+        // The upload id is derived from the rewind and the version, so that a retry after a crash reuses the upload
+        // that the interrupted attempt left behind.
         let mut upload_id = self.rewind.id.to_bytes();
         upload_id[8..].copy_from_slice(&object.version_id.to_bytes()[8..]);
         let uploaded = self
@@ -150,7 +153,8 @@ impl Copier {
         uploaded
     }
 
-    /// Gives the original version its ACL back, if it still exists. It would otherwise stay public under its id.
+    /// Restores the ACL of the original version, if that version still exists. The version could otherwise stay public
+    /// under its version id.
     async fn restore_acl(&self, key: &str, object: &VersionRecord) -> Result<(), Failure> {
         let selector = if object.null_version {
             Selector::Null(true)
@@ -179,13 +183,14 @@ impl Copier {
             .await
     }
 
-    /// Commits a command unless the rewind has ended or must halt. `blob` is the one that was written for it.
+    /// Commits a command unless the rewind has ended or must halt. `blob` is the blob that was written for the command,
+    /// if any.
     async fn commit(&self, mut command: CommandKind, blob: Option<Durable>) -> Result<(), Failure> {
         let metadata = &self.context.metadata;
         let latest = metadata.local_history(&self.bucket).await?.rewind;
         let is_running = latest.is_some_and(|it| it.id == self.rewind.id && it.is_running());
 
-        // A harmful setting may have been made while the bytes were copied.
+        // A harmful setting may have been changed while the bytes were being copied.
         let bucket = metadata.local_bucket(&self.bucket).await?;
         let must_halt = bucket.is_some_and(|it| it.unaccepted_change(&self.rewind).is_some());
         if !is_running || must_halt {
@@ -319,7 +324,8 @@ impl Copier {
             .await
     }
 
-    /// Returns the record of a blob's copy, and its shards unless it is empty. The copy is encrypted if the cluster encrypts now.
+    /// Copies a blob. Returns the record of the new blob, and its shards unless the blob is empty. The new blob is
+    /// encrypted if the cluster currently encrypts.
     async fn copy_blob(
         &self,
         old: &BlobRecord,
@@ -365,7 +371,7 @@ impl Copier {
         if old.size > 0 {
             let holders = cluster.holders(old.shards());
             let memory = shards.budget().background_holder();
-            // The key only verifies the blocks. A client's key is not known.
+            // The data key is needed only to verify the blocks. A client's key is not available here.
             let key = KeyResolver::new(&self.keys, None)
                 .data_key(old)
                 .ok()

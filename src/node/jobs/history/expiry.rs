@@ -1,7 +1,7 @@
-//! Deletes the history that has left its window.
+//! Deletes the rows of a bucket's history that have left its window.
 //!
-//! A pass reads all rows of a bucket's history. That spares each overwrite a row in a queue, and the passes are spaced so that a
-//! row is read about [`PASSES_PER_WINDOW`] times.
+//! A pass reads all rows of a bucket's history, which avoids writing a queue row for every overwrite. The passes are
+//! spaced so that each row is read about [`PASSES_PER_WINDOW`] times.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,16 +16,16 @@ use crate::jobs::{Context, Job, JobError, Next};
 use crate::limits::JOB_POLL_INTERVAL;
 use crate::telemetry::metrics::JobProgress;
 
-/// History outlives its window by up to this fraction of it.
+/// The number of passes per window. A row therefore outlives its window by up to one sixteenth of the window.
 const PASSES_PER_WINDOW: u32 = 16;
 
 /// An unfinished pass over one bucket.
 #[derive(Clone)]
 struct Pass {
     bucket: String,
-    /// The first second of the window; `None` until the pass has moved it.
+    /// The first second of the window; `None` until the pass has advanced the window.
     oldest_s: Option<u64>,
-    /// The row at which the scan continues; `None` at its start.
+    /// The row at which the scan continues; `None` at the start of the scan.
     next_row: Option<Vec<u8>>,
 }
 
@@ -60,6 +60,7 @@ impl HistoryExpiry {
             let interval = Duration::from_secs(history.window_s) / PASSES_PER_WINDOW;
             let mut last = self.began_at.get(bucket).copied();
             let is_due = last.is_none_or(|last| last.elapsed() >= interval.max(JOB_POLL_INTERVAL));
+
             if is_due
                 && history.record.rows > 0
                 && self.passes.iter().all(|pass| pass.bucket != *bucket)
@@ -71,6 +72,7 @@ impl HistoryExpiry {
                 });
                 last = Some(now());
             }
+
             began_at.extend(last.map(|last| (bucket.clone(), last)));
         }
         self.began_at = began_at;
@@ -82,7 +84,8 @@ impl HistoryExpiry {
             seen_ms: self.trusted_ms.get(),
             rows,
         };
-        // A refusal means that the history is gone.
+
+        // If apply rejects the command, the history no longer exists.
         let metadata = &self.context.metadata;
         metadata.commit(CommandKind::ExpireHistory(expire)).await?;
         Ok(())
@@ -91,18 +94,22 @@ impl HistoryExpiry {
     /// Takes the next step of a pass. Returns the pass unless it has ended.
     async fn advance(&self, mut pass: Pass) -> raft::Result<Option<Pass>> {
         let metadata = &self.context.metadata;
+
+        // The first step only advances the window. The later steps delete the rows that precede it.
         let Some(oldest_s) = pass.oldest_s else {
             self.expire(&pass.bucket, Vec::new()).await?;
             let state = metadata.local_history(&pass.bucket).await?;
             pass.oldest_s = state.record.map(|record| record.oldest_s);
             return Ok(pass.oldest_s.is_some().then_some(pass));
         };
+
         let (rows, next_row) = metadata
             .history_of_seconds(&pass.bucket, pass.next_row, move |second| second < oldest_s)
             .await?;
         if !rows.is_empty() {
             self.expire(&pass.bucket, rows).await?;
         }
+
         pass.next_row = next_row;
         Ok(pass.next_row.is_some().then_some(pass))
     }
@@ -116,17 +123,21 @@ impl Job for HistoryExpiry {
             self.passes.clear();
             return Ok(Next::Idle);
         }
+
         let began = now();
         self.plan();
-        // A pass that fails is continued when the others have had their turn.
+
+        // Move the next pass to the back before running it, so that a pass that fails is retried after the others.
         self.passes.rotate_left(self.passes.len().min(1));
         let Some(pass) = self.passes.back().cloned() else {
             return Ok(Next::Idle);
         };
+
         let unfinished = self.advance(pass).await?;
         self.passes.pop_back();
         self.passes.extend(unfinished);
-        // Leave half of the time to clients.
+
+        // Pause for as long as the step took, to leave half of the time to clients.
         sleep(began.elapsed().min(JOB_POLL_INTERVAL)).await;
         Ok(Next::Continue)
     }

@@ -1,4 +1,5 @@
-//! The leader's jobs for the histories of buckets: one deletes what has left its window, and one carries out rewinds.
+//! The leader's jobs for point-in-time recovery. [`expiry`] deletes the rows that have left a bucket's window, and
+//! [`rewind`] carries out rewinds.
 
 mod copy;
 pub(crate) mod expiry;

@@ -1,5 +1,5 @@
-//! Undoes a batch of a rewind's differences. Normally one command does that, and no bytes move. A key for which that is not
-//! possible is then tried on its own.
+//! Undoes a batch of a rewind's differences. Normally one command undoes the whole batch by sharing the earlier blobs,
+//! so no bytes are copied. Any key that the command cannot restore is then retried individually.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(8),
 ];
 
-/// What has become of a key that has not failed.
+/// The result for a key that has not failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     /// The difference was undone.
     Undone,
-    /// The key no longer differs.
+    /// The key no longer differs from the view.
     Unchanged,
     /// The key needs a copy of its bytes.
     MustCopy,
@@ -39,9 +39,6 @@ pub(super) struct Restorer(pub(super) Copier);
 
 impl Restorer {
     /// Undoes as many of the differences as possible with one command. Returns a result for each of them, in order.
-    ///
-    /// # Errors
-    /// The metadata is unavailable.
     pub(super) async fn share_all(
         &self,
         differences: &[Difference],
@@ -66,7 +63,8 @@ impl Restorer {
             })
             .await?;
 
-        // Only reading a blob that counts as unreadable shows whether it is. Sharing it would report a success.
+        // Do not share a blob that seems unreadable, because the rewind would report success. Only copying the blob
+        // shows whether it really is unreadable.
         let topology = context.cluster.topology();
         let is_unreadable = |owned: &OwnedBlob| {
             let state = owned.blob.group().and_then(|it| topology.availability(&it));
@@ -86,7 +84,7 @@ impl Restorer {
         Ok(results)
     }
 
-    /// Completes a key that [`Restorer::share_all`] has left with this result.
+    /// Completes the restoration of a key for which [`Restorer::share_all`] returned `result`.
     pub(super) async fn finish(
         &self,
         key: &str,
@@ -141,6 +139,7 @@ impl Restorer {
         if count == 0 {
             return Ok(Vec::new());
         }
+
         let keys = keys.map(|key| KeyToRewind {
             key: key.clone(),
             version_id: new_version_id(),
@@ -151,7 +150,7 @@ impl Restorer {
             keys: keys.collect(),
         });
 
-        // A refusal means that the rewind has ended, or must halt.
+        // If apply rejects the command, the rewind has ended or must halt.
         let Outcome::Rewound(outcomes) = self.0.context.metadata.commit(command).await? else {
             return Ok((0..count).map(|_| Err(Failure::Cancelled)).collect());
         };
@@ -168,7 +167,8 @@ impl Restorer {
         Ok(outcomes.into_iter().map(result_of).collect())
     }
 
-    /// Does the key rotation's work for one blob ahead of time, because apply shares a blob only with a current key.
+    /// Rewraps a blob's data key if the retiring master key still wraps it. The key rotation would do this later, but
+    /// apply shares a blob only if its key is current.
     async fn rewrap_if_retiring(&self, owned: &OwnedBlob) -> raft::Result<()> {
         let metadata = &self.0.context.metadata;
         let Some(settings) = metadata.encryption() else {
@@ -179,7 +179,8 @@ impl Restorer {
             return Ok(());
         };
 
-        // If this node lacks a master key, apply refuses the key of the rewind, and the rewind reports that.
+        // If this node is missing a master key, the blob is not rewrapped. Apply then refuses to restore the object,
+        // and the rewind reports that.
         let mut blob = owned.blob.clone();
         rewrap(&self.0.keys, settings.master, &mut blob);
         let key = blob.key.filter(|key| key.master() == Some(settings.master));

@@ -1,5 +1,5 @@
-//! Carries out rewinds: finds the keys that differ from the view, a page at a time, and saves its position after each page. So a
-//! rewind goes on by itself after a restart, or at another leader.
+//! Carries out rewinds. The job finds the keys that differ from the view, one page at a time, and saves its position
+//! after each page. A rewind therefore continues by itself after a restart or a change of leader.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::jobs::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;
 use crate::text::{quoted, storable};
 
-/// Keys whose bytes are copied run concurrently up to this size, so that repair and clients get their turn at the permits to copy.
+/// The total size of the objects that a rewind copies concurrently. It is limited so that repair and clients also get
+/// copy permits.
 const COPIED_BYTES_AT_ONCE: u64 = 64 << 20;
 
 /// The job. It runs on core 0, and works only while this node is the leader.
@@ -26,18 +27,18 @@ pub struct Rewind {
     context: Context,
     group: raft::Node,
     keys: Arc<KeyRing>,
-    /// Several rewinds take turns.
+    /// Counts the steps, so that several rewinds take turns.
     turn: usize,
 }
 
-/// What has become of the differences of one page.
+/// Counts the results for the differences of one page.
 struct Tally<'a> {
     bucket: &'a str,
     rewind: &'a mut RewindRecord,
     progress: &'a JobProgress,
     /// Whether a key was left out because the rewind has ended or must halt.
     is_cut_short: bool,
-    /// Whether bytes were copied, or a key was tried again. Either may take long.
+    /// Whether bytes were copied, or a key was retried. Either may take a long time.
     is_slow: bool,
 }
 
@@ -60,7 +61,7 @@ impl Rewind {
         progress: &JobProgress,
     ) -> Result<bool, JobError> {
         let (page, mut next) = match self.context.metadata.differences(bucket, rewind).await {
-            // The rewind was cancelled meanwhile, and the window removed.
+            // The rewind was cancelled in the meantime, and the bucket's window was removed.
             Err(raft::Error::NoView) => return Ok(false),
             differences => differences?,
         };
@@ -96,7 +97,7 @@ impl Rewind {
 
         match next {
             Some(after) => rewind.after = after,
-            // Later deletions may have made room in a quota.
+            // Try the failed keys once more, because later deletions may have made room in a quota.
             None if rewind.failed > 0 && !rewind.is_second_pass => {
                 rewind.is_second_pass = true;
                 rewind.after.clear();
@@ -152,7 +153,7 @@ impl Job for Rewind {
             return Ok(Next::Wait);
         }
 
-        // A refusal means that the rewind was cancelled.
+        // If apply rejects the command, the rewind was cancelled.
         let save = SaveRewind {
             bucket: bucket.clone(),
             rewind,
@@ -165,7 +166,7 @@ impl Job for Rewind {
     }
 }
 
-/// Ends a rewind, because a setting has changed that would harm the objects which it restores.
+/// Stops a rewind, because a bucket setting has changed in a way that would harm the restored objects.
 fn halt(bucket: &str, rewind: &mut RewindRecord, change: &SettingChange) {
     engine::reach!("rewind-halted");
     let setting = change.setting().name();
@@ -191,7 +192,7 @@ fn batch_len(differences: &[Difference]) -> usize {
         .count()
 }
 
-/// Undoes the differences of one command, and then those that the command has left.
+/// Undoes a batch of differences with one command, and then individually undoes those that the command could not.
 async fn restore_batch(
     restorer: &Rc<Restorer>,
     batch: &[Difference],
@@ -237,7 +238,7 @@ impl Tally<'_> {
     /// Counts the result of one key.
     ///
     /// # Errors
-    /// The metadata was unavailable. That says nothing about the key, so the rewind must not pass it.
+    /// Fails if the metadata was unavailable. This says nothing about the key, so the rewind must not advance past it.
     fn count(
         &mut self,
         difference: &Difference,
@@ -265,6 +266,7 @@ impl Tally<'_> {
                 rewind.error = storable(&format!("{}: {cause}", quoted(&difference.key)));
             }
         }
+
         Ok(())
     }
 }

@@ -1,10 +1,11 @@
-//! Pauses lifecycle on a single voter whose clock has jumped. With several voters, apply asks a quorum of clocks instead.
+//! Pauses lifecycle rules if the clock of a cluster's only voter has jumped. With several voters, apply checks the
+//! clocks of a quorum instead.
 
 use engine::io::Instant;
 use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::record::{ClockRecord, ClockSpan};
 
-/// A difference between the clock and the elapsed time that counts as a jump, milliseconds.
+/// The clock has jumped if it differs from the expected time by more than this, milliseconds.
 const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 {
     2000
 } else {
@@ -12,11 +13,11 @@ const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 {
 };
 /// The saved time is renewed after this long, milliseconds.
 const SAVE_MS: u64 = 3_600_000;
-/// A longer gap since the saved time counts as a jump. A node cannot tell a jump from downtime.
+/// A gap longer than this since the saved time counts as a jump, because a node cannot tell a jump from downtime.
 const GAP_MS: u64 = 6 * SAVE_MS;
 
-/// Returns the record to save for the time `now_ms`. `last_reading` is the previous reading of this
-/// process, and when it was taken.
+/// Returns the record to save for the time `now_ms`. `last_reading` is this process's previous reading of the clock,
+/// and when that reading was taken.
 pub fn observe(
     saved: ClockRecord,
     last_reading: Option<(u64, Instant)>,
@@ -27,6 +28,7 @@ pub fn observe(
     let plausible = saved.seen_ms.saturating_sub(JUMP_MS)..saved.seen_ms + GAP_MS;
     let jumped_since_save = saved.seen_ms != 0 && !plausible.contains(&now_ms);
     let has_jumped = jumped_while_running || jumped_since_save;
+
     let mut clock = ClockRecord {
         seen_ms: now_ms,
         behind: saved.behind.filter(|span| now_ms < span.to_ms),
@@ -39,6 +41,8 @@ pub fn observe(
             saved
         };
     }
+
+    // Record a backward jump, or a forward jump that corrects an earlier backward jump.
     let before_jump_ms = expected_ms.unwrap_or(saved.seen_ms);
     if now_ms < before_jump_ms {
         let repeated = ClockSpan {
@@ -56,6 +60,7 @@ pub fn observe(
         clock.too_early = Some(cover(saved.too_early, too_early));
         clock.corrected_ms = now_ms;
     }
+
     ClockRecord {
         paused_until_ms: now_ms + LIFECYCLE_DAY_MS,
         ..clock

@@ -1,8 +1,8 @@
 //! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules change.
 //!
-//! The job only proposes candidates, and apply decides whether each one expires or transitions. The leader
-//! runs the job, scans one page of each bucket in turn, and saves its position in each bucket, so
-//! that another leader continues there.
+//! The job only proposes candidates, and apply decides whether each candidate expires or transitions. The job runs on
+//! the leader, and scans one page of each bucket in turn. It saves its position in each bucket, so that a new leader
+//! can continue from there.
 
 pub mod clock;
 mod pass;
@@ -65,12 +65,12 @@ impl Lifecycle {
         }
     }
 
-    /// Returns where the job keeps the last time at which it had no doubt about the clock, milliseconds since 1970.
+    /// Returns the cell in which the job keeps the last time at which it trusted the clock, milliseconds since 1970.
     pub fn trusted_ms(&self) -> Rc<Cell<u64>> {
         self.trusted_ms.clone()
     }
 
-    /// Finds the buckets whose pass of this day has not ended.
+    /// Finds the buckets whose pass for this day has not ended.
     async fn plan(&mut self, day: u64) -> raft::Result<()> {
         let mut running: BTreeMap<_, _> = self
             .passes
@@ -80,10 +80,12 @@ impl Lifecycle {
         let mut passes = VecDeque::new();
         let mut after = String::new();
         let mut has_expiry = false;
+
         loop {
             let page = self.metadata.bucket_states(&after).await?;
             let Some(last) = page.last() else { break };
             after.clone_from(&last.record.name);
+
             for bucket in page {
                 has_expiry |= bucket.record.keeps_history();
                 let name = bucket.record.name;
@@ -98,6 +100,8 @@ impl Lifecycle {
                 let revision = rules.revision;
                 let after_key = Some(String::new());
                 has_expiry = true;
+
+                // Keep a running pass unless the rules have changed.
                 if let Some(entry) = running
                     .remove(&name)
                     .filter(|(_, pass, _)| pass.progress.revision == revision)
@@ -105,6 +109,8 @@ impl Lifecycle {
                     passes.push_back(entry);
                     continue;
                 }
+
+                // Otherwise resume the saved pass, unless it is for other rules or was completed on an earlier day.
                 let saved = saved.filter(|saved| {
                     saved.revision == revision && (saved.day == day || saved.after_key.is_some())
                 });
@@ -118,6 +124,7 @@ impl Lifecycle {
                 }
             }
         }
+
         self.passes = passes;
         self.has_expiry = has_expiry;
         Ok(())
@@ -130,7 +137,8 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Returns the clock's record. Fails while the only voter's clock is in doubt, if that matters to any rule.
+    /// Checks the clock, and returns its record. Fails while the only voter's clock is not trusted, unless no bucket
+    /// has rules or a history.
     async fn check_clock(
         &mut self,
         now_ms: u64,
@@ -151,6 +159,7 @@ impl Lifecycle {
         } else {
             ClockRecord::default()
         };
+
         if clock != saved {
             self.save(SaveLifecycle {
                 clock: Some(clock),
@@ -158,6 +167,7 @@ impl Lifecycle {
             })
             .await?;
         }
+
         self.last_reading = Some((now_ms, read_at));
         let is_trusted = now_ms >= clock.paused_until_ms;
         if is_trusted {
@@ -166,6 +176,7 @@ impl Lifecycle {
         if is_trusted || !self.has_expiry {
             return Ok(clock);
         }
+
         engine::reach!("lifecycle-paused");
         Err(format!(
             "nothing expires until {}, because this node's clock has jumped or the node was off \
@@ -175,7 +186,8 @@ impl Lifecycle {
         .into())
     }
 
-    /// Proposes candidates concurrently. Returns false if a quorum of clocks has yet to reach their time.
+    /// Proposes candidates concurrently. Returns false if the clocks of a quorum have not yet reached the time at which
+    /// a candidate is due.
     async fn propose(
         &mut self,
         bucket: &str,
@@ -196,6 +208,7 @@ impl Lifecycle {
             let task = spawn(async move { metadata.commit(command).await });
             tasks.push((task, is_expiry, BlobCount::one(size)));
         }
+
         let mut is_complete = true;
         let mut expired = BlobCount::default();
         let mut transitioned = BlobCount::default();
@@ -207,6 +220,7 @@ impl Lifecycle {
                 _ => {}
             }
         }
+
         if transitioned.blobs > 0 {
             progress.add(transitioned);
             tracing::info!(
@@ -238,6 +252,7 @@ impl Job for Lifecycle {
             self.planned = None;
             return Ok(Next::Idle);
         }
+
         let now_ms = unix_ms();
         let began = now();
         let day = now_ms / LIFECYCLE_DAY_MS;
@@ -248,17 +263,22 @@ impl Job for Lifecycle {
             self.plan_after =
                 now() + super::pause_after_scan(began.elapsed(), PAUSE_FACTOR, JOB_POLL_INTERVAL);
         }
+
         let clock = self.check_clock(now_ms, began).await?;
-        // After a failure, this page is scanned again when the other buckets have had their turn.
+
+        // Move the next pass to the back before running it. After a failure, its page is scanned again when the other
+        // buckets have had their turn.
         self.passes.rotate_left(self.passes.len().min(1));
         let Some((bucket, mut pass, mut saved_at)) = self.passes.back().cloned() else {
             return Ok(Next::Idle);
         };
+
         for candidates in pass.scan(&self.metadata, now_ms, clock).await? {
             if !self.propose(&bucket, candidates, progress).await? {
                 return Ok(Next::Wait);
             }
         }
+
         if pass.progress.after_key.is_none() || saved_at.elapsed() >= SAVE_INTERVAL {
             self.save(SaveLifecycle {
                 bucket: bucket.clone(),
@@ -268,12 +288,14 @@ impl Job for Lifecycle {
             .await?;
             saved_at = now();
         }
+
         self.passes.pop_back();
         if pass.progress.after_key.is_some() {
             self.passes.push_back((bucket, pass, saved_at));
         } else if pass.progress.day != day {
             self.planned = None;
         }
+
         // Pause for as long as the step took, to leave half of the time to clients.
         sleep(began.elapsed().min(JOB_POLL_INTERVAL)).await;
         Ok(Next::Continue)

@@ -13,7 +13,7 @@ use raft::state::record::{
 
 /// What a rule does to a version or an upload.
 pub(super) enum Action {
-    /// The command still lacks an id for its delete marker.
+    /// The command does not have an id for its delete marker yet.
     Expire(Expire),
     Transition(Transition),
 }
@@ -38,11 +38,11 @@ enum Stage {
     Uploads(String, Option<Bytes16>),
 }
 
-/// The versions of one key so far, newest first.
+/// Summarises the versions of one key that the pass has visited so far, newest first.
 #[derive(Clone)]
 struct Chain {
     key: String,
-    /// The newest version, if it is a delete marker and all older ones so far are candidates.
+    /// The newest version, if it is a delete marker and all older versions visited so far are candidates for expiry.
     marker: Option<VersionRecord>,
     /// The fields of [`Position::Noncurrent`] for the next version.
     since_ms: u64,
@@ -62,7 +62,8 @@ impl Pass {
         }
     }
 
-    /// Scans the next page. Returns the candidates in two rounds: a delete marker can go only after the versions behind it.
+    /// Scans the next page. Returns the candidates in two rounds, because a delete marker can be removed only after the
+    /// versions that it hides.
     pub(super) async fn scan(
         &mut self,
         metadata: &Metadata,
@@ -79,6 +80,7 @@ impl Pass {
             marker,
             max: JOB_BATCH,
         };
+
         match self.stage.clone() {
             Stage::Versions(marker, after) => {
                 let page = metadata.scan_versions(query(marker), after).await?;
@@ -90,6 +92,7 @@ impl Pass {
                         self.visit(row, now_ms, &mut rounds);
                     }
                 }
+
                 match page.next {
                     Some((key, after)) => self.stage = Stage::Versions(key, after),
                     None => {
@@ -118,6 +121,7 @@ impl Pass {
                         rounds[0].push((Action::Expire(expire), 0));
                     }
                 }
+
                 match page.next {
                     Some((key, after)) => self.stage = Stage::Uploads(key, after),
                     None => self.progress.after_key = None,
@@ -127,7 +131,7 @@ impl Pass {
         Ok(rounds)
     }
 
-    /// The longest prefix of all enabled rules.
+    /// The longest prefix that all enabled rules share.
     fn common_prefix(&self) -> String {
         self.rules
             .enabled()
@@ -143,6 +147,7 @@ impl Pass {
             version,
             is_latest,
         } = listed;
+
         if is_latest || self.chain.as_ref().is_some_and(|chain| chain.key != key) {
             rounds[1].extend(self.end_chain(now_ms));
         }
@@ -152,6 +157,7 @@ impl Pass {
             since_ms: 0,
             newer: 0,
         });
+
         let position = if is_latest {
             Position::Current { is_only: false }
         } else {
@@ -160,6 +166,7 @@ impl Pass {
                 newer: chain.newer,
             }
         };
+
         let lock = version.lock.unwrap_or_default();
         let is_retained = lock
             .retention
@@ -173,6 +180,7 @@ impl Pass {
         if candidate.is_none() {
             rounds[0].extend(self.transition(&chain.key, &version, position, now_ms));
         }
+
         chain.since_ms = version.supersedes_ms();
         if !is_latest && !version.is_delete_marker() {
             chain.newer = chain.newer.saturating_add(1);
@@ -180,9 +188,10 @@ impl Pass {
         if is_latest {
             chain.marker = version.is_delete_marker().then_some(version);
         } else if candidate.is_none() {
-            // This version stays, so the delete marker must go on hiding it.
+            // This version stays, so the delete marker must continue to hide it.
             chain.marker = None;
         }
+
         if let Some(candidate) = candidate {
             rounds[0].push(candidate);
         }
@@ -209,6 +218,7 @@ impl Pass {
         if due_ms > now_ms {
             return None;
         }
+
         let expire = Expire {
             bucket: self.bucket.clone(),
             key: key.to_owned(),
@@ -240,7 +250,7 @@ impl Pass {
     }
 }
 
-/// Returns the longest prefix of both strings.
+/// Returns the longest common prefix of two strings.
 fn shared_prefix(a: &str, b: &str) -> String {
     a.chars()
         .zip(b.chars())

@@ -1,8 +1,8 @@
 //! Decides how many small blobs a core moves at a time.
 //!
-//! The steps of a batch reach each stage together, and so share its message, its sync and its log entry. But clients' writes queue
-//! behind those steps, which all cores of all nodes take at once. So the batches shrink when commits become slow, as the window of
-//! a delay-based congestion control does.
+//! The steps of a batch reach each stage together, so they share messages, syncs and log entries. However, clients'
+//! writes queue behind these steps, which all cores of all nodes take concurrently. The batches therefore shrink when
+//! commits become slow, like the window of delay-based congestion control.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -14,14 +14,15 @@ use engine::placement::plan::Action;
 use super::{BYTES_PER_PERMIT, Load, step};
 use crate::limits::REPAIR_CONCURRENCY;
 
-/// A small blob is in memory several times during its step, so the largest counts as a whole permit.
+/// A small blob is in memory several times during its step, so its size is multiplied by this factor. The largest small
+/// blob then takes a whole permit.
 const SMALL_WEIGHT_FACTOR: u64 = 4;
-/// While commits are fast, this many tiny blobs share a permit. A batch then has 128.
+/// While commits are fast, this many tiny blobs share a permit. A batch then has 128 blobs.
 const BLOBS_PER_PERMIT_MAX: u64 = 8;
-/// A commit is slow if it takes this much longer than the fastest. A busy log gathers commands for up to 6 ms.
+/// A commit is slow if it takes this much longer than the fastest commit. A busy log gathers commands for up to 6 ms.
 const QUEUEING_MAX: Duration = Duration::from_millis(8);
 
-/// The present size of one core's batches.
+/// The current size of one core's batches.
 pub(super) struct Batching {
     blobs_per_permit: Cell<u64>,
     fastest_commit: Cell<Duration>,
@@ -74,12 +75,12 @@ impl Batching {
         (count, load)
     }
 
-    /// Adjusts the batches to the duration of a step's commit.
+    /// Adjusts the batch size to the duration of a step's commit.
     pub(super) fn note_commit(&self, began: Instant, ended: Instant) {
         let duration = ended - began;
         self.fastest_commit.update(|fastest| fastest.min(duration));
 
-        // A commit that began before the last change says nothing about that change.
+        // A commit that began before the last adjustment says nothing about the effect of that adjustment.
         if began < self.changed_at.get() {
             return;
         }
@@ -87,7 +88,8 @@ impl Batching {
 
         let is_slow = duration > self.fastest_commit.get() + QUEUEING_MAX;
         if is_slow && self.blobs_per_permit.get() == 1 {
-            // The smallest batches are not the cause. The leader may have moved away, so measure the fastest commit anew.
+            // The batches are already as small as possible, so they are not the cause. Another node may have become the
+            // leader, so measure the fastest commit again.
             self.fastest_commit.set(duration);
         }
 

@@ -38,9 +38,9 @@ use super::{Context, Job, JobError, Next, object_of};
 use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF, REPAIR_CONCURRENCY};
 use crate::telemetry::metrics::{JobProgress, REPAIR_JOB};
 
-/// After this long, the job plans again before it starts another blob, because more urgent work may have come up.
+/// After this long, the job makes a new plan before it starts another blob, because more urgent work may have appeared.
 const PLAN_LIFETIME: Duration = Duration::from_secs(5);
-/// A blob counts towards [`REPAIR_CONCURRENCY`] once per this many bytes, and for at most a quarter of it.
+/// A blob takes one of the [`REPAIR_CONCURRENCY`] permits per this many bytes, but at most a quarter of all permits.
 const BYTES_PER_PERMIT: u64 = 512 << 10;
 
 /// The repair job of one core.
@@ -51,11 +51,11 @@ pub struct Repair {
     resume: BTreeMap<Group, Vec<u8>>,
     /// The topology for which `settled` and the back-off are valid.
     topology: Option<Topology>,
-    /// Likewise, the drives that seek.
+    /// The drives that seek. Like `topology`, a change invalidates `settled` and the back-off.
     hard_drives: BTreeSet<DriveId>,
     /// The groups in which this node has nothing to do.
     settled: BTreeSet<Group>,
-    /// The version of the census in which all groups were settled.
+    /// The version of the census at which all groups were settled.
     idle_at: Option<u64>,
     /// Whether "repair started" was logged, and "repair finished" was not yet.
     is_announced: bool,
@@ -87,12 +87,13 @@ struct Urgency {
     /// Whether the step is optional, or writes to a slow or unstable drive.
     is_low_priority: bool,
     reason: Reason,
-    /// A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
+    /// Whether the blobs have too few intact shards. Such blobs can rarely be repaired, and must not delay the
+    /// endangered blobs.
     is_unreadable: bool,
     margin: i32,
 }
 
-/// What some blobs take before their steps may start.
+/// The resources that some blobs must acquire before their steps may start.
 struct Load {
     /// See [`BYTES_PER_PERMIT`].
     weight_bytes: u64,
@@ -100,7 +101,7 @@ struct Load {
     charged_bytes: usize,
 }
 
-/// The permits of some blobs, which last until the step of each has ended.
+/// The permits of some blobs. They are held until the steps of all these blobs have ended.
 struct Admission {
     _permit: Permit,
     _low_priority_permit: Option<Permit>,
@@ -119,7 +120,7 @@ struct Repairer {
     batching: Batching,
     /// The blobs that are being worked on.
     in_flight: RefCell<BTreeSet<Bytes16>>,
-    /// The groups in which a blob has failed: in how many rounds, and when to try again.
+    /// The groups in which a blob has failed, each with the number of failed rounds and the time of the next attempt.
     failed: RefCell<BTreeMap<Group, (u32, Instant)>>,
     /// The blobs that were completed since the job was last idle.
     done: RefCell<BlobCount>,
@@ -158,11 +159,13 @@ impl Repair {
             cluster,
             ..
         } = &self.repairer.context;
+
         let mut steps = Vec::new();
         let mut groups = 0;
         let is_last_core = shards.core() + 1 == shards.cores();
         let is_home = |partition| home_core(partition, shards.cores()) == shards.core();
         let takes_other_partitions = is_last_core && !self.hard_drives.is_empty();
+
         metadata
             .census()
             .for_each(
@@ -177,6 +180,7 @@ impl Repair {
                     } else {
                         is_home(group.partition)
                     };
+
                     groups += usize::from(is_own);
                     if !is_own || self.settled.contains(&group) {
                         return;
@@ -197,7 +201,9 @@ impl Repair {
                 },
             )
             .await;
-        // Groups that no longer exist must not pile up. `steps` is still ordered by group.
+
+        // Drop the state of groups that no longer exist, so that it does not accumulate. This must precede the sort,
+        // because `has_step` needs `steps` ordered by group.
         if self.settled.len() > 2 * groups {
             self.settled.clear();
         }
@@ -206,6 +212,7 @@ impl Repair {
             .borrow_mut()
             .retain(|group, _| has_step(&steps, group));
         self.resume.retain(|group, _| has_step(&steps, group));
+
         steps.sort_by_key(|planned| planned.urgency);
         engine::reach!(
             "most-endangered-repaired-first",
@@ -278,7 +285,7 @@ impl Repair {
         result.and(self.queues.join(workers).await)
     }
 
-    /// Logs the beginning and the end of a run of work.
+    /// Logs when the job begins to have work, and when it has none left.
     fn log_start_or_finish(&mut self, first: Option<&Step>) {
         let core = self.repairer.context.shards.core();
         let was_announced = std::mem::replace(&mut self.is_announced, first.is_some());
@@ -302,10 +309,13 @@ impl Job for Repair {
         let Context {
             metadata, cluster, ..
         } = self.repairer.context.clone();
-        // The profile is too small until the surviving members are back, and re-encoding to it would lose redundancy.
+
+        // Until the surviving members have returned, the cluster's profile is too small, and re-encoding to it would
+        // lose redundancy.
         if awaits_readmission(&metadata) {
             return Ok(Next::Idle);
         }
+
         let topology = cluster.topology();
         let version = metadata.census().versions().groups;
         let drives = topology.layout.drives().iter().map(|drive| drive.id);
@@ -317,9 +327,11 @@ impl Job for Repair {
             self.settled.clear();
             self.repairer.failed.borrow_mut().clear();
         }
+
         if self.idle_at == Some(version) {
             return Ok(Next::Idle);
         }
+
         let steps = self.plan(&topology).await;
         self.log_start_or_finish(steps.first().map(|planned| &planned.step));
         self.queues.retain(&self.repairer, &steps);
@@ -327,6 +339,7 @@ impl Job for Repair {
             self.idle_at = Some(version);
             return Ok(Next::Idle);
         }
+
         let round = Rc::new(Round {
             topology,
             ends: now() + PLAN_LIFETIME,
@@ -334,12 +347,14 @@ impl Job for Repair {
             is_over: Cell::new(false),
             topology_checked_at: Cell::new(now()),
         });
+
         for tier in steps.chunk_by(|first, second| first.urgency == second.urgency) {
             if self.repairer.has_ended(&round) {
                 break;
             }
             self.start_tier(&round, tier).await?;
         }
+
         Ok(if round.has_started.get() || round.is_over.get() {
             Next::Continue
         } else {
@@ -355,7 +370,7 @@ fn has_step(steps: &[Rc<PlannedStep>], group: &Group) -> bool {
         .is_ok()
 }
 
-/// What the commands that start a move say while [`awaits_readmission`] holds.
+/// The message that commands which would move shards print while [`awaits_readmission`] holds.
 pub const PAUSED_BY_RECOVERY: &str =
     "no shard moves until the nodes that the recovery left out are readmitted or removed";
 
@@ -396,7 +411,7 @@ impl Repairer {
         round.is_over.get()
     }
 
-    /// Whether the topology has changed since the plan, which ends the round.
+    /// Whether the topology has changed since the plan was made. A change ends the round.
     fn is_outdated(&self, round: &Round) -> bool {
         if round.topology_checked_at.get().elapsed() <= JOB_POLL_INTERVAL / 4 {
             return false;
@@ -409,7 +424,8 @@ impl Repairer {
         true
     }
 
-    /// Returns the blob of an entry, unless it is being worked on, or its record is damaged, which is reported.
+    /// Returns the blob of an entry. Returns `None` if the blob is already being worked on, or if its record is
+    /// damaged. A damaged record is reported as a failure.
     fn startable(
         &self,
         planned: &PlannedStep,
@@ -423,14 +439,15 @@ impl Repairer {
         (!self.in_flight.borrow().contains(&entry.data_id)).then_some(blob)
     }
 
-    /// Waits until steps may start; `None` if the round is over first.
+    /// Waits until steps with this load may start. Returns `None` if the round ends first.
     async fn admit(&self, round: &Round, load: Load, urgency: Urgency) -> Option<Rc<Admission>> {
         if urgency.is_low_priority {
-            // Let the steps that were started join the limiter's queue, and start no more until it is served. A
-            // repair that comes up would have to wait behind all of them.
+            // Let the steps that were already started join the limiter's queue, and start no more until that queue is
+            // empty. A new urgent repair would otherwise have to wait behind all of them.
             yield_now().await;
             self.limiter.acquire(0).await;
         }
+
         let admission = if self.has_ended(round) {
             None
         } else {
@@ -441,6 +458,8 @@ impl Repairer {
         } else if load.charged_bytes > 0 {
             self.limiter.acquire(load.charged_bytes).await;
         }
+
+        // The topology may have changed during the waits.
         let admission = if self.is_outdated(round) {
             None
         } else {
@@ -450,10 +469,11 @@ impl Repairer {
         admission.map(Rc::new)
     }
 
-    /// Returns `None` if that takes longer than a plan lasts.
+    /// Acquires the permits for this weight. Returns `None` if a wait exceeds [`PLAN_LIFETIME`].
     async fn acquire_permits(&self, weight_bytes: u64, urgency: Urgency) -> Option<Admission> {
         let weight = usize::try_from(weight_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
         let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
+
         let low_priority_permit = if urgency.is_low_priority {
             Some(
                 self.low_priority_permits
@@ -469,7 +489,7 @@ impl Repairer {
         })
     }
 
-    /// Returns reads that count as the traffic of a step.
+    /// Returns a [`Reads`] that counts the bytes it reads as the traffic of this step.
     fn reads(&self, step: &Step) -> Reads {
         let progress = self.context.registry.job(step.reason.name());
         Reads::new(Rc::new(move |bytes| progress.add_traffic(bytes as u64, 0)))
@@ -487,6 +507,7 @@ impl Repairer {
         if !self.in_flight.borrow_mut().insert(blob.data_id) {
             return;
         }
+
         let repairer = self.clone();
         let planned = planned.clone();
         spawn(async move {
@@ -512,9 +533,11 @@ impl Repairer {
         let id = blob.data_id;
         let size = blob.size;
         let _busy = progress.busy();
+
         let result = self
             .execute_step(step, &row, blob.clone(), reads, &progress)
             .await;
+
         if matches!(result, Ok(true)) {
             progress.add(BlobCount::one(size));
             *self.done.borrow_mut() += BlobCount::one(size);
@@ -525,6 +548,7 @@ impl Repairer {
             };
             self.fail(group, step, &row, &cause);
         }
+
         self.in_flight.borrow_mut().remove(&id);
     }
 
@@ -535,6 +559,7 @@ impl Repairer {
             "cannot rebuild or move a shard of {}: {cause}",
             object_of(row)
         ));
+
         let mut failed = self.failed.borrow_mut();
         let (rounds, retry_at) = failed.entry(group.clone()).or_default();
         if *retry_at <= now() {
@@ -549,6 +574,7 @@ impl Repairer {
         if metadata.read_barrier().await.is_err() {
             return false;
         }
+
         let data_id = engine::ids::DataId(blob.data_id.to_bytes());
         match metadata.find_blob(group.partition, data_id).await {
             Ok(Some((_, current))) => current.group().as_ref() != Some(group),

@@ -1,10 +1,11 @@
-//! Starts the moves that read from a hard drive in the order of the disk.
+//! Starts the moves that read from a hard drive in the order of their shards on the disk.
 //!
-//! The moves of equal urgency that read the same hard drive form a queue, which lasts across plans. It sorts their shards a
-//! [`Window`] at a time. Neighbouring small shards are then read together, and large ones one after the other.
+//! The moves of equal urgency that read the same hard drive form a queue, which is kept across plans. The queue sorts
+//! their shards one [`Window`] at a time. Neighbouring small shards are then read together, and large shards are read
+//! one after the other.
 //!
-//! A queue only suggests an order. Each blob's record is read when its turn comes, and its step is that of the current plan. A blob
-//! that a queue misses stays in its group, for which the next plan begins a new queue.
+//! A queue only suggests an order. Each blob's record is read when its turn comes, and its step comes from the current
+//! plan. If a queue misses a blob, the blob stays in its group, and a later plan begins a new queue for that group.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -26,11 +27,13 @@ use crate::jobs::JobError;
 use crate::jobs::disk_order::{OrderedShard, Window, find_places};
 use crate::limits::REPAIR_BATCH_BLOBS;
 
-/// If a drive takes longer to tell where its shards lie, the rest of the window does without the order.
+/// If a drive takes longer than this to report where its shards lie, the rest of the window is not sorted by position.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A batch is at most what the rate allows in a second divided by this, so that a low rate stays even.
+/// A batch has at most the bytes that the rate allows per second, divided by this number, so that a low rate stays
+/// even.
 const BATCHES_PER_SECOND: u64 = 10;
-/// A blob of a batch weighs at least this many times its shard, which lies in memory as a source, a copy and a record.
+/// A blob in a batch weighs at least this many times its shard, because the shard is in memory as a source, a copy and
+/// a record.
 const WEIGHT_PER_SHARD_BYTE: u64 = 4;
 /// A blob of a batch weighs at least this, bytes.
 const LEAST_WEIGHT_BYTES: u64 = BYTES_PER_PERMIT / 16;
@@ -38,7 +41,7 @@ const LEAST_WEIGHT_BYTES: u64 = BYTES_PER_PERMIT / 16;
 /// The urgency of a queue's moves, and the drive in whose order they start.
 type QueueKey = (Urgency, DriveId);
 
-/// Works off a queue during one round. Returns the queue unless it has ended.
+/// The task that processes a queue during one round. It returns the queue unless the queue is exhausted.
 pub(super) type RunningWorker = JoinHandle<(QueueKey, Result<Option<Queue>, JobError>)>;
 
 /// The queues that a round has interrupted.
@@ -48,11 +51,11 @@ pub(super) struct Queues(BTreeMap<QueueKey, Queue>);
 /// One window of a queue.
 pub(super) struct Queue {
     window: Window,
-    /// The groups that are still to be offered to the window, from the last to the first.
+    /// The groups whose shards have yet to be offered to the window, in reverse order.
     unscanned: Vec<Group>,
-    /// The row at which the last of them continues.
+    /// The row at which the scan of the last group in `unscanned` continues.
     next_row: Option<Vec<u8>>,
-    /// Whether the drive has answered where its shards lie.
+    /// Whether the drive has so far answered every query about where its shards lie.
     is_answering: bool,
     /// The first shards of the window, from which the next batch is taken.
     next: VecDeque<OrderedShard>,
@@ -62,7 +65,7 @@ pub(super) struct Queue {
     turn: Semaphore,
 }
 
-/// Returns the queue of a step; `None` unless it moves a shard, and reads a hard drive.
+/// Returns the key of a step's queue; `None` unless the step moves a shard and reads a hard drive.
 fn key_of(repairer: &Repairer, planned: &PlannedStep) -> Option<QueueKey> {
     let group = &planned.group;
     let addresses = group
@@ -98,7 +101,7 @@ impl Queues {
         }
     }
 
-    /// Starts a worker for each queue of these steps. Returns them, and the steps that belong to no queue.
+    /// Starts a worker for each queue of these steps. Returns the workers, and the steps that belong to no queue.
     pub(super) fn start(
         &mut self,
         repairer: &Rc<Repairer>,
@@ -117,6 +120,7 @@ impl Queues {
                 unordered.push(planned.clone());
             }
         }
+
         let start_worker = |(key, steps)| {
             let (urgency, source) = key;
             let worker = Worker {
@@ -133,7 +137,8 @@ impl Queues {
         (by_key.into_iter().map(start_worker).collect(), unordered)
     }
 
-    /// Waits until the workers have ended their queues, or the round is over.
+    /// Waits until the workers have exhausted their queues, or the round is over. Keeps the queues that are not
+    /// exhausted.
     pub(super) async fn join(&mut self, workers: Vec<RunningWorker>) -> Result<(), JobError> {
         let mut result = Ok(());
         for worker in workers {
@@ -158,7 +163,8 @@ fn is_large(blob: BlobRef) -> bool {
     Move::shard_bytes(blob) > batch_bytes(blob.profile)
 }
 
-/// Returns how many of the first blobs make a batch whose shards have at most `limit_bytes`; one, if the first has more.
+/// Returns how many of the first blobs form a batch whose shards total at most `limit_bytes`. Returns 1 if the first
+/// blob alone exceeds the limit.
 fn batch_len(blobs: impl Iterator<Item = BlobRef>, mut limit_bytes: u64) -> usize {
     let mut total_bytes = 0;
     let fitting = blobs.take_while(|blob| {
@@ -178,6 +184,7 @@ impl Worker {
                     .next
                     .extend(std::iter::from_fn(|| queue.window.pop()).take(room));
             }
+
             if !queue.unscanned.is_empty() {
                 self.scan(&mut queue).await?;
             } else if !queue.next.is_empty() {
@@ -187,6 +194,7 @@ impl Worker {
             } else {
                 return Ok(None);
             }
+
             if now() > self.round.ends || self.repairer.has_ended(&self.round) {
                 self.round.is_over.set(true);
                 return Ok(Some(queue));
@@ -194,7 +202,8 @@ impl Worker {
         }
     }
 
-    /// Only this asks whether a group is backing off. Otherwise, a blob that always fails would keep out those behind it.
+    /// Begins the window after the place `after`. The back-off of a group is checked only here, because a blob that
+    /// always fails would otherwise block the blobs behind it.
     fn begin_window(&self, after: Option<Place>, turn: Semaphore) -> Queue {
         let steps = self.steps.values().rev();
         let steps = steps.filter(|planned| !self.repairer.is_backing_off(&planned.group));
@@ -231,6 +240,7 @@ impl Worker {
                 queue.unscanned.pop();
             }
         }
+
         if queue.is_answering {
             let drive = context.cluster.drive(self.source);
             let found = timeout(LOCATE_TIMEOUT, find_places(&drive, &mut shards)).await;
@@ -239,6 +249,7 @@ impl Worker {
                 queue.is_answering = false;
             }
         }
+
         for shard in shards {
             queue.window.offer(shard);
         }
@@ -251,6 +262,8 @@ impl Worker {
         let blobs = queue.next.iter().map(|next| next.shard.blob);
         let count = batch_len(blobs.clone(), repairer.limiter.rate() / BATCHES_PER_SECOND);
         let ids = blobs.take(count).map(|blob| (blob.partition, blob.data_id));
+
+        // Read the current records, because the blobs may have been moved or deleted since the scan.
         let mut batch = Vec::new();
         let mut moves = Vec::new();
         for (entry, resolved) in repairer.context.metadata.find_blobs(ids.collect()).await? {
@@ -266,6 +279,7 @@ impl Worker {
                 batch.push((planned, (row, blob)));
             }
         }
+
         match &moves[..] {
             [] => {}
             [only] if is_large(only.blob) => {
@@ -281,11 +295,13 @@ impl Worker {
                 }
             }
         }
+
+        // The shards leave the queue only now, so that an interrupted batch is retried in the next round.
         queue.after = queue.next.drain(..count).next_back().map(|last| last.place);
         Ok(())
     }
 
-    /// Starts a move once the previous large shard has been read; `None` if the round is over first.
+    /// Starts a move once the previous large shard has been read. Returns `None` if the round ends first.
     async fn start_large(
         &self,
         turn: &Semaphore,
@@ -298,6 +314,7 @@ impl Worker {
             charged_bytes: 0,
         };
         let admission = self.repairer.admit(&self.round, load, self.urgency).await?;
+
         let mut reads = self.repairer.reads(&planned.step);
         reads.turn = Some(turn);
         self.repairer
@@ -305,7 +322,7 @@ impl Worker {
         Some(())
     }
 
-    /// Reads the sources of moves together, and starts them; `None` if the round is over first.
+    /// Reads the source shards of several moves together, and starts the moves. Returns `None` if the round ends first.
     async fn start_small(
         &self,
         moves: &[Move],
@@ -323,12 +340,14 @@ impl Worker {
             charged_bytes: charges.sum(),
         };
         let admission = self.repairer.admit(&self.round, load, self.urgency).await?;
+
         engine::reach!("shards-moved-together", moves.len() > 1);
         let all_prefetched = prefetch(&self.repairer.context.shards, moves).await;
         let all_prefetched = all_prefetched.unwrap_or_else(|error| {
             tracing::debug!(drive = %self.source, %error, "cannot read shards together; reading them one by one");
             moves.iter().map(|_| Prefetched::default()).collect()
         });
+
         for ((planned, blob), prefetched) in batch.into_iter().zip(all_prefetched) {
             let mut reads = self.repairer.reads(&planned.step);
             reads.prefetched = prefetched;

@@ -1,5 +1,5 @@
-//! Takes one step of the planner for one blob: writes the new shards, then commits the record that names them. Apply
-//! releases the old shards, or the new ones if the record has changed meanwhile.
+//! Takes one step of the planner for one blob. It writes the new shards, and then commits the record that refers to
+//! them. Apply releases the old shards, or the new shards if the record has changed in the meantime.
 
 use std::sync::Arc;
 
@@ -23,9 +23,9 @@ use super::Repairer;
 use crate::jobs::{Context, JobError, change_blob};
 use crate::telemetry::metrics::JobProgress;
 
-/// Rebalancing leaves this many times a drive's reserve for clients and for repair.
+/// Rebalancing leaves this many times a drive's reserve free, for clients and for repair.
 const REBALANCE_RESERVES: u64 = 2;
-/// The least that a blob takes from the rate limiter. Its header and its log entry take about this much, bytes.
+/// The minimum that a blob is charged by the rate limiter, bytes. Its header and its log entry take about this much.
 const CHARGE_BYTES_MIN: usize = 1024;
 
 /// The stored size of one shard, bytes.
@@ -39,8 +39,8 @@ fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
 
 /// Returns the bytes that are taken from the rate limiter before a step is started.
 ///
-/// A small blob is paid for whole. A re-encoding pays for its first bytes, because it would reach the
-/// limiter only after its first read, and many could start in that time.
+/// A small blob is charged in full. A re-encoding is charged for its first bytes, because it would otherwise reach the
+/// limiter only after its first read, and many re-encodings could start in that time.
 pub(super) fn charge_in_advance(action: &Action, blob_bytes: u64) -> Option<usize> {
     if blob_bytes <= SMALL_BLOB_BYTES as u64 {
         return Some((blob_bytes as usize).max(CHARGE_BYTES_MIN));
@@ -83,7 +83,7 @@ impl Repairer {
                 .await?
             }
             Action::Reencode { profile, to } => {
-                // It may hold memory, and re-encoding waits for its own.
+                // `reads` may hold memory, and the re-encoding waits for memory of its own.
                 drop(reads);
                 self.reencode(&old, blob, *profile, to, progress).await?
             }
@@ -108,8 +108,8 @@ impl Repairer {
         Ok(outcome == Outcome::Done)
     }
 
-    /// Queues a new shard for verification if its drive has recently returned many corrupt ones. A
-    /// drive that corrupts everything is then reported at once, and not after the next scrub.
+    /// Queues a new shard for verification if its drive has recently returned many corrupt shards. A drive that
+    /// corrupts everything is then reported immediately, and not only after the next scrub.
     fn read_back_if_doubtful(&self, shard: UnconfirmedShard) {
         let drives = self.context.shards.node_drives();
         let integrity = drives
@@ -129,8 +129,9 @@ impl Repairer {
             .is_none_or(|status| status.fits_repair(shard_bytes))
     }
 
-    /// Returns another action for a blob whose new shards are too large for the drives of the `step`; `None` if they fit, or there
-    /// is no other. The planner knows no sizes, and would choose those drives for ever.
+    /// Returns another action for a blob whose new shards are too large for the drives of `step`. Returns `None` if the
+    /// shards fit, or if there is no alternative. The planner does not know the sizes of blobs, so it would keep
+    /// choosing the same drives.
     fn fallback_action(&self, step: &Step, blob: &BlobRecord) -> Option<Action> {
         let group = blob.group()?;
         let (profile, targets) = match &step.action {
@@ -141,6 +142,8 @@ impl Repairer {
         if step.reason > Reason::Drain || targets.iter().all(|id| self.has_room(*id, shard_bytes)) {
             return None;
         }
+
+        // Plan again, and treat every drive without room for this shard as full.
         let mut topology = self.context.cluster.topology();
         for (drive, condition) in topology
             .layout
@@ -175,6 +178,7 @@ impl Repairer {
             cluster,
             ..
         } = &self.context;
+
         let drive = cluster.drive(to);
         let size = shard_bytes(&blob, index);
         if matches!(reason, Reason::Rebalance | Reason::Transition)
@@ -197,6 +201,7 @@ impl Repairer {
             )
             .into());
         }
+
         engine::reach!("moved-to-its-class", reason == Reason::Transition);
         let stored_as = metadata.new_data_id();
         let holders = cluster.holders(old.shards());
@@ -206,6 +211,7 @@ impl Repairer {
             stored_as,
         };
         let durable = rebuild_shard(shards, &holders, blob, target, &self.limiter, reads).await?;
+
         engine::reach!("shard-rebuilt");
         progress.add_traffic(0, size);
         Ok((durable, old.with_shard(index.into(), to, stored_as)))
@@ -225,9 +231,11 @@ impl Repairer {
             cluster,
             ..
         } = &self.context;
+
         let _permit = shards.copy_permit(blob.size).await;
         let reading = shards.budget().background_holder();
         let writing = shards.budget().background_holder();
+
         // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a client's.
         let key = KeyResolver::new(&self.keys, None)
             .data_key(old)
@@ -242,6 +250,7 @@ impl Repairer {
             0..blob.size,
         );
         let mut reader = reader.as_stored(key);
+
         let data_id = metadata.new_data_id();
         let placement = cluster.place_on(profile, to)?;
         let mut writer = BlobWriter::new(
@@ -253,7 +262,8 @@ impl Repairer {
             Some(blob.size),
             Plan::default(),
         )?;
-        // See `charge_in_advance`.
+
+        // The first bytes were charged before the step started: see `charge_in_advance`.
         let mut prepaid_bytes = SMALL_BLOB_BYTES;
         while let Some((tag, block)) = reader.next_as_stored().await? {
             progress.add_traffic(block.len() as u64, 0);
@@ -264,17 +274,21 @@ impl Repairer {
             }
             writer.write_as_stored(tag, block).await?;
         }
+
         let durable = writer.finish().await?.0.store().await?;
-        // The old shards may tolerate more failures than an incomplete set of new ones.
+        // Require every new shard, because the old shards may tolerate more failures than an incomplete set of new
+        // shards.
         if durable.drives().contains(&DriveId::NONE) {
             return Err("a drive did not store its shard".into());
         }
+
         engine::reach!("blob-written-anew");
         let stored = durable.blob();
         let written = (0..profile.shards() as u8)
             .map(|index| shard_bytes(&stored, index))
             .sum();
         progress.add_traffic(0, written);
+
         let mut new = BlobRecord {
             data_id: data_id.0.into(),
             k: stored.profile.k.into(),

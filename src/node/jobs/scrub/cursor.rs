@@ -4,17 +4,18 @@
 //! |---|---|
 //! | 1 | [`TAG`] |
 //! | 2 | the progress, out of [`PARTITIONS`] |
-//! | 2 | the drive's number, because a drive without a cursor of its own inherits that of the slowest |
+//! | 2 | the drive's number, because a drive without its own cursor inherits the cursor of the slowest drive |
 //! | 26 | the [`Place`] of the last shard that was read |
 //!
-//! Version 0.3 read partition by partition, and its cursors are keys of the placement index. Each version takes the other's cursor
-//! for the start of the drive, so neither an upgrade nor a downgrade misses a shard, and no generation is needed.
+//! Version 0.3 read partition by partition, and its cursors are keys of the placement index. Each version treats the
+//! other version's cursor as the start of the drive. Neither an upgrade nor a downgrade therefore misses a shard, and
+//! no generation is needed.
 
 use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::Place;
 use raft::state::key;
 
-/// It sorts before the keys of the placement index.
+/// The first byte of a cursor. It sorts before the keys of the placement index.
 const TAG: u8 = 0;
 
 pub(super) fn cursor_at(progress: Partition, drive: DriveId, place: Place) -> Vec<u8> {
@@ -30,7 +31,7 @@ pub(super) fn final_cursor() -> Vec<u8> {
     key::index_of_partition(PARTITIONS)
 }
 
-/// How far the pass has come, out of [`PARTITIONS`].
+/// Returns the progress of the pass, out of [`PARTITIONS`].
 pub(crate) fn progress_of(cursor: &[u8]) -> Partition {
     match cursor {
         [TAG, high, low, ..] => Partition::from_be_bytes([*high, *low]),
@@ -38,7 +39,7 @@ pub(crate) fn progress_of(cursor: &[u8]) -> Partition {
     }
 }
 
-/// The place after which the pass continues on a drive; `None` for its start.
+/// Returns the place after which the pass continues on a drive; `None` means the start of the drive.
 pub(super) fn place_in(cursor: &[u8], drive: DriveId) -> Option<Place> {
     let ([TAG, _, _], rest) = cursor.split_first_chunk()? else {
         return None;

@@ -1,12 +1,13 @@
 //! The scrub: reads every shard on this node's drives, verifies its checksums, and records damage. It needs no keys.
 //!
-//! A pass takes its shards from the placement index, so it also finds those that a drive has lost, and reads them in the order of
-//! the disk ([`reader`]). The continuous scrub spreads each drive's bytes evenly over the scrub interval. `hamster scrub` begins a new
-//! pass that runs at the scrub rate. The position is saved in the metadata, so a pass continues after a restart.
+//! A pass takes its shards from the placement index, so it also finds the shards that a drive has lost. It reads them
+//! in the order of the disk ([`reader`]). The continuous scrub spreads each drive's bytes evenly over the scrub
+//! interval. `hamster scrub` begins a new pass that runs at the scrub rate. The position is saved in the metadata, so a
+//! pass continues after a restart.
 //!
-//! Each drive has its own position, so a slow drive holds up no other. A shard that cannot be
-//! verified now is counted as skipped, and left to [`super::verify`]. A drive with a burst of
-//! corrupt shards begins its pass again, at the scrub rate.
+//! Each drive has its own position, so a slow drive does not delay the others. A shard that cannot be verified now is
+//! counted as skipped, and left to [`super::verify`]. A drive that returns a burst of corrupt shards restarts its pass,
+//! at the scrub rate.
 
 mod cursor;
 mod reader;
@@ -31,7 +32,7 @@ use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next};
 use crate::telemetry::metrics::JobProgress;
 
-/// The continuous scrub reads what is due at no less than this rate, bytes per second.
+/// The minimum rate at which the continuous scrub reads the shards that are due, bytes per second.
 const SLOWEST_RATE: u64 = 4 << 20;
 /// How often the position is saved in a requested pass, whose progress an operator watches.
 const REQUESTED_SAVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,9 +53,9 @@ pub struct Scrub {
     lanes: Lanes<Step>,
     /// The current pass on each drive. Results of steps from an earlier pass are ignored.
     passes: BTreeMap<DriveId, DrivePass>,
-    /// The number of passes begun on all drives together, from which each takes its number.
+    /// The number of passes that have begun on all drives together. Each new pass takes its number from this counter.
     passes_begun: u64,
-    /// The drives that began their pass again because of a burst of corrupt shards.
+    /// The drives that restarted their pass because of a burst of corrupt shards.
     urgent_drives: BTreeSet<DriveId>,
     /// When the fault of each faulty drive was first seen.
     faulty_since: BTreeMap<DriveId, Instant>,
@@ -63,10 +64,10 @@ pub struct Scrub {
 /// The current pass on one drive.
 struct DrivePass {
     number: u64,
-    /// The drive's count of corrupt shards at the start; `None` if the pass has met damage or skipped a shard, or began before a
-    /// restart.
+    /// The drive's count of corrupt shards when the pass began. It is `None` if the pass has found damage, has skipped
+    /// a shard, or began before a restart.
     corrupt_before: Option<u64>,
-    /// A step takes it along.
+    /// The in-memory state of the pass. A running step takes it, and returns it when the step ends.
     plan: Plan,
 }
 
@@ -96,10 +97,12 @@ fn begin_pass(record: &mut ScrubRecord) {
     record.drive_cursors.clear();
 }
 
-/// Follows the operator's requests. Returns the progress that is due, out of [`PARTITIONS`].
+/// Starts or cancels a pass as the operator has requested. Returns the progress that is due by now, out of
+/// [`PARTITIONS`].
 fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
     let interval_ms = settings.scrub_interval().as_millis();
     let partitions = u128::from(PARTITIONS);
+
     if record.started_request < settings.scrub_request {
         begin_pass(record);
         record.started_request = settings.scrub_request;
@@ -110,12 +113,14 @@ fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
         record.started_ms = unix_ms().saturating_sub(ahead_ms as u64);
         record.finished_request = record.started_request;
     }
-    // If the clock was ahead when the pass began, do not wait until that time comes.
+
+    // If the clock was ahead when the pass began, move the start back, so that the pass does not wait for that time.
     record.started_ms = if record.started_ms == 0 {
         unix_ms()
     } else {
         record.started_ms.min(unix_ms())
     };
+
     let due =
         u128::from(unix_ms().saturating_sub(record.started_ms)) * partitions / interval_ms.max(1);
     if is_requested(record) {
@@ -149,6 +154,7 @@ impl Scrub {
             registry,
             ..
         } = &self.context;
+
         let settings = metadata.settings();
         let redundancy = registry.redundancy();
         let own_drives = redundancy
@@ -158,8 +164,10 @@ impl Scrub {
         let stored_bytes: u64 = own_drives
             .map(|(_, count)| count.bytes + count.blobs * engine::io::ALIGNMENT as u64)
             .sum();
+
         let needed_rate =
             (2 * stored_bytes / settings.scrub_interval().as_secs().max(1)).max(SLOWEST_RATE);
+
         let has_open_request =
             record.finished_request < settings.scrub_request && !settings.is_scrub_cancelled;
         let rate = if has_open_request || !self.urgent_drives.is_empty() {
@@ -177,6 +185,7 @@ impl Scrub {
             .map(|drive| (drive.number().into(), cursor_of(record, drive).to_vec()))
             .collect();
         cursors.insert(moved.number().into(), cursor);
+
         let slowest = cursors.values().min_by_key(|cursor| progress_of(cursor));
         record.cursor = slowest.cloned().unwrap_or_default();
         cursors.retain(|_, cursor| *cursor != record.cursor);
@@ -206,22 +215,25 @@ impl Scrub {
         let is_faulty = fault.is_some();
         let is_opening = drive.shared().is_opening() && !is_faulty;
         let should_wait = is_opening || self.should_wait(id, fault);
+
         if history.integrity() != Integrity::Suspect || is_faulty {
             self.urgent_drives.remove(&id);
         } else if !is_requested(record) || progress_of(cursor_of(record, id)) >= PARTITIONS {
-            // The part that was read before the burst may have been damaged since.
+            // Restart the pass, because the shards that were read before the burst may have been damaged since.
             if self.urgent_drives.insert(id) {
                 self.set_cursor(record, id, Vec::new());
                 self.passes.remove(&id);
             }
             end = PARTITIONS;
         }
+
         let cursor = cursor_of(record, id).to_vec();
         // A faulty drive may return in time to catch up.
         let is_postponed = is_faulty && end < PARTITIONS;
         if progress_of(&cursor) >= end || is_postponed {
             return false;
         }
+
         if self.lanes.is_ready(id) && !should_wait {
             let pass = self.passes.entry(id).or_insert_with(|| {
                 self.passes_begun += 1;
@@ -231,6 +243,7 @@ impl Scrub {
                     plan: Plan::default(),
                 }
             });
+
             let mut step = Step {
                 pass: pass.number,
                 plan: std::mem::take(&mut pass.plan),
@@ -262,10 +275,12 @@ impl Scrub {
         if pass.number != step.pass {
             return;
         }
+
         pass.plan = step.plan;
         if step.findings.skipped + step.findings.damaged > 0 {
             pass.corrupt_before = None;
         }
+
         let is_complete = progress_of(&step.cursor) >= PARTITIONS;
         if is_complete
             && let Some(drive) = self.context.shards.drive(id)
@@ -276,6 +291,7 @@ impl Scrub {
             });
             self.urgent_drives.remove(&id);
         }
+
         add(&mut record.current, step.findings);
         self.set_cursor(record, id, step.cursor);
     }
@@ -288,6 +304,7 @@ impl Scrub {
             CONTINUOUS_SAVE_INTERVAL
         };
         let is_due = record.current != saved.current && saved_at.elapsed() >= interval;
+
         if is_due || has_reached_milestone(record, saved) {
             let save = SaveScrub {
                 node: self.context.cluster.number().into(),
@@ -313,11 +330,13 @@ impl Scrub {
             self.passes.clear();
             self.urgent_drives.clear();
         }
+
         let mut is_behind = false;
         for drive in self.context.shards.clone().drives() {
             is_behind |= self.start_step(record, drive, end);
         }
         self.set_rate(record);
+
         let is_running = self.lanes.is_running();
         for (drive, step) in self.lanes.collect(progress).await {
             progress.add(BlobCount {
@@ -327,8 +346,10 @@ impl Scrub {
             progress.add_traffic(step.findings.bytes, 0);
             self.end_step(record, drive, step);
         }
+
         let position = progress_of(&record.cursor);
         progress.set_fraction(Some(f64::from(position) / f64::from(PARTITIONS)));
+
         let has_no_drive = self.context.shards.drives().next().is_none();
         if end == PARTITIONS && (position >= PARTITIONS || has_no_drive) {
             let ScrubFindings {
@@ -345,6 +366,7 @@ impl Scrub {
             begin_pass(record);
             self.passes.clear();
         }
+
         self.save(record).await?;
         let has_more = position < end || !self.urgent_drives.is_empty() || self.lanes.is_running();
         if is_running && has_more {
@@ -375,6 +397,7 @@ impl Job for Scrub {
                 record
             }
         };
+
         let next = self.work(&mut record, progress).await;
         self.record = Some(record);
         next

@@ -17,22 +17,24 @@ use crate::jobs::disk_order::{OrderedShard, Window, find_places};
 use crate::jobs::{Context, JobError};
 use crate::limits::{DISK_ORDER_WINDOWS, JOB_POLL_INTERVAL};
 
-/// A continuous pass scans the index again after this much progress, so that it includes the shards that were written meanwhile.
+/// A continuous pass scans the index again after this much progress, so that it includes the shards that were written
+/// in the meantime.
 const WINDOW_LIFETIME: Partition = PARTITIONS / DISK_ORDER_WINDOWS as Partition;
 
 /// What a pass on one drive keeps in memory between its steps. All of it can be derived from the cursor again.
 #[derive(Default)]
 pub(super) struct Plan {
     stretch: Option<Stretch>,
-    /// The place of the last shard when the whole pass became due. The pass ends there, or it could follow new shards for ever.
-    /// Compaction may move a shard beyond it, but only one whose checksum it has verified.
+    /// The place of the last shard at the time when the whole pass became due. The pass ends at this place, because it
+    /// could otherwise follow new shards indefinitely. Compaction may move a shard beyond this place, but only after
+    /// verifying the shard's checksum.
     until: Option<Place>,
 }
 
 /// A window, and the progress through it.
 struct Stretch {
     window: Window,
-    /// The row at which the scan of the index continues; `None` once it has ended.
+    /// The row at which the scan of the index continues; `None` once the scan has ended.
     next_row: Option<Vec<u8>>,
     /// Whether the whole pass was due when the scan began.
     is_final: bool,
@@ -44,7 +46,8 @@ struct Stretch {
 }
 
 impl Stretch {
-    /// Divides the rest of the progress evenly among the bytes that are left. Only the end of the pass completes it.
+    /// Returns the progress of the pass, dividing the remaining progress evenly among the remaining bytes. The result
+    /// stays below [`PARTITIONS`], which only the end of the pass reaches.
     fn progress(&self) -> Partition {
         let left = u128::from(PARTITIONS - 1 - self.first_progress);
         let gained = (left * u128::from(self.cost_done)).checked_div(self.window.cost().into());
@@ -61,11 +64,13 @@ impl Stretch {
         }
     }
 
-    /// Takes the next shards that fill about one read, unless the last ones are still to be verified.
+    /// Fills the batch with the next shards, about enough for one read. Does nothing if the previous batch has not been
+    /// verified yet.
     fn fill_batch(&mut self) {
         if !self.batch.is_empty() {
             return;
         }
+
         let limit = self.cost_done + SWEEP_READ_BYTES as u64;
         while self.cost_done < limit
             && let Some(next) = self.window.pop()
@@ -107,6 +112,7 @@ impl DriveReader {
         if step.cursor.is_empty() && step.plan.stretch.is_none() {
             self.drive.check_open_files().await?;
         }
+
         while progress_of(&step.cursor) < end
             && began.elapsed() < JOB_POLL_INTERVAL
             && self.drive.disk().fault().is_none()
@@ -121,6 +127,7 @@ impl DriveReader {
             } else {
                 self.read(&mut stretch, step).await
             };
+
             if !matches!(is_used_up, Ok(true)) {
                 step.plan.stretch = Some(stretch);
             }
@@ -145,7 +152,8 @@ impl DriveReader {
         shards
     }
 
-    /// Ends the pass on a faulty drive. It cannot say where its shards lie, so those that are left are estimated from the progress.
+    /// Ends the pass on a faulty drive. The drive cannot report where its shards lie, so the number of skipped shards
+    /// is estimated from the progress.
     pub(super) async fn skip_rest(self, mut step: Step) -> Result<Step, JobError> {
         let progress =
             place_in(&step.cursor, self.drive.id()).map_or(0, |_| progress_of(&step.cursor));
@@ -177,11 +185,13 @@ impl DriveReader {
         let Some(start) = stretch.next_row.clone() else {
             return Ok(());
         };
+
         let metadata = &self.context.metadata;
         let (entries, next_row) = metadata.entries_on(self.drive.id(), start).await?;
         let on_drive = |entry| OrderedShard::on(self.drive.id(), entry);
         let mut shards: Vec<_> = entries.iter().filter_map(on_drive).collect();
         find_places(&Drive::Local(self.drive.clone()), &mut shards).await?;
+
         for shard in shards {
             stretch.window.offer(shard);
         }
@@ -204,17 +214,20 @@ impl DriveReader {
             }
             return Ok(true);
         };
+
         add(&mut step.findings, self.verify(&stretch.batch).await?);
         step.cursor = cursor_at(stretch.progress(), self.drive.id(), last.place);
         stretch.batch.clear();
         Ok(stretch.progress() == stretch.expiry())
     }
 
-    /// Verifies shards. Those that are not as their records said are read again one by one, and the result is recorded.
+    /// Verifies shards. Any shard whose state differs from its record is read again individually, and the result is
+    /// recorded.
     async fn verify(&self, batch: &[OrderedShard]) -> Result<ScrubFindings, JobError> {
         let mut findings = ScrubFindings::default();
         let shards: Vec<_> = batch.iter().map(|ordered| ordered.shard).collect();
         let results = self.drive.sweep(&shards, &self.limiter).await?;
+
         let mut suspects = Vec::new();
         let mut sizes = Vec::new();
         for (ordered, result) in batch.iter().zip(results) {
@@ -231,12 +244,13 @@ impl DriveReader {
                 Err(error) if !is_damage(&error) => self.skip(suspect, &error, &mut findings),
                 _ => {
                     suspects.push(suspect);
-                    // Unless it is damaged, a shard that is gone was deleted or moved since the scan.
+                    // A shard that is gone, but turns out not to be damaged, was deleted or moved since the scan.
                     let is_stored = result != Err(engine::Error::NotFound);
                     sizes.push(is_stored.then_some(ordered.shard.bytes()));
                 }
             }
         }
+
         let verdicts = self.context.verify_all(&suspects).await;
         for ((suspect, bytes), is_damaged) in suspects.into_iter().zip(sizes).zip(verdicts) {
             match is_damaged {
@@ -265,7 +279,7 @@ impl DriveReader {
     ) {
         engine::reach!("scrub-skipped-a-shard");
         tracing::warn!(drive = %shard.drive, blob = %shard.data_id, %error, "the scrub cannot verify a shard now");
-        // If the queue is full, the next pass comes back to it.
+        // If the queue is full, the next pass verifies the shard.
         self.drive.node_drives().suspects.add(shard);
         findings.skipped += 1;
     }
