@@ -1,5 +1,5 @@
-//! Start-up checks of the machine: io_uring, locked memory, the open-file limit and the ports. Each error is one line
-//! that includes the next step.
+//! Checks the machine at startup: io_uring, locked memory, the open-file limit, the ports and free space. Each error is
+//! one line that includes the next step.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
@@ -21,18 +21,19 @@ use crate::limits::FIRST_FILES_BYTES;
 
 /// The lowest open-file limit that a node accepts: it needs descriptors for segments, metadata tables and connections.
 const FILES_MIN: u64 = 256;
-/// The most segment files that stay open. Each takes about 1.5 KiB of the kernel's memory.
+/// The maximum number of open segment files. Each takes about 1.5 KiB of kernel memory.
 const OPEN_SEGMENTS_MAX: usize = 1 << 20;
-/// The lowest limit of S3 connections per core, however low the open-file limit is.
+/// The limit of S3 connections per core never falls below this value, however low the open-file limit is.
 const CONNECTIONS_MIN: usize = 16;
 /// The number of attempts to bind a port that is in use, and the pause between them.
 const PORT_ATTEMPTS: u32 = 20;
 const PORT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Chooses the backend of this process. With [`IoMode::Auto`], cores that fail to start on it fall back further.
+/// Chooses the I/O backend of this process. With [`IoMode::Auto`], the cores fall back to a simpler backend if they
+/// cannot start on the chosen one.
 ///
 /// # Errors
-/// The machine does not allow the backend that `mode` requires.
+/// Fails if the machine does not allow the backend that `mode` requires.
 pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
     let check_rings = || probe_io_uring().and_then(|()| check_locked_memory(cores));
     let check_glommio = || {
@@ -76,7 +77,8 @@ fn glommio_fits(locked_bytes: Option<u64>, open_files: Option<u64>, cores: u16) 
         )));
     }
 
-    // glommio may take half of the quarter that connections and segments leave for everything else.
+    // Connections and segments leave a quarter of the limit for everything else, and glommio may use half of that
+    // quarter.
     let files_needed = 8 * Backend::GLOMMIO_FILES_PER_CORE * u64::from(cores);
     if let Some(limit) = open_files
         && limit < files_needed
@@ -142,6 +144,7 @@ fn locked_memory_error(sizes: Option<(u64, u64)>) -> Error {
             needed >> 10
         )
     });
+
     Error::refused(format!(
         "too little locked memory{sizes}: raise the limit with `ulimit -l` (LimitMEMLOCK= under \
          systemd), or give fewer --cores"
@@ -154,6 +157,7 @@ pub fn open_files() -> Result<u64> {
     if current == maximum {
         return enough_files(current);
     }
+
     match setrlimit(
         Resource::Nofile,
         Rlimit {
@@ -162,7 +166,7 @@ pub fn open_files() -> Result<u64> {
         },
     ) {
         Ok(()) => enough_files(maximum),
-        // Raising it is optional: the current limit may be enough.
+        // Raising the limit is optional, because the current limit may be enough.
         Err(_) => enough_files(current),
     }
 }
@@ -186,8 +190,8 @@ pub fn connections_per_core(open_files: u64, cores: u16) -> usize {
         .clamp(CONNECTIONS_MIN, s3::limits::CONNECTIONS_PER_CORE)
 }
 
-/// Returns the number of segment files that the drives keep open: a quarter of the open-file limit. Another quarter is left
-/// for the metadata and the links between nodes.
+/// Returns the number of segment files that the drives keep open, which is a quarter of the open-file limit.
+/// Connections get half, and the last quarter is left for the metadata and the links between nodes.
 pub fn open_segments(open_files: u64) -> usize {
     usize::try_from(open_files / 4)
         .map_or(OPEN_SEGMENTS_MAX, |quarter| quarter.min(OPEN_SEGMENTS_MAX))
@@ -198,7 +202,8 @@ pub fn open_segments(open_files: u64) -> usize {
 pub struct FreePort {
     /// The address, with a real port in place of port 0.
     pub address: SocketAddr,
-    /// Holds a port that the kernel picked. Once this socket is closed, the kernel may pick the port for another one.
+    /// Reserves a port that the kernel picked. Once this socket is closed, the kernel may give the port to another
+    /// socket.
     pub reservation: Option<OwnedFd>,
 }
 
@@ -210,9 +215,11 @@ fn reserve_any_port(address: SocketAddr) -> std::io::Result<FreePort> {
     } else {
         AddressFamily::INET6
     };
+
     let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     rustix::net::bind(&socket, &address)?;
+
     Ok(FreePort {
         address: rustix::net::getsockname(&socket)?.try_into()?,
         reservation: Some(socket),
@@ -222,8 +229,10 @@ fn reserve_any_port(address: SocketAddr) -> std::io::Result<FreePort> {
 /// Checks that an address with a port other than 0 can be listened on.
 ///
 /// The cores share a port through SO_REUSEPORT, which would silently give a second process of the same user a share of
-/// the connections; this check binds without that option. An immediate restart must work, so two cases are tolerated:
-/// - The kernel frees a ring's sockets some time after its process has exited, so a port in use is retried briefly.
+/// the connections. This check therefore binds without that option. An immediate restart must work, so it tolerates two
+/// cases:
+/// - The kernel frees a ring's sockets some time after the process has exited, so a port that is in use is retried
+///   briefly.
 /// - Recently closed connections block a port for a minute, so a port without a listening socket counts as free.
 fn probe_port(address: SocketAddr) -> std::io::Result<FreePort> {
     let mut attempts = 1;
@@ -237,22 +246,26 @@ fn probe_port(address: SocketAddr) -> std::io::Result<FreePort> {
         if attempts == PORT_ATTEMPTS {
             return Err(error);
         }
+
         attempts += 1;
         std::thread::park_timeout(PORT_PAUSE);
     }
+
     Ok(FreePort {
         address,
         reservation: None,
     })
 }
 
-/// Checks that an address can be listened on, and picks and reserves a port if its port is 0. An error names `flag`.
+/// Checks that an address can be listened on. If its port is 0, picks and reserves a free port. `flag` is the
+/// command-line flag that an error tells the operator to change.
 pub fn port(flag: &str, address: SocketAddr) -> Result<FreePort> {
     let bound = if address.port() == 0 {
         reserve_any_port(address)
     } else {
         probe_port(address)
     };
+
     match bound {
         Ok(bound) => Ok(bound),
         Err(error) => Err(match error.kind() {
@@ -273,10 +286,11 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<FreePort> {
     }
 }
 
-/// Claims an address among the Hamster processes of this network namespace, for as long as the result lives.
+/// Claims an address among the Hamster processes of this network namespace, until the returned socket is dropped.
 ///
-/// [`port`] alone leaves a gap until the cores listen, in which a second node would pass it too. The two would then share the
-/// port's connections. The claim is an abstract Unix socket (unix(7)), which the kernel releases when the process ends.
+/// There is a gap between the check in [`port`] and the moment at which the cores listen. A second node could pass the
+/// same check in that gap, and the two nodes would then share the port's connections. The claim is an abstract Unix
+/// socket (unix(7)), which the kernel releases when the process exits.
 pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener>> {
     let name = format!("hamster/{address}");
     for _ in 0..PORT_ATTEMPTS {
@@ -293,18 +307,20 @@ pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener
             }
         }
     }
+
     Err(Error::refused(format!(
         "{address} is taken by another hamster: give another {flag}"
     )))
 }
 
-/// Checks that a new node has room for its first files, besides the reserve.
+/// Checks that a new node has room for its first files, in addition to the reserved free space.
 pub fn first_space(data_dir: &Path) -> Result<()> {
     let space = Space::of(data_dir).map_err(|error| files::cannot("measure", data_dir, &error))?;
     let needed = space.reserve_bytes + FIRST_FILES_BYTES;
     if space.free_bytes >= needed {
         return Ok(());
     }
+
     Err(Error::refused(format!(
         "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system",
         data_dir.display(),

@@ -13,7 +13,8 @@ use crate::limits::CONNECT_TIMEOUT;
 pub struct Endpoint {
     /// `http` or `https`.
     scheme: &'static str,
-    /// The host, with the port unless that is the scheme's own. Browsers send it in this form, and signatures cover it.
+    /// The host, with the port unless it is the scheme's default port. Browsers send the host in this form, and
+    /// signatures cover it.
     host: String,
 }
 
@@ -28,10 +29,12 @@ impl FromStr for Endpoint {
             Some("https") => ("https", ":443"),
             _ => return Err(EXPECTED),
         };
+
         let is_bare = uri.path() == "/" && uri.query().is_none() && !text.contains('@');
         if !is_bare {
             return Err(EXPECTED);
         }
+
         let host = uri
             .authority()
             .ok_or(EXPECTED)?
@@ -51,7 +54,7 @@ impl std::fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the name by which errors call this cluster, for a client that needs no address.
+    /// Returns a placeholder that stands for this cluster in error messages, for a client that needs no address.
     pub fn this_cluster() -> Endpoint {
         Endpoint {
             scheme: "http",
@@ -59,7 +62,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether the server's machine responds that no process listens at the port.
+    /// Whether every address of the server refuses connections, which means that no process listens on the port.
+    /// Blocks.
     pub fn refuses_connections(&self) -> bool {
         let default_port = if self.scheme == "https" { 443 } else { 80 };
         let addresses = self
@@ -69,6 +73,7 @@ impl Endpoint {
         let Ok(mut addresses) = addresses else {
             return false;
         };
+
         addresses.all(|address| {
             TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
                 .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)

@@ -12,15 +12,15 @@ pub enum Error {
     /// The command line or an environment variable is invalid: exit code 2.
     #[error("{0}")]
     Usage(String),
-    /// The machine, a file or another process prevents the start, or a node cannot be asked: exit code 3.
+    /// The machine, a file or another process prevents startup, or a node cannot be queried: exit code 3.
     #[error("{0}")]
     Refused(String),
-    /// A stored file is lost, corrupt or unreadable: exit code 3. The message has no next step yet,
-    /// because that depends on the file and on the cluster.
+    /// A stored file is lost, corrupt or unreadable: exit code 3. The message does not include a next step yet, because
+    /// the remedy depends on the file and on the cluster.
     #[error("{0}")]
     Damaged(String),
-    /// The data directory lacks metadata that the node once had: exit code 3. A single node needs other advice, which
-    /// [`Remedy::advise`](crate::data_dir::remedy::Remedy::advise) puts in.
+    /// The data directory is missing metadata that the node once had: exit code 3. A single-node cluster needs
+    /// different advice, which [`Remedy::advise`](crate::data_dir::remedy::Remedy::advise) substitutes.
     #[error("{problem}{advice}")]
     Lost {
         /// What is wrong, up to the place where the advice begins.
@@ -45,7 +45,7 @@ impl Error {
         Self::Usage(one_line(message.into()))
     }
 
-    /// Creates an error that prevents the start.
+    /// Creates an error that prevents startup.
     pub fn refused(message: impl Into<String>) -> Self {
         Self::Refused(one_line(message.into()))
     }
@@ -55,7 +55,7 @@ impl Error {
         Self::Damaged(one_line(message.into()))
     }
 
-    /// Creates an error for a data directory that lacks metadata.
+    /// Creates an error for a data directory that is missing metadata.
     pub fn lost(problem: impl Into<String>) -> Self {
         Self::Lost {
             problem: one_line(problem.into() + ": "),
@@ -83,7 +83,8 @@ impl Error {
         Self::Failed(one_line(message.into()))
     }
 
-    /// The process exit code: 1 failed, 2 usage, 3 refused to start or could not ask.
+    /// The process exit code: 1 for a failure, 2 for a usage error, and 3 if startup was refused or a node could not be
+    /// queried.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Failed(_) | Self::No => 1,

@@ -1,4 +1,4 @@
-//! Ends the process after an error that a running node cannot recover from, and decides which panics are such errors.
+//! Terminates the process after an error that a running node cannot recover from, and decides which panics are fatal.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,8 +25,8 @@ pub fn exit(error: &Error) -> ! {
     engine::io::end_process(&format!("hamster: {error}"), error.exit_code())
 }
 
-/// Makes a panic abort the process before it unwinds, because the other threads could serve state that it has left
-/// inconsistent. Only a panic within [`contain`] is logged and counted instead.
+/// Makes a panic abort the process before it unwinds, because the other threads could otherwise serve state that the
+/// panic has left inconsistent. A panic within [`contain`] is only logged and counted.
 pub fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -34,6 +34,7 @@ pub fn abort_on_panic() {
             report_contained(&panic.to_string());
             return;
         }
+
         report(panic);
         engine::io::close_sockets();
         std::process::abort();
@@ -50,11 +51,11 @@ pub fn report_contained(panic: &str) {
     );
 }
 
-/// Runs work in which a panic does not end the process. That includes the tasks of a tokio runtime on this thread, each of which
-/// fails alone. The work must change no stored state.
+/// Runs `work` so that a panic does not terminate the process. This also covers the tasks of a tokio runtime on this
+/// thread: a task that panics fails without affecting the others. `work` must not change any stored state.
 ///
 /// # Errors
-/// The work itself has panicked.
+/// Returns [`PANICKED`] if `work` itself panics.
 pub fn contain<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));

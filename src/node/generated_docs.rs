@@ -11,14 +11,16 @@ pub fn assert_current(path: &str, page: &str) {
         .join("../..")
         .join(path);
     let wanted = format!("<!-- Do not edit this page. It is written by: {COMMAND} -->\n\n{page}");
+
     if std::env::var_os("HAMSTER_UPDATE_DOCS").is_some() {
         std::fs::write(&file, &wanted).expect(path);
     }
+
     let written = std::fs::read_to_string(&file).expect(path);
     assert!(written == wanted, "{path} is out of date: run `{COMMAND}`");
 }
 
-/// Escapes what Markdown would take for markup, except for code in backticks.
+/// Escapes the characters that Markdown would treat as markup, except within backticks.
 pub fn escape(text: &str) -> String {
     let mut escaped = String::new();
     let mut is_code = false;

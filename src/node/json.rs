@@ -27,12 +27,12 @@ pub mod base64 {
     use base64::engine::general_purpose::STANDARD;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    /// Encodes.
+    /// Serialises bytes as base64.
     pub fn serialize<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
         out.serialize_str(&STANDARD.encode(bytes))
     }
 
-    /// Decodes.
+    /// Deserialises bytes from base64.
     pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error> {
         STANDARD
             .decode(String::deserialize(input)?)

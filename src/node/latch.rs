@@ -13,7 +13,7 @@ impl Drop for Opener {
     }
 }
 
-/// Usable on any core; cheap to clone.
+/// A latch. It can be used on any core, and is cheap to clone.
 #[derive(Clone)]
 pub struct Latch(Arc<SetOnce<()>>);
 

@@ -29,14 +29,15 @@ impl TargetSecrets {
         writer.is_up_to_date(&owner_of_secrets(&target.name), &target.encrypted_secrets)
     }
 
-    /// Returns a target's secrets; `None` if another root credential has encrypted them.
+    /// Returns a target's secrets; `None` if they were encrypted under a root credential that this node does not have.
     pub(crate) fn decrypt(roots: &RootKeys, target: &TargetRecord) -> Option<TargetSecrets> {
         let json = roots.decrypt(&owner_of_secrets(&target.name), &target.encrypted_secrets)?;
         serde_json::from_slice(json.expose()).ok()
     }
 }
 
-/// The text to which a target's secrets are bound. No access key id has a space.
+/// The text to which a target's encrypted secrets are bound. It cannot equal an access key id, because an id never
+/// contains a space.
 fn owner_of_secrets(name: &str) -> String {
     format!("target {name}")
 }

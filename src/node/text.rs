@@ -6,7 +6,8 @@ use std::time::Duration;
 /// The maximum length of an error that is stored, in characters.
 const ERROR_CHARS_MAX: usize = 400;
 
-/// Returns an error's text, which another server may have chosen, in the form in which it is stored and shown.
+/// Returns an error's text in the form in which it is stored and shown. The text may come from another server, so it is
+/// truncated and its control characters are replaced.
 pub fn storable(error: &str) -> String {
     let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
     error.chars().take(ERROR_CHARS_MAX).map(printable).collect()
@@ -21,6 +22,7 @@ pub fn bytes(count: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
+
     if unit == 0 {
         format!("{count} B")
     } else {
@@ -37,6 +39,7 @@ pub fn duration(time: Duration) -> String {
         (seconds / 60 % 60, 'm'),
         (seconds % 60, 's'),
     ];
+
     let largest = parts
         .iter()
         .skip_while(|(count, _)| *count == 0)
@@ -45,6 +48,7 @@ pub fn duration(time: Duration) -> String {
     let words: Vec<String> = largest
         .map(|(count, unit)| format!("{count}{unit}"))
         .collect();
+
     if words.is_empty() {
         "0s".to_owned()
     } else {

@@ -73,11 +73,11 @@ impl FileTls {
         Arc::clone(&self.current.lock().config)
     }
 
-    /// Starts a thread that reloads the files when they change, so that a hung mount blocks no core. If the files
-    /// cannot be loaded, the error is logged once and the old configuration stays.
+    /// Starts a thread that reloads the files when they change. A separate thread ensures that a hung mount does not
+    /// block a core. If the files cannot be loaded, the error is logged once and the old configuration stays in use.
     ///
     /// # Errors
-    /// No thread can be started.
+    /// Fails if the thread cannot be started.
     pub fn watch(self: &Arc<Self>) -> Result<()> {
         self.watch_every(RELOAD_INTERVAL)
     }
@@ -114,8 +114,9 @@ impl FileTls {
         if self.current.lock().stamp == stamp {
             return Ok(false);
         }
-        // Certificate and key are replaced one after the other: in between they don't match, and the next check
-        // tries again.
+
+        // The certificate and the key are replaced one after the other. In between they do not match, so this fails,
+        // and the next check tries again.
         let config = read_config(&self.files)?;
         *self.current.lock() = Loaded { config, stamp };
         tracing::info!(path = %self.files.certificate.display(), "loaded a new certificate");
@@ -184,7 +185,7 @@ fn is_encrypted(text: &[u8]) -> bool {
     })
 }
 
-/// Checks that the first certificate of the chain is that of the key.
+/// Checks that the first certificate of the chain belongs to the key.
 fn check_pair(files: &TlsFiles, chain: &[CertificateDer<'_>], key: &dyn SigningKey) -> Result<()> {
     let public_key = key.public_key();
     let public_key = public_key.as_deref();
