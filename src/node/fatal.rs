@@ -47,7 +47,7 @@ pub fn report_contained(panic: &str) {
     tracing::error!(
         thread = std::thread::current().name(),
         panic = storable(panic),
-        "a bug has failed one call, and the node goes on: please report it"
+        "a bug made one call fail, but the node is still running: please report it"
     );
 }
 

@@ -303,7 +303,7 @@ fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) ->
 
     format!(
         "its data directory, because its drives belong to a member: mount {directory} and start \
-         the node again. If that directory is lost for good, stop the node and run `hamster join \
+         the node again. If that directory is lost permanently, stop the node and run `hamster join \
          --readmit {flags} --token TOKEN`"
     )
 }

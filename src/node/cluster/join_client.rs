@@ -212,7 +212,7 @@ fn check_generation(token: &Token) -> Result<()> {
         return Ok(());
     }
 
-    let cause = "the token was made by Hamster 0.3 or earlier, beside which this version cannot run: \
+    let cause = "the token was made by Hamster 0.3 or earlier, which cannot share a cluster with this version: \
                  upgrade the cluster first, and then make a new token";
     Err(refused(token, &cause))
 }

@@ -160,7 +160,7 @@ fn run_command(
 /// Returns the error for a failed command. The message omits the command, which may contain a secret.
 fn command_failed(cause: &CommandError) -> Error {
     Error::failed(format!(
-        "the master key command failed ({cause}): check the command, and the secret store that it asks"
+        "the master key command failed ({cause}): check the command, and the secret store that it queries"
     ))
 }
 

@@ -184,7 +184,7 @@ impl DriveInventory {
 
         if findings.newly_missing > 0 {
             let shards = findings.newly_missing;
-            tracing::error!(%drive, shards, "a drive lacks shards; repair rebuilds them where it can");
+            tracing::error!(%drive, shards, "shards are missing from a drive; repair rebuilds them where it can");
         }
         if self.withholds_space {
             engine::reach!("space-withheld-for-a-hidden-blob");

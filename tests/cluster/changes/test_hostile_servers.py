@@ -101,7 +101,7 @@ def test_a_panic_in_the_kafka_client_fails_its_call_and_is_logged_and_counted(no
     for count in (1, 2):
         assert "panicked" in node.refuses("target", "test", "queue")
         assert node.metric("hamster_panics_total") == count
-    node.wait_logged("a bug has failed one call")
+    node.wait_logged("a bug made one call fail")
 
 
 def producers(node):

@@ -15,7 +15,7 @@ def test_the_shards_of_a_removed_file_are_reported_and_rebuilt(lab, is_scrubbed)
     if is_scrubbed:
         assert "damaged" in first.refuses("scrub")
     else:
-        third.shows(lambda _: "a drive lacks shards" in third.log(), seconds=120)
+        third.shows(lambda _: "shards are missing from a drive" in third.log(), seconds=120)
     lab.healed()
     third.restart()
     second.kill()

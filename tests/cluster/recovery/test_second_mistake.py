@@ -83,7 +83,7 @@ def test_a_readmitted_member_whose_drives_are_mounted_late_keeps_every_shard(lab
         until(lambda: node.run_command("tune")[0] == 0, 60, "the start without drives")
     wait_for_inventory(node)
 
-    assert "lacks shards" not in node.log()
+    assert "shards are missing from a drive" not in node.log()
     assert "orphan collection" not in node.log()
 
 

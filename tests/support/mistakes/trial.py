@@ -57,7 +57,7 @@ class Trial:
 
         # Repair would hide the deletion of a live shard. But a DELETE on one timeline may take a shard from another.
         if not self.sequence.drives_of("dead", "rollback") and len(self.ledger.tips()) == 1:
-            losses = re.findall(r".*a drive lacks shards.*", self.node.log())
+            losses = re.findall(r".*shards are missing from a drive.*", self.node.log())
             assert not losses, f"no drive was lost or rolled back, but the node has logged: {losses}"
 
     def prepare(self):

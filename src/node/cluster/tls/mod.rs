@@ -86,10 +86,9 @@ impl ClusterKeys {
     /// # Errors
     /// Fails if `change` fails, if the files cannot be written, or if an earlier change is still waiting for the disk.
     pub fn update(&self, change: impl FnOnce(&Identity) -> Result<Identity>) -> Result<()> {
-        let save = self
-            .save
-            .try_lock()
-            .ok_or_else(|| Error::failed("cannot save the identity: the disk hangs"))?;
+        let save = self.save.try_lock().ok_or_else(|| {
+            Error::failed("cannot save the identity: an earlier save is still waiting for the disk")
+        })?;
 
         let configs = Configs::new(change(&self.identity())?)?;
         save(&configs.identity)?;
