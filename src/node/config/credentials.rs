@@ -97,7 +97,7 @@ impl Credentials {
 
 /// Reads the root credential from the environment, if it is set. `variable` looks up a name.
 pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Credentials>> {
-    read_pair(&variable, [ACCESS_KEY_ID, SECRET_ACCESS_KEY])
+    read_credentials(&variable, [ACCESS_KEY_ID, SECRET_ACCESS_KEY])
 }
 
 /// Returns a node's root credentials: `root`, then the previous credential if the environment has it. Both may have the
@@ -106,12 +106,12 @@ pub fn accepted(
     root: Credentials,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<Credentials>> {
-    let old = read_pair(&variable, OLD_VARIABLES)?;
+    let old = read_credentials(&variable, OLD_VARIABLES)?;
     Ok([root].into_iter().chain(old).collect())
 }
 
 /// Reads a credential from the two variables with these names, if they are set.
-pub fn read_pair(
+pub fn read_credentials(
     variable: &impl Fn(&str) -> Option<String>,
     [id_name, secret_name]: [&str; 2],
 ) -> Result<Option<Credentials>> {

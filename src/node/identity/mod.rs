@@ -54,7 +54,7 @@ pub use certificates::{Ca, WITHIN_VALIDITY, fingerprint, public_key, requested_k
 use engine::ids::{ClusterId, IdGenerator, NodeId};
 use engine::io::{random_u128, unix_ms};
 use raft::state::record::{Member, MemberRecord};
-pub use stored::{load, load_and_mend, salvage, save};
+pub use stored::{load, load_and_repair, salvage, save};
 pub use token::Token;
 use zeroize::Zeroizing;
 

@@ -107,7 +107,7 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
 }
 
 /// Like [`load`], but for a node's startup. Logs any damage that the node can tolerate, and repairs the node record.
-pub fn load_and_mend(data: &DataDir) -> Result<Identity> {
+pub fn load_and_repair(data: &DataDir) -> Result<Identity> {
     let mut stored = StoredFiles::open(data.path())?;
     let identity = stored.load()?;
 

@@ -197,7 +197,7 @@ fn the_node_record_is_lost_only_together_with_its_copy() {
     let damage = |name| fs::write(identity_dir(dir.path()).join(name), "").unwrap();
     for name in [NODE, NODE_COPY, NODE] {
         damage(name);
-        assert_eq!(load_and_mend(&data).unwrap().record, record);
+        assert_eq!(load_and_repair(&data).unwrap().record, record);
     }
     damage(NODE);
     damage(NODE_COPY);

@@ -90,10 +90,10 @@ pub struct KeySecrets {
     /// This node's number.
     node: u16,
     /// Whether this job has replaced a value that may still be on the drives.
-    owes_erasure: bool,
+    needs_erasure: bool,
     /// Whether the job has yet to log that all secrets are re-encrypted. The operator may be waiting for that line
     /// before removing the previous root credential.
-    owes_confirmation: bool,
+    needs_confirmation: bool,
     /// The version of the keys, and the member list, at which the job last found no work. The agreed credential changes
     /// only when the members change.
     idle_at: Option<(u64, Arc<Vec<Member>>)>,
@@ -113,11 +113,11 @@ impl KeySecrets {
         // An earlier process may have replaced the secrets, and stopped before the erasure.
         let has_previous_root = roots.table().root_keys().0.len() > 1;
         KeySecrets {
-            owes_confirmation: has_previous_root,
+            needs_confirmation: has_previous_root,
             metadata,
             roots,
             node,
-            owes_erasure: has_previous_root,
+            needs_erasure: has_previous_root,
             idle_at: None,
         }
     }
@@ -234,9 +234,9 @@ impl Job for KeySecrets {
         }
 
         self.convert_fingerprint(&members).await?;
-        let must_erase = self.owes_erasure || self.metadata.settings().is_converting_secrets;
+        let must_erase = self.needs_erasure || self.metadata.settings().is_converting_secrets;
         let mut writer = None;
-        if must_erase || self.owes_confirmation || !self.metadata.keys().all().is_empty() {
+        if must_erase || self.needs_confirmation || !self.metadata.keys().all().is_empty() {
             writer = self.roots.agreed().await?;
         }
         let Some(writer) = writer else {
@@ -247,7 +247,7 @@ impl Job for KeySecrets {
         // Only a pass that replaces nothing shows that all keys are up to date.
         let pass = self.update_keys(&writer).await?;
         if pass.has_replaced_keys {
-            self.owes_erasure |= writer.is_stretching();
+            self.needs_erasure |= writer.is_stretching();
             return Ok(Next::Wait);
         }
 
@@ -258,7 +258,7 @@ impl Job for KeySecrets {
                 self.metadata
                     .commit(CommandKind::EraseOldSecrets(EraseOldSecrets {}))
                     .await?;
-                self.owes_erasure = false;
+                self.needs_erasure = false;
             }
         }
 
@@ -276,12 +276,12 @@ impl Job for KeySecrets {
 
         // Before generation 10, there is no erasure to wait for.
         let is_erased = is_done || !writer.is_stretching();
-        if self.owes_confirmation && is_erased && self.needs_only_current_root(&writer).await? {
-            self.owes_confirmation = false;
+        if self.needs_confirmation && is_erased && self.needs_only_current_root(&writer).await? {
+            self.needs_confirmation = false;
             tracing::info!("the secrets of all access keys and targets were encrypted again");
         }
 
-        is_done &= !self.owes_confirmation;
+        is_done &= !self.needs_confirmation;
         self.idle_at = is_done.then_some((version, members));
         Ok(Next::Idle)
     }

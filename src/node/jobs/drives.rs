@@ -197,8 +197,8 @@ impl DriveKeeper {
             .drives()
             .find(|drive| drive.id().number() == config.number)
         {
-            let history = old.disk().fault_counts();
-            config.disk.update_fault_counts(|new| *new = history);
+            let fault_counts = old.disk().fault_counts();
+            config.disk.update_fault_counts(|new| *new = fault_counts);
         }
 
         let drive = shards.open_drive(config, self.sizes).await?;

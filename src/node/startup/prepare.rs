@@ -171,7 +171,7 @@ pub fn prepare(
 
 /// Checks the small files of the data directory, and returns the node's identity.
 fn check_directory(data: &DataDir) -> Result<Identity> {
-    let identity = identity::load_and_mend(data)?;
+    let identity = identity::load_and_repair(data)?;
     let remedy = identity.record.remedy();
     data.check_format().map_err(|error| remedy.advise(error))?;
     Ok(identity)

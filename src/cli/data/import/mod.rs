@@ -107,7 +107,7 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
             "--to-bucket renames one bucket: name exactly one BUCKET",
         ));
     }
-    let source_key = credentials::read_pair(&environment, NAMES)?.ok_or_else(|| {
+    let source_key = credentials::read_credentials(&environment, NAMES)?.ok_or_else(|| {
         Error::usage(format!(
             "import needs an access key for the source: set {}",
             NAMES.join(" and ")

@@ -210,13 +210,13 @@ impl Scrub {
         mut end: Partition,
     ) -> bool {
         let id = drive.id();
-        let history = drive.disk().fault_counts();
+        let fault_counts = drive.disk().fault_counts();
         let fault = drive.shared().fault();
         let is_faulty = fault.is_some();
         let is_opening = drive.shared().is_opening() && !is_faulty;
         let should_wait = is_opening || self.should_wait(id, fault);
 
-        if history.integrity() != Integrity::Suspect || is_faulty {
+        if fault_counts.integrity() != Integrity::Suspect || is_faulty {
             self.urgent_drives.remove(&id);
         } else if !is_requested(record) || progress_of(cursor_of(record, id)) >= PARTITIONS {
             // Restart the pass, because the shards that were read before the burst may have been damaged since.
@@ -239,7 +239,7 @@ impl Scrub {
                 self.passes_begun += 1;
                 DrivePass {
                     number: self.passes_begun,
-                    corrupt_before: cursor.is_empty().then_some(history.corrupt_shards),
+                    corrupt_before: cursor.is_empty().then_some(fault_counts.corrupt_shards),
                     plan: Plan::default(),
                 }
             });
@@ -286,8 +286,8 @@ impl Scrub {
             && let Some(drive) = self.context.shards.drive(id)
             && drive.shared().is_working()
         {
-            drive.disk().update_fault_counts(|history| {
-                history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
+            drive.disk().update_fault_counts(|fault_counts| {
+                fault_counts.end_scrub(pass.corrupt_before == Some(fault_counts.corrupt_shards));
             });
             self.urgent_drives.remove(&id);
         }
