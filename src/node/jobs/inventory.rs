@@ -1,16 +1,29 @@
-//! Compares the contents of this node's drives with the placement index, by mark and sweep:
-//! whenever a drive is opened or loses a file, and after a failed write or delete. It reads no shards.
+//! Compares the contents of this node's drives with the placement index, by mark and sweep.
 //!
-//! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
-//! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`]. After a
-//! recovery such shards are kept until the operator confirms it: a better copy of the metadata may name them.
+//! A drive needs an inventory whenever it is opened or loses a file, and after a failed write or delete. A pass scans
+//! the index, and marks each listed shard in the drive's own index, which is in memory. It then records the listed
+//! shards that the drive does not have as damaged, and *sweeps* (deletes) the unmarked shards that are orphans. Marking
+//! reads no shard data.
 //!
-//! A *stray* is a named shard in another store than its partition selects. It counts as missing, because reads
-//! do not find it, but it is kept for as long as it is named. Deletes do not find it either, so a later
-//! inventory sweeps it.
+//! An unmarked shard is *undecided* while its write may still be in flight. If a peer writes it, the job queries that
+//! peer until the write has ended, and then makes another pass. This node's own writes clean up after themselves.
 //!
-//! Nothing is swept from a drive whose findings look like a mistake ([`engine::drives::SweepHold`]). The
-//! inventory is repeated when repair has changed the findings enough, or when an operator releases the hold.
+//! A *stray* is a listed shard that lies in a different store from the one that its partition selects. It counts as
+//! missing, because reads do not find it. Deletes do not find it either, so a later inventory sweeps it.
+//!
+//! # Invariants
+//!
+//! 1. A drive counts as verified only after a pass has scanned the whole index, and has recorded the drive's missing
+//!    shards as damaged.
+//! 2. A pass that is incomplete on a drive sweeps nothing from it, because the shards that the pass did not reach are
+//!    unmarked too. A drive stays due until a pass has succeeded on it.
+//! 3. Only orphans are swept, under the rule of [`super::orphan_gc`]. The pass learns that a write has ended before it
+//!    scans the index. An undecided shard is never swept, and neither is a stray that the index still lists.
+//! 4. Nothing is swept while the metadata may be wrong, or if its rows failed a check during the pass. In particular,
+//!    orphans are kept after a recovery until the operator confirms it, because a better copy of the metadata may refer
+//!    to them.
+//! 5. Nothing is swept from a drive whose findings look like a mistake ([`engine::drives::SweepHold`]). The inventory
+//!    is repeated when repair has changed the findings enough, or when an operator releases the hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -112,6 +125,15 @@ impl DriveInventory {
 
     /// Completes the marking after a pass has seen the whole index, and decides whether the sweep is held.
     async fn conclude(&mut self, findings: &Findings) -> Result<(), JobError> {
+        debug_assert!(
+            findings.error.is_none(),
+            "only a complete pass verifies a drive"
+        );
+        debug_assert!(
+            findings.newly_missing <= findings.missing,
+            "the missing shards include those that the pass has discovered"
+        );
+
         let strays = findings.strays + self.drive.mark_duplicates().await?;
         if strays > self.strays {
             let drive = self.drive.id();
@@ -141,6 +163,11 @@ impl DriveInventory {
         is_orphan: impl Fn(&(Partition, DataId)) -> bool,
         progress: &JobProgress,
     ) -> Result<(), JobError> {
+        debug_assert!(
+            self.is_outdated,
+            "a drive stays due until its pass has succeeded"
+        );
+
         // Never sweep after an incomplete pass, because the shards that it did not reach are unmarked too.
         if let Some(error) = findings.error {
             return Err(error);
@@ -181,6 +208,10 @@ impl DriveInventory {
         };
         self.withholds_space = self.drive.end_withholding(kept).await?;
         self.undecided = undecided.into_iter().map(|(_, id)| id).collect();
+        debug_assert!(
+            self.undecided.is_disjoint(&self.abandoned),
+            "a shard whose write has ended is not undecided"
+        );
 
         if findings.newly_missing > 0 {
             let shards = findings.newly_missing;
@@ -200,6 +231,12 @@ impl DriveInventory {
         undecided: u64,
         progress: &JobProgress,
     ) -> Result<(), JobError> {
+        debug_assert!(!self.is_held, "a held sweep deletes nothing");
+        debug_assert!(
+            !self.keeps_orphans,
+            "orphans are kept while the metadata may be wrong"
+        );
+
         let blobs = orphans.len() as u64;
         self.drive.delete_orphans(orphans).await?;
         progress.add(BlobCount { blobs, bytes: 0 });

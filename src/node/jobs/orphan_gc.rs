@@ -1,13 +1,23 @@
-//! Garbage-collects the shards that peers stored here and abandoned, without a scan: it checks only the
-//! [arrivals](engine::drives::Arrivals) that no command has named.
+//! Garbage-collects the shards that peers stored on this node and then abandoned. The job needs no scan, because it
+//! checks only the [arrivals](engine::drives::Arrivals) that no command has referred to. The
+//! [inventory](super::inventory) finds all other orphans.
 //!
-//! An orphan is a shard that no record references, and that none ever will. The id under which a shard is stored identifies
-//! the incarnation (one start of a node) that writes it. An unreferenced shard is certain to be an orphan in two cases:
-//! - A later incarnation of that node has started, so no command of the earlier one can be applied any more.
+//! An *orphan* is a shard that no record references, and that no record ever will. The id under which a shard is
+//! stored identifies the incarnation (one run of a node) that writes it. The shard's write has *ended* in two cases:
+//! - A later incarnation of that node has started, or the node was removed, so no command of the writer can be applied
+//!   any more.
 //! - The writer reports that the write is no longer in flight.
 //!
-//! In both cases the read that finds no reference must have begun after that start or report. No
-//! decision depends on a clock.
+//! # Invariants
+//!
+//! 1. A shard is deleted only if its write has ended, and a read of the metadata that began after that point finds no
+//!    reference to it. The shards of a writer that is unreachable therefore stay until it answers, restarts or is
+//!    removed.
+//! 2. No clock decides whether a shard is an orphan. Time only decides when the job checks.
+//! 3. Before a shard is deleted, every core and the mirrors of the metadata have caught up with that read, so none of
+//!    them holds an older record that refers to the shard.
+//! 4. No round of checks begins while the metadata may be wrong ([`Context::keeps_orphans`]), and a shard whose blob
+//!    has a corrupt record is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -164,6 +174,11 @@ impl Job for OrphanGc {
             let Some(drive) = drive.filter(|drive| !drive.shared().is_opening()) else {
                 continue;
             };
+
+            debug_assert!(
+                shards.iter().all(|(_, data_id)| ended.contains(data_id)),
+                "only a shard whose write has ended is deleted"
+            );
             if let Err(error) = drive.delete_orphans(shards.iter().copied()).await {
                 progress.fail(&format_args!(
                     "cannot delete orphans on {}: {error}",

@@ -1,14 +1,26 @@
-//! The repair job: carries out the planner's steps ([`engine::placement::plan`]), for repair, drain, spreading, `optimize`
-//! and rebalancing.
+//! The repair job, which carries out the planner's steps ([`engine::placement::plan`]) for repair, drain, spreading,
+//! `optimize` and rebalancing.
 //!
-//! There is no coordinator. Each core plans the groups of its share of the partitions, and takes the steps whose new shards
-//! go to its node, most urgent first. The placement index is the queue: a blob leaves its group when its step is committed.
-//! A record changes by compare-and-swap, so two nodes that disagree only waste work.
+//! There is no coordinator. Each core plans the placement groups of its share of the partitions, and takes the steps
+//! whose new shards go to its node, most urgent first. The work on one plan is a *round*. The placement index serves as
+//! the queue: a blob leaves its group when its step is committed.
 //!
-//! The groups that have a shard on a hard drive all belong to the last core, which moves them in the order of the disk ([`ordered`]).
+//! All groups that have a shard on a hard drive belong to the last core, which moves their shards in the order of the
+//! disk ([`ordered`]).
 //!
-//! Nothing holds up urgent work for long: a plan is renewed every few seconds, even within a group, and steps that are optional
-//! or write to a slow drive get only half of the permits.
+//! Urgent work never waits long. A plan is renewed every few seconds, even in the middle of a group, and steps that are
+//! optional or write to a slow drive get only half of the permits.
+//!
+//! # Invariants
+//!
+//! 1. A step never overwrites or deletes a shard that a record refers to. It writes the new shards under a new id, and
+//!    commits the new record only once they are durable. Only apply releases the old shards.
+//! 2. A record changes only by compare-and-swap, so two nodes or cores that disagree only waste work.
+//! 3. A re-encoding is committed only if every new shard was stored.
+//! 4. A core takes at most one step at a time for each blob, and a step holds its permits until it has ended.
+//! 5. The job stores no state of its own. A blob whose step fails or is interrupted stays in its group, where a later
+//!    plan finds it again, also after a restart.
+//! 6. No round begins while an unconfirmed recovery waits for a member ([`awaits_readmission`]).
 
 mod batch;
 mod ordered;
@@ -204,6 +216,10 @@ impl Repair {
 
         // Drop the state of groups that no longer exist, so that it does not accumulate. This must precede the sort,
         // because `has_step` needs `steps` ordered by group.
+        debug_assert!(
+            steps.is_sorted_by(|first, second| first.group < second.group),
+            "the census visits each group once, in order"
+        );
         if self.settled.len() > 2 * groups {
             self.settled.clear();
         }
@@ -243,6 +259,8 @@ impl Repair {
                 let (count, load) = repairer
                     .batching
                     .next(&step.action, blobs.iter().map(|(_, blob)| blob.size));
+                debug_assert!(count > 0, "every batch starts at least one blob");
+
                 let Some(admission) = repairer.admit(round, load, planned.urgency).await else {
                     self.resume
                         .insert(group.clone(), key::index(group, first.data_id));
@@ -549,7 +567,11 @@ impl Repairer {
             self.fail(group, step, &row, &cause);
         }
 
-        self.in_flight.borrow_mut().remove(&id);
+        let was_in_flight = self.in_flight.borrow_mut().remove(&id);
+        debug_assert!(
+            was_in_flight,
+            "a blob is in flight for as long as its step runs"
+        );
     }
 
     /// Logs and counts the failure of the blob in `row`, and delays its group's next round.

@@ -221,6 +221,11 @@ impl Worker {
 
     /// Offers the next entries of the index to the window.
     async fn scan(&self, queue: &mut Queue) -> Result<(), JobError> {
+        debug_assert!(
+            queue.next.is_empty(),
+            "no shard leaves a window before its scan has ended"
+        );
+
         let context = &self.repairer.context;
         let mut shards = Vec::new();
         while shards.len() < JOB_BATCH
@@ -258,6 +263,11 @@ impl Worker {
 
     /// Starts the moves of the next shards, unless the round is over first.
     async fn start_batch(&self, queue: &mut Queue) -> Result<(), JobError> {
+        debug_assert!(
+            queue.after < queue.next.front().map(|next| next.place),
+            "a queue only moves forwards on its drive"
+        );
+
         let repairer = &self.repairer;
         let blobs = queue.next.iter().map(|next| next.shard.blob);
         let count = batch_len(blobs.clone(), repairer.limiter.rate() / BATCHES_PER_SECOND);
@@ -348,6 +358,11 @@ impl Worker {
             moves.iter().map(|_| Prefetched::default()).collect()
         });
 
+        debug_assert_eq!(
+            all_prefetched.len(),
+            batch.len(),
+            "every move of the batch is started"
+        );
         for ((planned, blob), prefetched) in batch.into_iter().zip(all_prefetched) {
             let mut reads = self.repairer.reads(&planned.step);
             reads.prefetched = prefetched;
