@@ -408,6 +408,19 @@ impl NodeDrives {
         owning_core(drive.first_store + store, self.cores)
     }
 
+    /// Forgets the [`Arrivals`] whose writes have ended, and requests an inventory of their drives instead.
+    ///
+    /// Call it when the metadata was replaced without applying each command, as by a Raft snapshot. The new rows may
+    /// refer to any of those shards.
+    pub fn leave_arrivals_to_inventory(&self) {
+        for shard in self.arrivals.older_than(Duration::ZERO) {
+            self.arrivals.remove(shard.drive, shard.data_id);
+            if let Some(drive) = self.get(shard.drive) {
+                drive.disk.note_orphans();
+            }
+        }
+    }
+
     /// Lets the stores write summaries of their logs. Call it once no node can run version 0.3 any more.
     pub fn allow_summaries(&self) {
         self.allows_summaries.store(true, Ordering::Relaxed);

@@ -41,7 +41,7 @@ impl Arrivals {
     }
 
     /// Adds a shard that is about to be stored. Returns false if the table is full.
-    pub(crate) fn begin(&self, shard: UnconfirmedShard) -> bool {
+    pub fn begin(&self, shard: UnconfirmedShard) -> bool {
         let mut table = self.table(shard.data_id);
         let has_room = table.len() < MAX_ARRIVALS / TABLES;
         if has_room {
@@ -51,7 +51,7 @@ impl Arrivals {
     }
 
     /// Records that a shard's write has ended, successfully or not.
-    pub(crate) fn end(&self, shard: UnconfirmedShard) {
+    pub fn end(&self, shard: UnconfirmedShard) {
         if let Some((_, ended)) = self
             .table(shard.data_id)
             .get_mut(&(shard.drive, shard.data_id))
@@ -70,6 +70,12 @@ impl Arrivals {
         {
             table.remove(&(drive, data_id));
         }
+    }
+
+    /// Whether a shard is still listed.
+    pub fn contains(&self, shard: UnconfirmedShard) -> bool {
+        let table = self.table(shard.data_id);
+        table.contains_key(&(shard.drive, shard.data_id))
     }
 
     /// Returns the shards whose writes ended at least `age` ago, in order.

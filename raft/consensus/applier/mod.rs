@@ -735,6 +735,9 @@ impl<K: Kv> ApplyThread<K> {
         self.applier.reset();
         self.recent_writes.record_all(self.kv.sequence());
 
+        // This must precede the new applied index, because the orphan sweep trusts the arrivals after a read barrier.
+        self.drives.leave_arrivals_to_inventory();
+
         // A read barrier completes once the cores have seen `Installed`, so the keys, members and settings must reach
         // them first.
         self.publish_keys().await?;

@@ -114,6 +114,43 @@ fn a_snapshot_invalidates_the_cores_caches() {
     );
 }
 
+/// Regression: the orphan sweep took such a shard for abandoned. It cannot look up a shard that repair has moved, so it
+/// deleted one to which the snapshot referred.
+#[test]
+fn a_snapshot_leaves_the_shards_that_peers_have_written_to_the_inventory() {
+    let directory = temporary();
+    let done = Arc::new(AtomicUsize::new(0));
+    on_a_node(
+        directory.path(),
+        Arc::new(MemoryKv::new()),
+        move |_, node, metadata| {
+            let done = done.clone();
+            async move {
+                if let Some(node) = &node {
+                    let drives = metadata.0.shards.node_drives();
+                    let drive = drives.all().next().expect("has a drive");
+                    let shard = engine::drives::UnconfirmedShard {
+                        drive: drive.id,
+                        partition: 7,
+                        data_id: engine::ids::DataId([1; 16]),
+                    };
+                    assert!(drives.arrivals.begin(shard));
+                    drives.arrivals.end(shard);
+                    let inventories_requested = drive.disk.orphan_events();
+
+                    let (source, mark) = snapshot_of(vec![create_bucket()]).await;
+                    let installed = node.applier().install(source, mark).await;
+                    installed.expect("installs");
+
+                    assert!(!drives.arrivals.contains(shard));
+                    assert!(drive.disk.orphan_events() > inventories_requested);
+                }
+                barrier(&done, 2).await;
+            }
+        },
+    );
+}
+
 /// A file whose writes block until the channel is closed.
 struct BlockedFile(mpsc::Receiver<()>, File);
 

@@ -80,7 +80,6 @@ pub fn call_at(
         )));
     }
 
-
     connection.extend_deadline(limit);
     connection
         .call_for_body(request, expected)

@@ -18,6 +18,8 @@
 //!    them holds an older record that refers to the shard.
 //! 4. No round of checks begins while the metadata may be wrong ([`Context::keeps_orphans`]), and a shard whose blob
 //!    has a corrupt record is kept.
+//! 5. A shard is deleted only if it is still among the arrivals after the read barrier. Apply removes an arrival when a
+//!    command refers to it, and leaves all arrivals to the inventory when a snapshot replaces the rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -133,6 +135,12 @@ impl Job for OrphanGc {
         let mut orphans = BTreeMap::<_, Vec<_>>::new();
         for shard in shards {
             if !ended.contains(&shard.data_id) {
+                continue;
+            }
+
+            // The barrier may have applied the command that refers to the shard. The lookup below would not show that
+            // for a shard that repair has moved here, because such a shard is not stored under its blob's id.
+            if !arrivals.contains(shard) {
                 continue;
             }
 
