@@ -148,7 +148,13 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
         ]
         usage = until(lambda: (report := node.report("quota", bucket))["objects"] is not None and report)
         assert (usage["objects"], usage["bytes"], usage["upload_bytes"]) == (len(sizes), sum(sizes), sum(parts))
-    for pair in expected.get("keys", []):
+    for name, objects in expected.get("prefix_quotas", {}).items():
+        assert node.report("quota", name)["quota_objects"] == objects
+    if "changes" in expected:
+        assert node.report("history", "past", "--changes")["changes"] == expected["changes"]
+    audited_actions = {record["action"] for record in node.report("audit")["records"]}
+    assert audited_actions >= set(expected.get("audited_actions", []))
+    for pair in expected.get("keys", []) + expected.get("iam_keys", []):
         assert caller(node, *pair).boto3().list_objects_v2(Bucket=BUCKET)["Contents"]
     for name in expected.get("disabled_keys", []):
         assert key_command(node, "show", name)["state"] == "disabled"
