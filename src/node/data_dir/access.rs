@@ -1,7 +1,8 @@
-//! Finds out why this process cannot write a data directory or a drive, and names the command that cures it.
+//! Finds out why this process cannot write to a data directory or a drive, and suggests a command that fixes the
+//! problem.
 //!
-//! Users are named by their ids, because a container often has no name for them. The command changes the owner only of
-//! the node's own directory, and never of a directory above it, which may be `/var` or `/home`.
+//! Messages show users by id, because a container often has no name for them. The suggested command changes the owner
+//! only of the node's own directory, never of a parent directory, which may be `/var` or `/home`.
 
 use std::fmt;
 use std::fs::DirEntry;
@@ -15,7 +16,7 @@ use rustix::process::geteuid;
 use super::{IDENTITY_DIR, LOCK_FILE, LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
 
-/// What keeps a user from writing one of the node's directories. It is displayed as the end of a sentence.
+/// The reason why a user cannot write to one of the node's directories. It is displayed as the end of a sentence.
 #[derive(Debug)]
 pub struct Denial {
     /// The id of this process's user.
@@ -29,13 +30,13 @@ pub struct Denial {
 enum Obstacle {
     /// The directory is, or would be, on a read-only file system.
     ReadOnly,
-    /// The user may not enter this directory further up.
+    /// The user may not enter this ancestor of the directory.
     Closed(Entry),
-    /// The directory is missing, and the user may not create it in this one.
+    /// The directory is missing, and the user may not create it in this ancestor.
     Parent(Entry),
     /// The user may not read or write this entry, which is the directory or lies in it.
     Unwritable(Entry),
-    /// The keys in this entry belong to another user, and this one can read them only because they are not private.
+    /// The keys in this entry belong to another user. This user can read them only because the group has access.
     ForeignKeys(Entry),
 }
 
@@ -49,7 +50,7 @@ struct Entry {
 /// Checks that this user can write or create a data directory, and can use its lock and its identity.
 ///
 /// # Errors
-/// The user cannot. The error names the user and the cure.
+/// Fails if the user cannot. The message gives the user's id and a command that fixes the problem.
 pub fn check_data_dir(data_dir: &Path) -> Result<()> {
     let identity = data_dir.join(IDENTITY_DIR);
     let obstacle = directory_obstacle(data_dir)
@@ -59,8 +60,8 @@ pub fn check_data_dir(data_dir: &Path) -> Result<()> {
     refuse(data_dir, obstacle)
 }
 
-/// Checks that this user can write every file of the Raft log, the metadata store and the cores. A start as another user may
-/// have left files that belong to that user.
+/// Checks that this user can write every file of the Raft log, the metadata store and the segment stores. If the node
+/// once ran as another user, some files may still belong to that user.
 ///
 /// # Errors
 /// As for [`check_data_dir`].
@@ -96,7 +97,7 @@ impl Denial {
         drive_denial(drive).or_else(|| Some(Denial::new(drive, unwritable(file)?)))
     }
 
-    /// Whether the file system is read-only, so that the user may still read it.
+    /// Whether the obstacle is a read-only file system, in which case the user can still read the directory.
     pub(super) fn is_read_only(&self) -> bool {
         matches!(self.obstacle, Obstacle::ReadOnly)
     }
@@ -163,7 +164,8 @@ fn refuse(data_dir: &Path, obstacle: Option<Obstacle>) -> Result<()> {
     )))
 }
 
-/// Returns what keeps this user from writing a directory, or from creating it. Other faults are left to its first use.
+/// Returns what keeps this user from writing or creating a directory. Other faults are reported when the directory is
+/// first used.
 fn directory_obstacle(directory: &Path) -> Option<Obstacle> {
     let directory = absolute(directory);
     let nearest = directory.ancestors().find(|path| path.exists())?;
@@ -189,7 +191,8 @@ fn directory_obstacle(directory: &Path) -> Option<Obstacle> {
     }
 }
 
-/// Kubernetes opens a volume to its `fsGroup`, so another user can then read the keys, but cannot make them private again.
+/// Detects keys that belong to another user. Kubernetes gives its `fsGroup` access to a volume, so a user other than
+/// the owner can read the keys, but cannot make them private again.
 fn foreign_keys(identity: &Path) -> Option<Obstacle> {
     let metadata = identity.metadata().ok()?;
     let is_foreign = !geteuid().is_root() && metadata.uid() != geteuid().as_raw();

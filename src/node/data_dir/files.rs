@@ -55,6 +55,7 @@ fn restrict_mode(path: &Path) -> std::io::Result<()> {
 pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     let mut file = File::open(path).map_err(|error| cannot_read(path, &error))?;
     let meta = file.metadata().map_err(|error| cannot_read(path, &error))?;
+
     if secrecy == Secrecy::Secret && meta.mode() & 0o077 != 0 {
         return Err(Error::refused(format!(
             "{} is accessible to other users (mode {:03o}): run `chmod 600 {0}`",
@@ -70,8 +71,9 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
             meta.len(),
         )));
     }
-    // Allocated up front to fit any secret, even one read from a pipe: a buffer that grows would leave an unwiped
-    // copy.
+
+    // Allocate enough for any secret up front, even for one read from a pipe. A buffer that grew would leave an unwiped
+    // copy in memory.
     let mut bytes = Vec::with_capacity((meta.len() as usize).max(SECRET_BYTES));
     (&mut file)
         .take(FILE_BYTES_MAX)
@@ -82,7 +84,7 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
 
 /// Like [`read`], but returns `None` if the file does not exist.
 pub fn read_optional(path: &Path, secrecy: Secrecy) -> Result<Option<Vec<u8>>> {
-    // A file in a directory that this user may not search is not missing.
+    // Do not use `exists`, which would report a file as missing if this user may not search its directory.
     match path.try_exists() {
         Ok(true) => read(path, secrecy).map(Some),
         Ok(false) => Ok(None),
@@ -142,6 +144,7 @@ pub fn replace_secret(path: &Path, bytes: &[u8]) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(cannot("replace", temp, &error)),
     }
+
     create_secret(temp, bytes)?;
     fs::rename(temp, path).map_err(|error| cannot("write", path, &error))?;
     sync_dir(path.parent().unwrap_or(Path::new(".")))
@@ -183,7 +186,8 @@ pub fn sync_dir(path: &Path) -> Result<()> {
         .map_err(|error| cannot("sync", path, &error))
 }
 
-/// Sets a directory's time of change, which waits while its file system is frozen. Returns false if it does not exist.
+/// Sets a directory's modification time, which blocks while its file system is frozen. Returns false if the directory
+/// does not exist.
 pub fn touch(path: &Path) -> bool {
     let touched = File::open(path).and_then(|directory| {
         directory.set_modified(

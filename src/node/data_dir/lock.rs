@@ -1,4 +1,4 @@
-//! An exclusive lock on a file or a directory, which ends when it is dropped or its process dies.
+//! An exclusive lock on a file or a directory. It is released when it is dropped or its process dies.
 
 use std::fs::{File, TryLockError};
 
@@ -10,7 +10,7 @@ impl FileLock {
     /// Locks a file without waiting.
     ///
     /// # Errors
-    /// Another descriptor holds the lock, or the file system refuses it.
+    /// Fails if another descriptor holds the lock, or the file system rejects the lock.
     pub fn try_acquire(file: File) -> Result<FileLock, TryLockError> {
         file.try_lock()?;
         Ok(FileLock(file))
@@ -24,8 +24,8 @@ impl FileLock {
 
 impl Drop for FileLock {
     fn drop(&mut self) {
-        // Closing the file is not enough. A child process that another thread is starting has a copy of every descriptor
-        // until it calls exec, and would keep the lock for that long.
+        // Closing the file is not enough. If another thread is starting a child process, the child has a copy of every
+        // descriptor until it calls exec, and would hold the lock until then.
         if let Err(error) = self.0.unlock() {
             tracing::warn!(
                 "cannot release the lock of a directory ({error}); it ends with this process"

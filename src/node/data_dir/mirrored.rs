@@ -1,9 +1,9 @@
-//! Records that are stored twice, as `NAME` and `NAME.copy`, because nothing else could say what they
-//! said: which node this is, and which drives are its own.
+//! Records that are stored twice, as `NAME` and `NAME.copy`, because they cannot be reconstructed from anything else.
+//! They say which node this is, and which drives belong to it.
 //!
-//! The copy is read only if the original is lost or damaged. After a crash between the two writes it
-//! holds the previous state, as both would after a slightly earlier crash. Each start calls
-//! [`mend`], which also catches up with earlier versions that wrote only the original.
+//! The copy is read only if the original is lost or damaged. After a crash between the two writes, the copy holds the
+//! previous state. That is safe, because both files would hold that state after a slightly earlier crash. Each startup
+//! calls [`mend`], which also updates the copy after an earlier version has written only the original.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 /// Reads a record or its copy; `None` if neither exists.
 ///
 /// # Errors
-/// [`Error::Damaged`] if neither is intact.
+/// Returns [`Error::Damaged`] if neither file is intact.
 pub fn read<M: prost::Message + Default>(
     kind: RecordType,
     path: &Path,
@@ -37,8 +37,8 @@ pub fn write<M: prost::Message>(kind: RecordType, path: &Path, message: &M) -> R
     files::replace_secret(&copy_of(path), &bytes)
 }
 
-/// Rewrites each of the two files that does not hold `message`. A failure is only logged, because
-/// the other file serves meanwhile.
+/// Rewrites each of the two files that does not hold `message`. A failure is only logged, because the other file is
+/// still usable.
 pub fn mend<M: prost::Message + Default + PartialEq>(kind: RecordType, path: &Path, message: &M) {
     for file in [path, &copy_of(path)] {
         match read_one::<M>(kind, file, Secrecy::Public) {
@@ -53,6 +53,7 @@ pub fn mend<M: prost::Message + Default + PartialEq>(kind: RecordType, path: &Pa
                 tracing::warn!("{error}, so it is written again from its copy; check the disk")
             }
         }
+
         if let Err(error) = files::replace_secret(file, &record::encode(kind, message)) {
             tracing::warn!("{error}");
         }

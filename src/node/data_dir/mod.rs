@@ -2,22 +2,24 @@
 //!
 //! | name             | contents                                                | written by                     |
 //! |------------------|---------------------------------------------------------|--------------------------------|
-//! | `identity/`      | the node's identity                                     | `src/node/identity`                 |
+//! | `identity/`      | the node's identity                                     | `src/node/identity`            |
 //! | `lock`           | locked while a process uses the directory               | here                           |
 //! | `drives`         | the drives that this node has; [`mirrored`]             | [`drives`]                     |
 //! | `drive-history`  | the counts of their faults                              | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
-//! | a marker         | the directory's phase, unless it is the normal one      | `recovery::phase`                 |
+//! | a marker         | the directory's phase, unless it is the normal one      | `recovery::phase`              |
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |
 //! | `replaced/`      | the log and store before a resynchronisation or recovery| `recovery::replaced`           |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/drives/health/`        |
-//! | `reserve`        | space that a start frees on a full disk                 | [`reserve`]                    |
+//! | `reserve`        | space that startup frees on a full disk                 | [`reserve`]                    |
 //! | `applied-keys`   | digests of the credentials that 0.4's `apply` has set   | `src/cli/apply/at_start.rs`    |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
-//! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `reserve`, the founding marker and
-//! `probe`, files are written under a temporary name and then renamed. Recovery after a crash or an accident (for
-//! `identity/` see `src/node/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/recovery/reconcile/mod.rs`):
+//! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `reserve`, the
+//! founding marker and `probe`, files are written under a temporary name and then renamed.
+//!
+//! The next table shows how startup recovers from a crash or an accident. For `identity/`, see `src/node/identity`. For
+//! the other data, see `engine/segment/open.rs` and `raft/consensus/recovery/reconcile/mod.rs`.
 //!
 //! |     | found                                             | meaning                              | action                                                |
 //! |-----|---------------------------------------------------|--------------------------------------|-------------------------------------------------------|
@@ -108,8 +110,9 @@ pub struct Addresses {
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs another version or that this
-    /// user cannot write, root in the directory of another user, and a disk whose sectors are too large.
+    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs another version, that this
+    /// user cannot write, or whose disk has sectors that are too large. Also refuses to run as root in another user's
+    /// directory.
     pub fn lock(path: &Path) -> Result<Self> {
         user::refuse_root(path, &[])?;
         refuse_drive(path)?;
@@ -119,6 +122,7 @@ impl DataDir {
             let path = path.display();
             Error::refused(format!("cannot use {path} as the data directory: {cause}"))
         })?;
+
         files::make_private_dir(path)?;
         let lock_path = path.join(LOCK_FILE);
         let file = OpenOptions::new()
@@ -133,14 +137,17 @@ impl DataDir {
             TryLockError::WouldBlock => in_use(path, &lock_path),
             TryLockError::Error(error) => files::cannot("lock", &lock_path, &error),
         })?;
+
+        // On a full disk, free some space before the first write.
         reserve::draw(path);
 
-        // The process id is only for the error message of a second process.
+        // The process id is used only in the error that a second process reports.
         let written = lock
             .file()
             .set_len(0)
             .and_then(|()| writeln!(lock.file(), "{}", std::process::id()));
         written.map_err(|error| files::cannot("write", &lock_path, &error))?;
+
         // Use an absolute path, so that nothing depends on the working directory.
         let path =
             std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
@@ -161,6 +168,7 @@ impl DataDir {
                 self.path.display()
             )));
         }
+
         let damage = match self.read_drives() {
             Ok(None) if self.has_log()? || !core_dirs(&self.path)?.is_empty() => {
                 format!("{} is missing", self.path.join(DRIVES_FILE).display())
@@ -182,8 +190,8 @@ impl DataDir {
         Ok(!names(&self.path.join(LOG_DIR))?.is_empty())
     }
 
-    /// Creates the directories of the log and the metadata, inaccessible to other users. The metadata store makes its
-    /// files world-readable, and the data directory may have been created with a laxer mode.
+    /// Creates the directories of the log and the metadata, inaccessible to other users. This is needed because the
+    /// metadata store makes its files world-readable, and the data directory itself may be open to other users.
     pub fn create_private_dirs(&self) -> Result<()> {
         files::restrict_dir(&self.path.join(LOG_DIR))?;
         files::restrict_dir(&self.path.join(METADATA_DIR))
@@ -197,10 +205,11 @@ impl DataDir {
     }
 }
 
-/// Refuses a drive as the data directory. Its stores would be opened a second time, as those of the data directory.
+/// Refuses a drive as the data directory, because its stores would be opened twice: for the drive and for the data
+/// directory.
 pub fn refuse_drive(path: &Path) -> Result<()> {
     let marker = path.join(drives::MARKER_FILE);
-    // A directory of that name may well be a drive inside the data directory.
+    // Only a file counts as a marker. A directory named `drive` may be a drive inside the data directory.
     if !marker.is_file() && !mirrored::copy_of(&marker).is_file() {
         return Ok(());
     }
@@ -231,6 +240,7 @@ fn recorded_generation(data_dir: &Path) -> Result<u32> {
     if !path.exists() {
         return Ok(0);
     }
+
     let recorded = files::read(&path, Secrecy::Public)
         .and_then(|bytes| record::decode(GENERATION_RECORD, &bytes, &path));
     match recorded {
@@ -242,7 +252,8 @@ fn recorded_generation(data_dir: &Path) -> Result<u32> {
     }
 }
 
-/// Durably records that a binary must support this generation to use a data directory, unless a later one is on record.
+/// Durably records that a binary must support this generation to use a data directory. Never lowers the recorded
+/// generation.
 pub fn record_generation(data_dir: &Path, generation: u32) -> Result<()> {
     if recorded_generation(data_dir)? >= generation {
         return Ok(());
@@ -292,6 +303,7 @@ pub fn addresses(data_dir: &Path) -> Result<Option<Addresses>> {
     if !path.exists() {
         return Ok(None);
     }
+
     let bytes = files::read(&path, Secrecy::Secret)?;
     serde_json::from_slice(&bytes).map(Some).map_err(|_| {
         Error::refused(format!(

@@ -39,19 +39,21 @@ pub fn encode<M: prost::Message>(kind: RecordType, message: &M) -> Vec<u8> {
         body.len() <= BODY_BYTES_MAX,
         "the record body exceeds {BODY_BYTES_MAX} bytes"
     );
+
     let mut out = Vec::with_capacity(HEAD_BYTES + body.len());
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&kind.tag);
     out.extend_from_slice(&kind.version.to_le_bytes());
     out.extend_from_slice(&[0, 0]);
     out.extend_from_slice(&(body.len() as u32).to_le_bytes());
+
     let crc = checksum(&out, &body);
     out.extend_from_slice(&crc.to_le_bytes());
     out.extend_from_slice(&body);
     out
 }
 
-/// Decodes the output of [`encode`]. Errors name `path`.
+/// Decodes the output of [`encode`]. `path` is used only in error messages.
 pub fn decode<M: prost::Message + Default>(
     kind: RecordType,
     bytes: &[u8],
@@ -63,6 +65,7 @@ pub fn decode<M: prost::Message + Default>(
     if head[0..4] != MAGIC || head[4..8] != kind.tag {
         return Err(unreadable(path, "is not of the expected record type"));
     }
+
     let length = u32::from_le_bytes([head[12], head[13], head[14], head[15]]) as usize;
     if length > BODY_BYTES_MAX || length != body.len() {
         return Err(unreadable(path, "is truncated or too long"));
@@ -71,6 +74,8 @@ pub fn decode<M: prost::Message + Default>(
     if crc != checksum(&head[..16], body) {
         return Err(unreadable(path, "is damaged (checksum mismatch)"));
     }
+
+    // Check the version after the checksum, so that a damaged file is not mistaken for a newer format.
     let version = u16::from_le_bytes([head[8], head[9]]);
     if version == 0 || version > kind.version {
         return Err(Error::refused(format!(
@@ -80,6 +85,7 @@ pub fn decode<M: prost::Message + Default>(
             kind.version
         )));
     }
+
     M::decode(body).map_err(|_| unreadable(path, "is damaged (invalid protobuf)"))
 }
 

@@ -1,13 +1,13 @@
-//! Names the command that brings back a node whose data directory is damaged or stale.
+//! Chooses the command that brings back a node whose data directory is damaged or stale.
 //!
-//! The code that finds the damage does not know the size of the cluster. It returns
-//! [`Error::Damaged`] or [`Error::Lost`].
+//! The right command depends on the size of the cluster, which the code that finds the damage does not know. That code
+//! returns [`Error::Damaged`] or [`Error::Lost`], and [`Remedy::advise`] adds the command later.
 
 use raft::error::RESTORE_ADVICE;
 
 use crate::error::Error;
 
-/// The way back for a node that cannot start on its data directory.
+/// How to bring back a node that cannot start on its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// The node is the only member.
@@ -30,12 +30,13 @@ impl Remedy {
         }
     }
 
-    /// Makes an error about damage end with this remedy. Other errors are returned unchanged.
+    /// Appends this remedy to an error about damage. Other errors are returned unchanged.
     pub fn advise(self, error: Error) -> Error {
         match error {
             Error::Damaged(damage) => Error::refused(format!("{damage}: {}", self.command())),
-            // The log may lack entries, so a node with peers may not be the one to recover from. And an older copy of the
-            // directory does not know of the members that joined later.
+            // Entries may be missing from the log, so a node with peers may be the wrong one to recover from. The
+            // advice says "if" even without peers, because an outdated copy of the directory does not list the members
+            // that joined later.
             Error::Lost { problem, .. } if self == Remedy::Recover => Error::refused(format!(
                 "{problem}{} if this is the cluster's only node",
                 self.command()

@@ -1,12 +1,12 @@
-//! The file `reserve`, which holds back the space that a start needs for its small files, so that a
-//! node starts even if another program has filled the disk.
+//! The file `reserve` holds back the space that startup needs for its small files, so that a node can start even if
+//! another program has filled the disk.
 //!
-//! A start on a full disk frees half of the file, because that program may take the freed space too.
-//! A running node draws on it when its Raft log cannot be purged. A start with enough room fills it up
-//! again. Its contents mean nothing. The node works without it, so failures are only logged.
+//! A startup on a full disk frees only half of the file, because the other program may take the freed space too. A
+//! running node frees part of the file when its Raft log cannot be purged. A startup with enough free space refills the
+//! file. The contents have no meaning. The node works without the file, so failures are only logged.
 //!
-//! btrfs frees the blocks of one allocation only together, so there the file is allocated in pieces. Version 0.4
-//! allocated it at once. Such a file has copy-on-write, and is only ever freed as a whole.
+//! btrfs frees the blocks of one allocation only all together, so on btrfs the file is allocated in pieces. Version 0.4
+//! used a single allocation. Such a file is recognised by having copy-on-write enabled, and is freed only as a whole.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
@@ -22,9 +22,9 @@ use super::space::Space;
 const RESERVE_FILE: &str = "reserve";
 /// The full size of the file.
 const FILE_BYTES: u64 = 4 << 20;
-/// A start on a disk with less free space than this draws on the file.
+/// Startup frees part of the file if the disk has less free space than this.
 const START_BYTES: u64 = 1 << 20;
-/// The size of one allocation on btrfs. It is enough for the small files of a start.
+/// The size of one allocation on btrfs. It is enough for the small files that startup writes.
 const PIECE_BYTES: u64 = 16 << 10;
 
 /// Frees a part of the reserve if the disk is full.
@@ -35,7 +35,8 @@ pub(super) fn draw(data_dir: &Path) {
     }
 }
 
-/// Frees a part of the reserve, so that the metadata store can be persisted and the log purged. Keeps enough for a start.
+/// Frees a part of the reserve, so that the metadata store can be persisted and the log purged. Keeps enough for the
+/// next startup.
 pub(crate) async fn draw_for_log(data_dir: PathBuf) {
     let path = data_dir.join(RESERVE_FILE);
     let shrink = async {
@@ -51,6 +52,7 @@ pub(crate) async fn draw_for_log(data_dir: PathBuf) {
         }
         file.close().await
     };
+
     match shrink.await {
         Err(error) if error.kind() != ErrorKind::NotFound => warn("shrink", &data_dir, &error),
         _ => {}
@@ -68,6 +70,7 @@ fn try_draw(data_dir: &Path) -> io::Result<()> {
     if free_bytes(data_dir)? >= START_BYTES {
         return Ok(());
     }
+
     let path = data_dir.join(RESERVE_FILE);
     let file = OpenOptions::new().write(true).open(&path)?;
     let (kept_bytes, part) = if copy_on_write::is_enabled(&file)? {

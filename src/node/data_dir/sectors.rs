@@ -12,11 +12,11 @@ use super::drives::Volume;
 
 const SECTOR_BYTES_MAX: u64 = ALIGNMENT as u64;
 
-/// Checks the disks of a directory, or those on which it would be created. Writes nothing, and blocks while the path
+/// Checks the disks that hold a directory, or on which it would be created. Writes nothing, and blocks while the path
 /// hangs.
 ///
 /// # Errors
-/// Why the directory cannot be used, as the end of a sentence.
+/// Returns the reason why the directory cannot be used, as the end of a sentence.
 pub fn check(path: &Path) -> Result<(), String> {
     match oversized_sector_bytes(path) {
         Ok(None) => Ok(()),
@@ -33,7 +33,7 @@ fn oversized_sector_bytes(path: &Path) -> io::Result<Option<u64>> {
     for directory in std::path::absolute(path)?.ancestors() {
         let block_bytes = match rustix::fs::statvfs(directory).map_err(io::Error::from) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            // The caller's own access meets this error too, and has better advice for it.
+            // The caller gets the same error when it accesses the directory, and gives better advice for it.
             Err(_) => break,
             Ok(stat) => stat.f_bsize,
         };

@@ -10,12 +10,12 @@ use engine::drives::reserve_for;
 pub struct Space {
     /// The bytes available to an unprivileged writer.
     pub free_bytes: u64,
-    /// The free bytes that new objects leave for deletes and metadata.
+    /// The free bytes that are reserved for deletes and metadata. New objects may not use them.
     pub reserve_bytes: u64,
 }
 
 impl Space {
-    /// Measures the file system of `path`. Blocks for as long as it hangs.
+    /// Measures the file system of `path`. Blocks for as long as the file system hangs.
     pub fn of(path: &Path) -> io::Result<Space> {
         let stat = rustix::fs::statvfs(path)?;
         Ok(Space {

@@ -1,8 +1,8 @@
-//! Keeps root from leaving files in a data directory or on a drive that the node's own user cannot open.
+//! Keeps root from creating files, in a data directory or on a drive, that the node's own user cannot open.
 //!
-//! A short-lived command that root starts switches to the node's user. A node that root starts
-//! refuses to run instead, because by switching it would lose privileges that its flags may need,
-//! and the operator has more likely bypassed the service by mistake.
+//! A short-lived command that runs as root switches to the node's user. A node that is started as root refuses to run
+//! instead. By switching, it would lose privileges that its flags may need, and the operator has probably bypassed the
+//! service by mistake.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
@@ -23,7 +23,8 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    /// Returns the owner of a file; `None` if it cannot be examined, which its first use then reports.
+    /// Returns the owner of a file; `None` if the file cannot be examined. The error is then reported when the file is
+    /// first used.
     pub(super) fn of(path: &Path) -> Option<Owner> {
         let metadata = path.metadata().ok()?;
         Some(Owner {
@@ -43,10 +44,13 @@ fn other_user(data_dir: &Path, drive_paths: &[PathBuf]) -> Option<Owner> {
     if !geteuid().is_root() {
         return None;
     }
-    // The identity decides: a node that has always run as root may be in a directory of another user.
+
+    // The owner of the identity takes precedence, because a node that has always run as root may be in another user's
+    // directory.
     if let Some(owner) = Owner::of(&data_dir.join(IDENTITY_DIR)) {
         return (!owner.is_root()).then_some(owner);
     }
+
     Owner::of(data_dir)
         .into_iter()
         .chain(drives::marker_owners(drive_paths))
@@ -56,7 +60,7 @@ fn other_user(data_dir: &Path, drive_paths: &[PathBuf]) -> Option<Owner> {
 /// Checks that this process is not root, or that the node with this data directory and these drives belongs to root.
 ///
 /// # Errors
-/// This process is root, and the node belongs to another user.
+/// Fails if this process is root, and the node belongs to another user.
 pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     let Some(Owner { uid, path, .. }) = other_user(data_dir, drive_paths) else {
         return Ok(());
@@ -70,19 +74,22 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     )))
 }
 
-/// If this process is root and the node belongs to another user, becomes that user for good.
+/// If this process is root and the node belongs to another user, switches to that user permanently.
 ///
 /// The change affects only the calling thread and threads that it starts later. Open any file that
 /// only root may read before calling this.
 ///
 /// # Errors
-/// The system refuses the change, a missing data directory cannot be created, or the data directory belongs to root.
+/// Fails if the system rejects the change, if a missing data directory cannot be created, or if the data directory
+/// belongs to root.
 pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     let Some(owner) = other_user(data_dir, drive_paths) else {
         note_new_directory_of_root(data_dir);
         return Ok(());
     };
-    // A new mount point belongs to root. It is not handed over unasked, since the path may lead through that user's symlink.
+
+    // A new mount point belongs to root. Do not change its owner automatically, because the path may lead through a
+    // symlink of the node's user.
     if Owner::of(data_dir).is_some_and(|owner| owner.is_root())
         && !data_dir.join(IDENTITY_DIR).exists()
     {
@@ -94,11 +101,14 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
             uid = owner.uid
         )));
     }
-    // The directory was lost while the drives were not, and the user may be unable to write its parent.
+
+    // The data directory is lost, but the drives have survived. Create it as root, because the user may be unable to
+    // write its parent.
     if !data_dir.exists() {
         create_for(&owner, data_dir)
             .map_err(|error| files::cannot("create the directory", data_dir, &error))?;
     }
+
     let path = owner.path.display();
     switch_to(&owner).map_err(|error| {
         Error::refused(format!(
@@ -140,7 +150,7 @@ fn create_for(owner: &Owner, directory: &Path) -> io::Result<()> {
 fn switch_to(owner: &Owner) -> io::Result<()> {
     let gid = Gid::from_raw(owner.gid);
     let uid = Uid::from_raw(owner.uid);
-    // The groups come first, because only root may change them.
+    // Change the groups first, because only root may change them.
     set_thread_groups(&[])?;
     set_thread_res_gid(gid, gid, gid)?;
     Ok(set_thread_res_uid(uid, uid, uid)?)

@@ -1,6 +1,6 @@
-//! Lets a new or outdated data directory *claim* a node's surviving drives, for `recover` and `join --readmit`. A
-//! node uses only drives that its data directory has claimed, because another data directory may still use the
-//! others.
+//! Lets a new or outdated data directory *claim* a node's surviving drives, for `recover` and `join --readmit`. To
+//! claim a drive is to record that it belongs to this data directory. A node uses only claimed drives, because an
+//! unclaimed drive may still be in use with another data directory.
 //!
 //! The flags of `serve` do not count as an operator's consent, because they come from a service's environment.
 //! `serve` claims drives only after it has restored every acknowledged write from them.
@@ -21,7 +21,7 @@ use crate::error::{Error, Result, note};
 /// Returns the id of the node whose drives are in these directories; `None` if none holds a drive.
 ///
 /// # Errors
-/// They belong to different nodes, or the only ones that may hold a drive cannot be read.
+/// Fails if the drives belong to different nodes, or if no drive is found and a directory cannot be read.
 pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
     let mut owner = None;
     let mut unreadable = None;
@@ -71,7 +71,7 @@ pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
 /// Returns the number of the drive in a directory, if it belongs to the node with this id. Blocks while the drive hangs.
 ///
 /// # Errors
-/// The drive's marker cannot be read. The text gives the cause.
+/// Returns the cause if the drive's marker cannot be read.
 pub fn number_at(path: &Path, node: &[u8]) -> std::result::Result<Option<u32>, String> {
     let marker = probe::read_marker(path)?;
     Ok(marker
@@ -79,7 +79,7 @@ pub fn number_at(path: &Path, node: &[u8]) -> std::result::Result<Option<u32>, S
         .map(|marker| marker.number))
 }
 
-/// Returns those of the directories that hold a drive of the node with this id, by number.
+/// Returns the directories that hold a drive of the node with this id, keyed by drive number.
 pub fn of_node(paths: &[PathBuf], node: &[u8]) -> BTreeMap<u32, PathBuf> {
     let markers = probe::for_each(paths.to_vec(), probe::read_marker);
     let mut drives = BTreeMap::new();
@@ -96,7 +96,7 @@ pub fn of_node(paths: &[PathBuf], node: &[u8]) -> BTreeMap<u32, PathBuf> {
 /// Keeps other nodes from using these directories until the result is dropped. Skips those that cannot be opened.
 ///
 /// # Errors
-/// A node uses one of them.
+/// Fails if another process has locked one of the directories.
 pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<FileLock>> {
     let open = |path: &Path| {
         let directory = File::open(path).map_err(|error| error.to_string())?;
@@ -193,7 +193,7 @@ impl DataDir {
     /// Only the drives in the `given` directories are claimed; a later call can claim more. The paths in the member's
     /// record are not enough: this directory may only be testing a backup, while an intact node uses those drives.
     pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
-        // Without a probe count, `check_age` accepts newer drives.
+        // Without the data directory's probe count, `check_age` accepts newer drives.
         files::remove(&self.path.join(engine::drives::PROBE_FILE))?;
         self.claim_drives(member, given)
     }
@@ -213,7 +213,7 @@ impl DataDir {
             None => rebuild(&member.drives),
         };
 
-        // An older list does not know the drives that were added since.
+        // An outdated list is missing the drives that were added after it was written.
         let known = list.last_number;
         let of_member = rebuild(&member.drives);
         list.last_number = known.max(of_member.last_number);
@@ -245,7 +245,7 @@ impl DataDir {
     }
 }
 
-/// Returns the list of a member's drives, in which none is claimed.
+/// Builds a list of drives from a member's record. None of the drives is claimed.
 fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
     let mut list = DrivesRecord {
         is_rebuilt: true,
@@ -256,6 +256,7 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
         if drive.state() == DriveState::Removed {
             continue;
         }
+
         // Only the data directory is drive 0.
         let is_default = drive.number == 0;
         list.drives.push(DriveEntry {

@@ -1,5 +1,5 @@
-//! Finds the class of a drive's block device, and its name and serial number, so that an operator can tell which disk to pull. The sources are
-//! sysfs (sysfs-block(5)) and udev's database, neither of which asks the hardware.
+//! Finds the class, name and serial number of a drive's block device, so that an operator can tell which disk to pull.
+//! The sources are sysfs (sysfs-block(5)) and udev's database, neither of which queries the hardware.
 
 use engine::placement::layout::DriveClass;
 use std::path::Path;
@@ -22,7 +22,7 @@ pub fn describe(volume: &Volume) -> Device {
     }
 }
 
-/// Returns the class of a file system on these disks: that of the slowest.
+/// Returns the class of a file system on these disks, which is the class of the slowest disk.
 fn class_under(root: &Path, disks: impl Iterator<Item = u64>) -> Option<DriveClass> {
     let classes: Vec<_> = disks.map(|disk| class_of_disk(root, disk)).collect();
     if classes.contains(&Some(DriveClass::Hdd)) {
@@ -41,6 +41,7 @@ fn class_of_disk(root: &Path, disk: u64) -> Option<DriveClass> {
     if VIRTUAL_DISKS.iter().any(|prefix| name.starts_with(prefix)) {
         return None;
     }
+
     match read_text(&sysfs.join("queue/rotational"))?.trim() {
         "0" => Some(DriveClass::Ssd),
         "1" => Some(DriveClass::Hdd),
@@ -52,10 +53,12 @@ fn describe_under(root: &Path, number: u64) -> Device {
     let id = format!("{}:{}", major(number), minor(number));
     let sysfs = root.join("sys/dev/block").join(&id).canonicalize().ok();
     let boot_id = read_text(&root.join("proc/sys/kernel/random/boot_id"));
+
     let udev = read_text(&root.join(format!("run/udev/data/b{id}"))).unwrap_or_default();
     let udev_serial = udev
         .lines()
         .find_map(|line| line.strip_prefix("E:ID_SERIAL_SHORT="));
+
     Device {
         name: sysfs
             .as_ref()
@@ -81,6 +84,7 @@ fn serial(device: &Path) -> Option<String> {
     } else {
         device
     };
+
     // virtio and NVMe devices expose the serial number as text.
     let text = ["serial", "device/serial"]
         .iter()

@@ -19,7 +19,7 @@ const HISTORY_RECORD: RecordType = RecordType {
 };
 /// Changed counts are saved this often. A crash loses the changes since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node that stops waits for the last save.
+/// How long shutdown waits for the final save.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The contents of the file. Field numbers are frozen.
@@ -48,17 +48,17 @@ impl HistoryRecord {
     }
 }
 
-/// The thread that saves the counts. Dropping this saves them once more.
+/// A handle to the thread that saves the counts. Dropping it saves the counts a final time.
 pub struct HistoryKeeper {
     stop: flume::Sender<()>,
     stopped: flume::Receiver<()>,
 }
 
 impl HistoryKeeper {
-    /// Gives the drives their saved counts, and starts saving them.
+    /// Loads the saved counts into the drives, and starts the thread that saves them.
     ///
     /// # Errors
-    /// No thread can be started. A file that cannot be read is only logged: the node works without it.
+    /// Fails if the thread cannot be started. An unreadable file is only logged, because the node works without it.
     pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<HistoryKeeper> {
         let file = data_dir.join(INCARNATION_LOG_FILE);
         let saved = HistoryRecord::read(&file).unwrap_or_else(|error| {
@@ -72,6 +72,7 @@ impl HistoryKeeper {
                     .update_fault_counts(|current| *current = *history);
             }
         }
+
         let (stop, stopping) = flume::bounded(1);
         let (running, stopped) = flume::bounded(0);
         let spawned = engine::io::spawn_thread("drive-history", move || {
@@ -83,6 +84,7 @@ impl HistoryKeeper {
                 "cannot start a thread ({error}): check `ulimit -u`"
             ))
         })?;
+
         Ok(HistoryKeeper { stop, stopped })
     }
 }
@@ -100,6 +102,7 @@ impl Drop for HistoryKeeper {
 fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()>) {
     let mut saved = HistoryRecord::of(drives);
     let mut was_failing = false;
+
     loop {
         let is_last = stopping.recv_timeout(SAVE_INTERVAL) != Err(flume::RecvTimeoutError::Timeout);
         let current = HistoryRecord::of(drives);
@@ -114,6 +117,7 @@ fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()
             }
             was_failing = result.is_err();
         }
+
         if is_last {
             return;
         }

@@ -1,9 +1,9 @@
-//! The flags for drives that a start ignores, and the warning for each.
+//! The drive flags that startup ignores, and the warning for each.
 
 use std::fmt;
 use std::path::Path;
 
-/// A flag that has no effect. A `--drive` whose drive is missing is not one of them.
+/// A flag that has no effect. A `--drive` whose drive is missing does not count as ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IgnoredFlag {
     /// A `--drive` whose directory is not used.
@@ -15,7 +15,7 @@ pub enum IgnoredFlag {
     },
     /// A `--drive` that names the data directory, whose drive was removed.
     RemovedDataDir,
-    /// A `--replaces-drive` with this number, for which there is no new drive.
+    /// A `--replaces-drive` with this number, for which no new drive was found.
     ReplacesDrive(u32),
 }
 
@@ -25,7 +25,7 @@ impl IgnoredFlag {
         matches!(self, IgnoredFlag::Drive { path, .. } if Path::new(path) == directory)
     }
 
-    /// Returns the message for an operator who has given the path to a command, and not as a flag.
+    /// Returns the message for an operator who gave the path as the argument of a command rather than with `--drive`.
     pub(super) fn command_message(&self) -> String {
         match self {
             IgnoredFlag::Drive { path, cause } => format!("{path} is not used: {cause}"),

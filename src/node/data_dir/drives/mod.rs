@@ -1,11 +1,12 @@
 //! Finds this node's drives, at startup and while the node runs.
 //!
-//! The file `drives` in the data directory lists the drives, and the file `drive` on each one identifies it. So a drive is
-//! recognised at any path, and is remembered when its flag is left out. Its `superblock` says how to read it. `probe`
-//! looks into the directories, and `matcher` decides what they are.
+//! The file `drives` in the data directory lists the drives *on record*. Each drive has a *marker*, the file `drive`,
+//! which identifies it. A drive is therefore recognised at any path, and is remembered when its flag is left out. The
+//! drive's `superblock` describes its layout. `probe` examines the directories, and `matcher` decides which drive each
+//! one is.
 //!
-//! The *probe count* is a counter in the data directory and on each drive, which rises while the node runs. A drive
-//! whose count is ahead shows that the data directory is an old copy.
+//! The *probe count* is a counter, stored in the data directory and on each drive, that rises while the node runs. If a
+//! drive's count is higher than the data directory's, the data directory is an outdated copy.
 
 mod adopt;
 pub mod device;
@@ -112,7 +113,8 @@ struct DriveEntry {
     #[prost(bool, tag = "6")]
     is_retired: bool,
     /// The data directory's probe count at the first startup at which the drive was missing; `None` once the drive is
-    /// back. The data directory's count goes on rising without the drive, and would hide that the drive is newer.
+    /// back. The data directory's current count keeps rising without the drive, so comparing with it would hide that
+    /// the drive is newer.
     #[prost(uint64, optional, tag = "7")]
     missing_at_count: Option<u64>,
     /// Whether an earlier startup had a `--replaces-drive` for the drive, or the record was rebuilt and cannot tell.
@@ -122,14 +124,15 @@ struct DriveEntry {
 }
 
 impl DriveEntry {
-    /// Whether only restored metadata ties the drive to this data directory. Another directory of the node may still use it.
+    /// Whether the drive is known only from restored metadata. Another data directory of the node may still be using
+    /// it.
     fn is_unclaimed(&self) -> bool {
         self.nonce == 0 && !self.path.is_empty()
     }
 }
 
-/// Decides whether the metadata on the drive with this number and directory lets the node use the drive. The error is the
-/// cause, as the end of a sentence. It may block while the drive hangs.
+/// A check of the metadata on a drive, given the drive's number and directory. If the node must not use the drive, the
+/// error gives the cause as the end of a sentence. The check may block while the drive hangs.
 pub type DriveCheck = Arc<dyn Fn(u32, &Path) -> std::result::Result<(), String> + Send + Sync>;
 
 /// The inputs of [`DataDir::open_drives`].
@@ -145,7 +148,7 @@ pub struct DriveOptions<'a> {
     pub replaces: &'a [u16],
     /// The drives that the metadata shows as removed.
     pub removed: &'a [u32],
-    /// Runs before anything is written to a drive.
+    /// The check that each drive must pass before anything is written to it.
     pub check: &'a DriveCheck,
 }
 
@@ -200,6 +203,7 @@ impl ExaminedDirs {
             }
             Err(cause) => Finding::Unusable(cause),
         };
+
         match self
             .findings
             .iter_mut()
@@ -216,6 +220,7 @@ impl ExaminedDirs {
         let record = record.clone();
         let removed = options.removed.to_vec();
         let check = options.check.clone();
+
         let contents = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
             probe::examine(path, &node, |number| {
                 let is_removed = removed.contains(&number);
@@ -227,16 +232,18 @@ impl ExaminedDirs {
                 }
             })
         });
+
         for (path, contents) in paths.iter().zip(contents) {
             self.set_finding(path, contents);
         }
     }
 
     /// If several directories hold the same drive, as after `cp -a` to a new disk, moves the one to use to the front.
-    /// That is the directory with the highest probe count, and among equals the one that is `given` with a flag.
+    /// That is the directory with the highest probe count. If the counts are equal, it is the directory that is `given`
+    /// with a flag.
     ///
     /// # Errors
-    /// Only an older copy of a drive is given.
+    /// Fails if the flags name only an outdated or incomplete copy of a drive.
     fn prefer_newest_copies(&mut self, given: &[String]) -> Result<()> {
         let count = |path: &String| self.opened.get(path).and_then(|opened| opened.probe_count);
 
@@ -287,6 +294,7 @@ impl ExaminedDirs {
                 Decision::Matched(matching) => return Ok(matching),
                 Decision::Format { path, number } => (path, number),
             };
+
             let marker = Marker {
                 node: node.to_vec(),
                 number,
@@ -305,8 +313,8 @@ impl DataDir {
     /// Finds this node's drives, adds the new ones, and records the result.
     ///
     /// # Errors
-    /// The flags contradict each other or leave no drive, the data directory is older than a drive, or the file `drives`
-    /// cannot be read or written.
+    /// Fails if the flags contradict each other or leave no drive, if the data directory is older than a drive, or if
+    /// the file `drives` cannot be read or written.
     pub fn open_drives(&self, options: DriveOptions<'_>) -> Result<Drives> {
         let stored = self.read_drives()?;
         if let Some(record) = &stored {
@@ -371,12 +379,12 @@ impl DataDir {
         })
     }
 
-    /// Opens one more directory while the node runs, and records the result. The directory is the only one of `options.paths`, and
-    /// is empty or holds a drive that is missing. The drives `in_use` are not examined. Returns the drive, and the numbers of all
-    /// that are retired.
+    /// Opens one more drive while the node runs, and records the result. `options.paths` must have exactly one
+    /// directory, which is empty or holds a missing drive. The drives `in_use` are not examined. Returns the drive, and
+    /// the numbers of all retired drives.
     ///
     /// # Errors
-    /// The directory cannot be used for that. The record is then unchanged.
+    /// Fails if the directory cannot be used as a drive. The record is then unchanged.
     pub fn open_drive(
         &self,
         options: DriveOptions<'_>,
@@ -464,9 +472,6 @@ impl DataDir {
     }
 
     /// Records that a retired drive is back in use.
-    ///
-    /// # Errors
-    /// The file `drives` cannot be read or written.
     pub fn reinstate_drive(&self, number: u16) -> Result<()> {
         let mut record = self.read_drives()?.unwrap_or_default();
         for entry in record
@@ -480,8 +485,8 @@ impl DataDir {
         self.write_drives(&record)
     }
 
-    /// Returns the directories in which startup creates a drive that does not exist: the data directory, and its
-    /// parent if that is on the same file system. Elsewhere, a typing error would fill the wrong file system.
+    /// Returns the parents in which startup may create a new drive's directory: the data directory, and its parent if
+    /// that is on the same file system. Anywhere else, a mistyped path would fill the wrong file system.
     fn places_for_new_directories(&self) -> Vec<PathBuf> {
         let data_dir = std::path::absolute(&self.path).unwrap_or(self.path.clone());
         let parent = data_dir
@@ -509,8 +514,8 @@ impl DataDir {
             .values()
             .filter_map(|opened| opened.probe_count)
             .max();
-        // If the data directory has no count, begin above the counts of all drives. Even restarts in a loop raise a
-        // count far less than once a millisecond, so the Unix time also exceeds the counts of missing drives.
+        // If the data directory has no count, begin above the counts of all drives. Even a restart loop raises a count
+        // far less than once a millisecond, so the Unix time in milliseconds also exceeds the counts of missing drives.
         let count =
             data_dir_count.unwrap_or(engine::io::unix_ms().max(highest_drive_count.unwrap_or(0)));
 
@@ -522,8 +527,8 @@ impl DataDir {
         Ok(count)
     }
 
-    /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
-    /// metadata does not name. `data_dir_count` is the data directory's probe count.
+    /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards to which
+    /// the outdated metadata does not refer. `data_dir_count` is the data directory's probe count.
     fn check_age(
         &self,
         matching: &mut Matching,
@@ -577,7 +582,7 @@ impl DataDir {
             .max(1);
         let cores_per_drive = u32::from(options.cores).div_ceil(active_drives as u32);
 
-        // Only a drive that is present can say how many stores it has. Nothing is guessed for a missing one.
+        // The number of stores is read only from a drive that is present. It is never guessed for a missing drive.
         let entry = &mut matching.record.drives[index];
         let expectation = superblock::Expectation {
             recorded: entry.stores,
@@ -663,15 +668,16 @@ impl DataDir {
         mirrored::write(DRIVES_RECORD, &self.path.join(DRIVES_FILE), list)
     }
 
-    /// Raises the probe count on all drives, so that even the shortest run outdates a copy of the data directory. Returns
-    /// the count of the data directory.
+    /// Raises the probe count in the data directory and on all drives, so that even after the shortest run an earlier
+    /// copy of the data directory is recognised as outdated. Returns the data directory's new count.
     fn advance_probe_count(&self, drives: &Drives, old_count: u64) -> u64 {
         let other_drives = drives
             .all
             .iter()
             .filter(|drive| drive.marker.is_some() && drive.size.is_ok());
         let paths: Vec<_> = other_drives.map(|drive| drive.path.clone()).collect();
-        // `check_age` tolerates a difference of 1.
+
+        // Add 2, because `check_age` tolerates a difference of 1.
         let count = old_count + 2;
         if paths.is_empty() {
             return old_count;
@@ -724,7 +730,8 @@ impl DataDir {
     }
 }
 
-/// Refuses a copy of a drive that lacks a file of its stores, or has a shorter one, as after an interrupted `cp`.
+/// Refuses a copy of a drive in which a file of the stores is missing or has a different length, as after an
+/// interrupted `cp`.
 fn check_copy(original: &str, copy: &str) -> Result<()> {
     let copy_path = PathBuf::from(copy);
     let compared = with_deadline(Path::new(original), move |original| {

@@ -1,5 +1,5 @@
-//! Finds out what a drive's directory holds, and makes an empty directory a drive. A drive may hang, so each call runs on a
-//! thread of its own, with a deadline.
+//! Finds out what a drive's directory holds, and formats an empty directory as a drive. A drive may hang, so callers
+//! use [`for_each`] or [`with_deadline`] to run each access on its own thread, with a deadline.
 
 use std::fs::{File, TryLockError};
 use std::io::{ErrorKind, Write};
@@ -28,7 +28,7 @@ const MARKER_RECORD: RecordType = RecordType {
 };
 /// The names that a directory may hold and still count as empty.
 const IGNORED: [&str; 3] = ["lost+found", "drive.new", PROBE_FILE];
-/// The time within which a drive must respond at start-up. It may have to spin up first.
+/// The time within which a drive must respond at startup. It may have to spin up first.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The contents of [`MARKER_FILE`]. Field numbers are frozen.
@@ -40,7 +40,8 @@ pub struct Marker {
     /// The drive's number on that node.
     #[prost(uint32, tag = "2")]
     pub number: u32,
-    /// Random; tells the drive from another that got the same number in a start that crashed.
+    /// A random number. It distinguishes the drive from one that got the same drive number during a startup that
+    /// crashed.
     #[prost(fixed64, tag = "3")]
     pub nonce: u64,
 }
@@ -57,7 +58,7 @@ impl Marker {
 pub struct Opened {
     /// Keeps other processes from using the directory.
     pub lock: FileLock,
-    /// The size of its file system, bytes.
+    /// The size of its file system in bytes.
     pub size: u64,
     /// Its file system and disks.
     pub volume: Volume,
@@ -76,7 +77,7 @@ pub enum Found {
     Own(Marker, Opened),
 }
 
-/// Runs `work` for each path, concurrently. A path whose work does not end in time gets `Err`.
+/// Runs `work` for each path, concurrently. The result is `Err` for a path whose work does not finish in time.
 pub fn for_each<T: Send + 'static>(
     paths: Vec<PathBuf>,
     work: impl Fn(&Path) -> Result<T, String> + Clone + Send + 'static,
@@ -91,6 +92,7 @@ pub fn for_each<T: Send + 'static>(
         });
         threads.push(spawned.map(|_| result));
     }
+
     let deadline = engine::io::now() + TIMEOUT;
     let mut results = Vec::new();
     for thread in threads {
@@ -131,8 +133,8 @@ fn query_file_system(path: &Path) -> std::io::Result<(Volume, Space)> {
     Ok((Volume::of(path)?, space))
 }
 
-/// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the
-/// directory cannot be used, as the end of a sentence.
+/// Examines a directory. It is locked and written to only if it holds a drive of this `node` whose number passes
+/// `check`. The error says why the directory cannot be used, as the end of a sentence.
 pub fn examine(
     path: &Path,
     node: &[u8],
@@ -147,6 +149,7 @@ pub fn examine(
             None => format!("it cannot be listed: {error}"),
         })?,
     };
+
     let Some(marker) = read_marker(path)? else {
         return match names
             .iter()
@@ -159,6 +162,7 @@ pub fn examine(
             None => Ok(Found::Empty),
         };
     };
+
     if marker.node != node {
         return Err(
             "it holds a drive of another node. If that node has lost its data directory, start it \
@@ -170,6 +174,7 @@ pub fn examine(
         return Err(denial.to_string());
     }
     check(marker.number)?;
+
     let opened = open(path)?;
     mirrored::mend(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
     Ok(Found::Own(marker, opened))
@@ -189,12 +194,13 @@ pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
     })
 }
 
-/// Returns the permission that this user lacks for a drive or for one of its files. A read-only drive is still used.
+/// Returns the reason why this user cannot access a drive or one of its files. A read-only file system does not count,
+/// because a read-only drive is still used.
 fn denial(drive: &Path, file: &Path) -> Option<Denial> {
     Denial::of_file(drive, file).filter(|denial| !denial.is_read_only())
 }
 
-/// Removes a probe file that has a bad sector, because a partial write would have to read it first.
+/// Removes the probe file if it has a bad sector, because a partial write would have to read that sector first.
 pub fn remove_unreadable_probe(path: &Path) {
     let file = path.join(PROBE_FILE);
     if let Err(Error::Damaged(damage)) = files::read(&file, Secrecy::Public) {
@@ -216,10 +222,11 @@ fn open(path: &Path) -> Result<Opened, String> {
         }
         TryLockError::Error(error) => format!("it cannot be locked: {error}"),
     })?;
+
     remove_unreadable_probe(path);
-    // A full or read-only drive is still read, and the monitor finds out when it can be written.
+    // A full or read-only drive is still used for reads. The monitor detects when it becomes writable.
     let probe = open_probe(path);
-    // A frozen file system blocks a write, but neither the open nor the sync.
+    // Write a byte, because a frozen file system blocks a write, but neither the open nor the sync.
     match probe.and_then(|mut probe| probe.write_all(&[0]).and_then(|()| probe.sync_all())) {
         Err(error)
             if !matches!(
@@ -234,6 +241,7 @@ fn open(path: &Path) -> Result<Opened, String> {
         }
         _ => {}
     }
+
     let (size, volume) = measure(path)?;
     Ok(Opened {
         lock,
@@ -243,7 +251,8 @@ fn open(path: &Path) -> Result<Opened, String> {
     })
 }
 
-/// Opens a directory's probe file for writing, or creates it so that it can be overwritten on a full disk.
+/// Opens a directory's probe file for writing. A new file gets copy-on-write disabled, so that it can be overwritten on
+/// a full disk.
 fn open_probe(directory: &Path) -> std::io::Result<File> {
     let path = directory.join(PROBE_FILE);
     let file = File::options()
@@ -274,7 +283,7 @@ fn cannot_query(error: std::io::Error) -> String {
     format!("its file system cannot be queried: {error}")
 }
 
-/// Makes an empty directory a drive.
+/// Formats an empty directory as a drive.
 pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     sectors::check(path)?;
     if let Some(denial) = access::drive_denial(path) {
@@ -283,6 +292,8 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
 
     files::make_private_dir(path).map_err(|error| error.to_string())?;
     files::sync_dir(path.parent().unwrap_or(path)).map_err(|error| error.to_string())?;
+
+    // Lock the directory and look for a marker again, so that it cannot be formatted twice.
     let directory = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
     let claim = FileLock::try_acquire(directory);
     if claim.is_err() || path.join(MARKER_FILE).exists() {
@@ -291,6 +302,7 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     mirrored::write(MARKER_RECORD, &path.join(MARKER_FILE), marker)
         .map_err(|error| error.to_string())?;
     drop(claim);
+
     open(path)
 }
 

@@ -17,6 +17,7 @@ impl Drives {
                     .push(drive.number.to_string());
             }
         }
+
         sharing
             .into_values()
             .filter(|numbers| numbers.len() > 1)
@@ -29,7 +30,7 @@ impl Drives {
             .collect()
     }
 
-    /// Returns a number that is equal for the drives on one disk; 0 for a drive that shares none.
+    /// Returns a group number that is the same for all drives on one disk; 0 for a drive that does not share its disk.
     pub fn disk_group_of(&self, drive: &Drive) -> u32 {
         let group = self.disk_sharers(drive);
         match group.keys().next() {
@@ -38,12 +39,15 @@ impl Drives {
         }
     }
 
-    /// Returns the capacity for a drive's record, bytes; 0 if the drive is missing. The metadata divides it by the number of drives
-    /// on the disk, but only those on one file system share their space. So the size of a partition is scaled up.
+    /// Returns the capacity in bytes to store in a drive's record; 0 if the drive is missing.
+    ///
+    /// The metadata divides this capacity by the number of drives on the disk. Only drives on the same file system
+    /// really share their space, so the size of a separate partition is scaled up to compensate.
     pub fn recorded_capacity(&self, drive: &Drive) -> u64 {
         let (Ok(size), Some(volume)) = (&drive.size, &drive.volume) else {
             return 0;
         };
+
         let group = self.disk_sharers(drive);
         let space_sharers = group
             .values()
@@ -53,7 +57,8 @@ impl Drives {
         u64::try_from(capacity).unwrap_or(u64::MAX)
     }
 
-    /// Returns the volumes of a drive and of all that share a disk with it, also by way of a third drive, by their drives' numbers.
+    /// Returns the volumes of a drive and of all drives that share a disk with it, directly or through a third drive.
+    /// The keys are drive numbers.
     fn disk_sharers<'a>(&'a self, drive: &'a Drive) -> BTreeMap<u16, &'a Volume> {
         let mut group = BTreeMap::new();
         let mut unvisited = Vec::from_iter(&drive.volume);

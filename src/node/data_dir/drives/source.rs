@@ -1,4 +1,4 @@
-//! How a running node finds, adds and lets go of the directories of its drives.
+//! The interface through which a running node finds, adds and releases the directories of its drives.
 
 use std::path::Path;
 
@@ -20,8 +20,7 @@ pub struct FoundDrive {
 
 /// The file system of a directory that may become a drive.
 pub struct FileSystem {
-    /// What else is on its disk, if anything: a drive, the data directory or the root
-    /// directory.
+    /// What else is on the same disk, if anything: a drive, the data directory or the root directory.
     pub sharer: Option<String>,
     /// Its free bytes and its reserve.
     pub space: Space,
@@ -42,10 +41,11 @@ pub struct DriveNotes {
 
 /// Where a running node finds its drives. The simulator has its own implementation.
 ///
-/// `in_use` has the numbers of the drives that are open, and `removed` those that the metadata shows as removed.
+/// In each method, `in_use` has the numbers of the open drives, and `removed` the numbers of the drives that the
+/// metadata shows as removed.
 pub trait DriveSource: Send + Sync {
-    /// Whether a missing drive is at its path again. The call blocks for as long as that path
-    /// hangs, but holds up no other call.
+    /// Whether a missing drive is back at its path. The call blocks for as long as the path hangs, but does not delay
+    /// other calls.
     fn is_mounted(&self, _old: &DriveConfig) -> bool {
         false
     }
@@ -53,7 +53,7 @@ pub trait DriveSource: Send + Sync {
     /// Returns a missing drive that [is mounted](DriveSource::is_mounted).
     ///
     /// # Errors
-    /// The drive is no longer at its path. An empty directory is never made a drive.
+    /// Fails if the drive is no longer at its path. An empty directory is never formatted.
     fn find_again(
         &self,
         _old: &DriveConfig,
@@ -67,7 +67,7 @@ pub trait DriveSource: Send + Sync {
     /// on return.
     ///
     /// # Errors
-    /// The directory cannot be used, or is not new although it `replaces` a drive.
+    /// Fails if the directory cannot be used, or if `replaces` is given but the directory is not a new drive.
     fn add(
         &self,
         _path: &Path,
@@ -81,15 +81,12 @@ pub trait DriveSource: Send + Sync {
     /// Looks at the file system of a directory that may become a drive.
     ///
     /// # Errors
-    /// The directory does not exist or does not respond.
+    /// Fails if the directory does not exist or does not respond.
     fn inspect(&self, _path: &Path) -> Result<FileSystem> {
         Err(Error::refused("this node cannot add drives"))
     }
 
-    /// Ends the retirement of a drive, durably. Returns the records of all drives.
-    ///
-    /// # Errors
-    /// The record of the drives cannot be written.
+    /// Durably returns a retired drive to use. Returns the records of all drives.
     fn reinstate(&self, _number: u16) -> Result<Vec<DriveRecord>> {
         Err(Error::refused("this node cannot add drives"))
     }
@@ -97,7 +94,7 @@ pub trait DriveSource: Send + Sync {
     /// Unlocks the directory of a drive that is closed.
     fn release(&self, _number: u16, _is_removed: bool) {}
 
-    /// Returns the notes. It does not block.
+    /// Returns the remarks for `status`, without blocking.
     fn notes(&self) -> DriveNotes {
         DriveNotes::default()
     }

@@ -1,7 +1,7 @@
-//! The superblock: the file in which a drive says how its shards are laid out. It is stored twice, by [`mirrored`].
+//! The superblock is the file that describes how a drive's shards are laid out. [`mirrored`] stores it twice.
 //!
-//! A shard lies in the store that its partition selects, so a wrong number of stores hides shards. That number therefore
-//! never comes from the machine, and nothing is assumed about a drive that is absent.
+//! A shard's partition selects its store, so using the wrong number of stores would hide shards. The number of stores
+//! on an existing drive is therefore never derived from the machine, and is never guessed for an absent drive.
 //!
 //! The number is not in the drive's marker, because version 0.4 compares that file byte for byte, and an upgrade can be
 //! rolled back.
@@ -35,7 +35,7 @@ struct Superblock {
 pub struct Expectation {
     /// The number in the data directory's list of drives; 0 if the list has none.
     pub recorded: u32,
-    /// Whether a recovery rebuilt that list. Version 0.4 then saved a guess for each absent drive.
+    /// Whether a recovery rebuilt that list. In that case, version 0.4 saved a guess for each absent drive.
     pub may_be_guess: bool,
     /// The number that the drive gets if it has no stores yet.
     pub if_new: u32,
@@ -67,7 +67,8 @@ pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Res
     Ok(stores)
 }
 
-/// Returns the number of stores in a directory without a superblock: the data directory, a new drive, or one of version 0.4.
+/// Returns the number of stores in a directory without a superblock: the data directory, a new drive, or a drive from
+/// version 0.4.
 pub fn count_stores(drive: &Path, expectation: Expectation) -> Result<u32> {
     let directories = core_dirs(drive)?
         .last()
@@ -75,7 +76,8 @@ pub fn count_stores(drive: &Path, expectation: Expectation) -> Result<u32> {
 
     Ok(match (expectation.recorded, directories) {
         (0, directories) => directories.unwrap_or(expectation.if_new),
-        // Version 0.4 creates all directories when it opens a drive, so it has never used this guess.
+        // Version 0.4 creates all store directories when it opens a drive. There are fewer than it guessed, so it never
+        // used the guess.
         (recorded, Some(directories)) if expectation.may_be_guess && directories < recorded => {
             directories
         }

@@ -1,5 +1,6 @@
-//! Finds the physical disks under a directory, through btrfs, partitions, device-mapper and md. It reads only sysfs, so it needs no
-//! access to `/dev`. A file system that sysfs does not explain, such as NFS or a ZFS dataset, counts as a disk of its own.
+//! Finds the physical disks under a directory, through btrfs, partitions, device-mapper and md. It reads only sysfs, so
+//! it needs no access to `/dev`. A file system that sysfs does not list, such as NFS or a ZFS dataset, counts as a
+//! separate disk.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -22,13 +23,11 @@ pub struct Volume {
 
 impl Volume {
     /// Returns the volume under a path. It blocks for as long as that path hangs.
-    ///
-    /// # Errors
-    /// The path cannot be queried.
     pub fn of(path: &Path) -> io::Result<Volume> {
         let device = std::fs::metadata(path)?.dev();
         let is_btrfs = rustix::fs::statfs(path)?.f_type as u32 == BTRFS_MAGIC;
         let btrfs_id = is_btrfs.then_some(rustix::fs::statvfs(path)?.f_fsid as u32);
+
         let volume = Volume::find(Path::new("/sys"), device, btrfs_id);
         Ok(volume.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot find a directory's disk in /sys; its file system counts as one");
@@ -73,6 +72,7 @@ impl Volume {
         let Some(first) = members.iter().min() else {
             return Ok(Volume::whole_disk(device));
         };
+
         Ok(Volume {
             device: device_number(first)?,
             disks: disks_under(members)?,
@@ -90,7 +90,8 @@ fn btrfs_members(sysfs: &Path, id: u32) -> io::Result<Vec<PathBuf>> {
     Err(io::Error::other("its btrfs is not listed"))
 }
 
-/// Folds the UUID that names a sysfs entry as `btrfs_statfs` does. The second half of `f_fsid` differs between subvolumes.
+/// Computes the first half of `f_fsid` from the UUID in a sysfs entry's name, as the kernel's `btrfs_statfs` does. The
+/// second half differs between subvolumes.
 fn btrfs_id_of(entry: &Path) -> Option<u32> {
     let digits = entry.file_name()?.to_str()?.replace('-', "");
     let uuid = u128::from_str_radix(&digits, 16).ok()?;
@@ -105,6 +106,7 @@ fn disks_under(mut entries: Vec<PathBuf>) -> io::Result<BTreeSet<u64>> {
         if entry.join("partition").try_exists()? {
             entry.pop();
         }
+
         let lower_devices = list(&entry.join("slaves"))?;
         if lower_devices.is_empty() {
             disks.insert(device_number(&entry)?);

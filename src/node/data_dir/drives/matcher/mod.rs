@@ -1,7 +1,9 @@
-//! Decides which directory is which drive, from the record and from what each directory holds. A pure function.
+//! Decides which directory is which drive. The decision is a pure function of the drives on record (the file `drives`),
+//! the flags, and the contents of each directory.
 //!
-//! A directory is written only if it holds a drive of this node, or if it is empty and has never held one: an empty directory
-//! where a drive was may be a bare mount point. The caller decides V11 and V13.
+//! The node writes to a directory only if it holds a drive of this node, or if it is empty and has never held a drive.
+//! An empty directory where a drive used to be may be a *bare mount point*, whose disk is not mounted. The caller
+//! decides cases V11 and V13.
 //!
 //! |     | found                                                 | meaning                          | action                                             |
 //! |-----|-------------------------------------------------------|----------------------------------|----------------------------------------------------|
@@ -42,7 +44,7 @@ pub enum Finding {
     Unusable(String),
 }
 
-/// What the operator has asked for, and what the metadata says.
+/// The operator's flags, and the relevant facts from the metadata.
 #[derive(Clone, Copy)]
 pub struct MatchOptions<'a> {
     /// The absolute paths of the `--drive` flags, except for the data directory.
@@ -53,36 +55,36 @@ pub struct MatchOptions<'a> {
     pub replaces: &'a [u32],
     /// The numbers of the drives that were removed.
     pub removed: &'a [u32],
-    /// Who has named the paths.
+    /// Where the paths come from.
     pub origin: Origin,
     /// The parent directories in which a new drive's directory may be created.
     pub creates_in: &'a [PathBuf],
 }
 
-/// Who has named a path. It decides whether an empty directory there may become a drive.
+/// Where a path comes from. This decides whether an empty directory at the path may become a drive.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// A `--drive` flag, which may have been left in after its drive was replaced or removed.
     Flag,
-    /// An operator's `hamster drive add` or `replace`, just now.
+    /// A `hamster drive add` or `hamster drive replace` that an operator has just run.
     Command,
-    /// The node itself, which has seen a missing drive there again. Nothing is formatted.
+    /// The node itself, which has seen a missing drive reappear at the path. Nothing is formatted.
     TakeBack,
 }
 
 /// The answer of [`match_drives`].
 #[derive(Debug)]
 pub enum Decision {
-    /// Make this directory the drive with this number, and ask again with the result as its finding.
+    /// Format this directory as the drive with this number, and call [`match_drives`] again with the new finding.
     Format { path: String, number: u32 },
-    /// All directories are decided.
+    /// Every directory has been matched or skipped.
     Matched(Matching),
 }
 
 /// Where a drive on record is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// No directory was matched with the drive. The data directory needs none.
+    /// No directory was matched with the drive. This is normal for the data directory.
     Unmatched,
     /// The drive is at its path.
     Present,
@@ -101,7 +103,8 @@ pub struct Matching {
     pub skipped: Vec<IgnoredFlag>,
 }
 
-/// Returns the directories that must be examined. The remembered ones come first, so that a drive wins over its copy.
+/// Returns the directories that must be examined. The recorded paths come first, so that a drive takes precedence over
+/// a copy of it.
 pub fn paths_to_examine(record: &DrivesRecord, options: MatchOptions<'_>) -> Vec<String> {
     let in_use =
         |entry: &&DriveEntry| !options.removed.contains(&entry.number) && !entry.is_unclaimed();
@@ -118,7 +121,8 @@ pub fn paths_to_examine(record: &DrivesRecord, options: MatchOptions<'_>) -> Vec
 /// Matches the `findings` in the [`paths_to_examine`] with the drives on record.
 ///
 /// # Errors
-/// A new drive's directory does not exist, a drive to replace has never existed, or the node would have no drive.
+/// Fails if a new drive's directory does not exist, a drive to replace has never existed, or the node would have no
+/// drive.
 pub fn match_drives(
     old_record: &DrivesRecord,
     options: MatchOptions<'_>,
@@ -135,6 +139,8 @@ pub fn match_drives(
             skipped: Vec::new(),
         },
     };
+
+    // Recognise this node's own drives first. The decisions on other directories depend on which drives are present.
     let mut unrecognised = Vec::new();
     for (path, finding) in findings {
         match finding {
@@ -146,6 +152,8 @@ pub fn match_drives(
             other => unrecognised.push((path, other.clone())),
         }
     }
+
+    // A path at which a drive is present is not vacated.
     let Matching {
         record, presence, ..
     } = &mut matcher.matching;
@@ -157,11 +165,13 @@ pub fn match_drives(
     {
         record.vacated.retain(|path| *path != entry.path);
     }
+
     matcher.new_path_count = matcher.count_new_paths(&unrecognised);
     matcher.check_flags(&unrecognised)?;
+
     for (path, finding) in unrecognised {
         if let Some(number) = matcher.assign_number_or_skip(path, finding.clone()) {
-            // Among drives that have traded places, a path may have become vacant only now.
+            // Check again: if drives have traded places, this path may have become vacant since `check_flags`.
             matcher.check_exists(path, &finding)?;
             return Ok(Decision::Format {
                 path: path.clone(),
@@ -169,9 +179,11 @@ pub fn match_drives(
             });
         }
     }
+
     matcher.match_data_dir();
     matcher.retire_replaced();
     matcher.remember_replace_flags();
+
     let matching = matcher.matching;
     if matching.record.drives.is_empty() {
         let warnings: Vec<String> = matching.skipped.iter().map(ToString::to_string).collect();
@@ -186,8 +198,8 @@ pub fn match_drives(
 struct Matcher<'a> {
     old_record: &'a DrivesRecord,
     options: MatchOptions<'a>,
-    /// The number of paths that hold, or may be meant to hold, a replacement away from the path of
-    /// the drive that it replaces.
+    /// The number of paths that hold, or may be meant to hold, a replacement drive at a different path from the drive
+    /// that it replaces.
     new_path_count: usize,
     matching: Matching,
 }
@@ -217,6 +229,7 @@ impl Matcher<'_> {
             .iter()
             .position(|entry| (entry.number, entry.nonce) == (number, nonce));
         let is_number_taken = self.drives().iter().any(|entry| entry.number == number);
+
         match recorded_index.filter(|index| !self.is_removed(*index)) {
             Some(index) if self.matching.presence[index] == Presence::Present => {
                 return Err(format!("it holds a copy of drive {number}"));
@@ -254,16 +267,18 @@ impl Matcher<'_> {
         self.matching.presence.push(presence);
     }
 
-    /// Returns the index of the drive expected at `path`: the drive that was there last or, if that
-    /// drive is already matched, a drive whose own path another drive has taken.
+    /// Returns the index of the drive that is expected at `path`. This is the drive that was last at the path. If that
+    /// drive is already matched, it is a drive whose own path has been taken by another drive.
     fn expected_at(&self, path: &str) -> Option<usize> {
         let drives = self.drives();
         let is_unmatched = |index: &usize| self.matching.presence[*index] == Presence::Unmatched;
         let mut were_here = (0..self.old_record.drives.len())
             .filter(|index| self.old_record.drives[*index].path == path);
-        // A drive that was taken back has its path again, although its replacement came later.
+
+        // Prefer a live drive to the newest one: a drive that was taken back regains its path from its replacement.
         let live = were_here.clone().rfind(|index| self.is_live(*index));
         let was_here = live.or_else(|| were_here.next_back())?;
+
         Some(was_here).filter(is_unmatched).or_else(|| {
             (0..drives.len())
                 .filter(is_unmatched)
@@ -289,14 +304,14 @@ impl Matcher<'_> {
         !self.is_removed(index) && !self.drives()[index].is_retired
     }
 
-    /// Whether the drive's `--replaces-drive` is left over from an earlier start.
+    /// Whether the `--replaces-drive` for this drive is left over from an earlier startup.
     fn has_old_flag(&self, index: usize) -> bool {
         self.options.origin == Origin::Flag
             && self.is_replaced(index)
             && self.drives()[index].had_replace_flag
     }
 
-    /// Records which drives this start's `--replaces-drive` flags name.
+    /// Records which drives are named by the `--replaces-drive` flags of this startup.
     fn remember_replace_flags(&mut self) {
         if self.options.origin != Origin::Flag {
             return;
@@ -308,8 +323,8 @@ impl Matcher<'_> {
 
     /// Computes [`Matcher::new_path_count`], once the drives of this node have been recognised.
     ///
-    /// A flag counts whatever its directory holds. If the new disk there cannot be used, the old
-    /// drive's empty directory is still a bare mount point.
+    /// A `--drive` counts regardless of what its directory holds. Even if the new disk cannot be used, the old drive's
+    /// empty directory is still a bare mount point.
     fn count_new_paths(&self, unrecognised: &[(&String, Finding)]) -> usize {
         let added = self.drives()[self.old_record.drives.len()..].iter();
         let unmatched = unrecognised
@@ -323,6 +338,7 @@ impl Matcher<'_> {
                 self.expected_at(path)
                     .is_none_or(|index| !self.is_live(index))
             });
+
         let uses_data_dir = (0..self.drives().len())
             .any(|index| self.drives()[index].path.is_empty() && self.is_live(index));
         let adds_data_dir = self.options.names_data_dir && !uses_data_dir;
@@ -332,13 +348,13 @@ impl Matcher<'_> {
     /// Whether an empty directory at this path becomes a new drive.
     fn is_vacant(&self, path: &String) -> bool {
         let is_free = match self.expected_at(path) {
-            // A `--replaces-drive` for such a drive has had its effect, and was left in.
+            // The drive has already been replaced or removed, so any flag for it is left over.
             Some(index) if self.drives()[index].is_retired || self.is_removed(index) => {
                 self.options.origin == Origin::Command
             }
             // Only a new flag says that the directory is a new disk, and not a bare mount point.
             Some(index) if self.has_old_flag(index) => false,
-            // The replacement is at the new path if there is one.
+            // If there is a new path, the replacement is at that path and not here.
             Some(index) => self.is_replaced(index) && self.new_path_count == 0,
             None => {
                 !self.matching.record.vacated.contains(path) && self.drive_on_the_move().is_none()
@@ -347,7 +363,8 @@ impl Matcher<'_> {
         is_free && self.options.origin != Origin::TakeBack && self.options.given.contains(path)
     }
 
-    /// Returns the number of an absent drive whose old path no flag names. A new flag may be meant for that drive.
+    /// Returns the number of an absent drive whose old path is not in any `--drive`. Such a drive may have moved, so a
+    /// new `--drive` may be meant for it.
     fn drive_on_the_move(&self) -> Option<u32> {
         if self.options.origin != Origin::Flag {
             return None;
@@ -377,6 +394,7 @@ impl Matcher<'_> {
                  the drives)"
             )));
         }
+
         self.check_replacements(unrecognised)?;
         for (path, finding) in unrecognised {
             if self.is_vacant(path) {
@@ -403,8 +421,8 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Refuses to replace some drives in place and others at new paths. Nothing would show which of
-    /// the old, empty directories have a new disk, and which are bare mount points.
+    /// Refuses to replace some drives in place and others at new paths, because the node could not tell which of the
+    /// old, empty directories have a new disk and which are bare mount points.
     fn check_replacements(&self, unrecognised: &[(&String, Finding)]) -> Result<()> {
         let awaited = (0..self.old_record.drives.len())
             .filter(|index| self.awaits_replacement(*index))
@@ -412,6 +430,7 @@ impl Matcher<'_> {
         if self.new_path_count == 0 || self.new_path_count >= awaited {
             return Ok(());
         }
+
         for (path, finding) in unrecognised {
             let is_old_path = self
                 .expected_at(path)
@@ -492,6 +511,8 @@ impl Matcher<'_> {
                 self.drive_on_the_move()?
             ),
         };
+
+        // Report the cause for the drive that was expected here, or else for the flag.
         match expected.filter(|index| !self.is_removed(*index)) {
             Some(index) => self.set_location(index, path, Presence::Missing(cause)),
             None if self.options.given.contains(path) => {
@@ -505,6 +526,7 @@ impl Matcher<'_> {
         None
     }
 
+    /// Decides whether the data directory is a drive, and adds, retires or reinstates its entry accordingly.
     fn match_data_dir(&mut self) {
         let is_named = self.options.names_data_dir;
         let has_no_other_flag = self.options.given.is_empty();
@@ -513,6 +535,7 @@ impl Matcher<'_> {
             .iter()
             .rposition(|entry| entry.path.is_empty());
         let has_other_drives = self.matching.presence.contains(&Presence::Present);
+
         if let Some(index) = data_dir_index.filter(|index| !self.is_removed(*index)) {
             let entry = &mut self.matching.record.drives[index];
             entry.is_default &= !is_named;
@@ -554,6 +577,7 @@ impl Matcher<'_> {
         let mut replaced: Vec<usize> = (0..self.old_record.drives.len())
             .filter(|index| self.awaits_replacement(*index))
             .collect();
+
         // A new drive replaces the one whose path it has. The others are paired in order.
         let new_drives = &self.drives()[self.old_record.drives.len()..];
         replaced.sort_by_key(|index| {
@@ -561,6 +585,7 @@ impl Matcher<'_> {
                 .iter()
                 .all(|new| new.path != self.drives()[*index].path)
         });
+
         for (count, index) in replaced.into_iter().enumerate() {
             let entry = &mut self.matching.record.drives[index];
             entry.is_retired = count < added;
@@ -573,7 +598,7 @@ impl Matcher<'_> {
     }
 }
 
-/// Says why a drive that was removed is not used.
+/// Returns the reason why a directory that holds a removed drive is not used.
 pub fn removed_cause(number: u32) -> String {
     format!(
         "it holds drive {number}, which was removed or never used. Leave out its flag, or empty \
