@@ -1,7 +1,9 @@
-//! Restores a single node from its own disks without an operator, if they prove that no acknowledged write is lost.
+//! Restores a single-node cluster from its own disks without an operator, if the disks prove that no acknowledged write
+//! is lost.
 //!
-//! The old data directory may only have been unmounted, and the drives may be old clones. So a restore begins a new
-//! timeline, and changes nothing on the drives. If the other disks return, their timeline is compared with this one.
+//! The old data directory may only have been unmounted, and the drives may be old clones. A restore therefore begins a
+//! new timeline, and changes nothing on the drives. If the absent disks return, their timeline is compared with the new
+//! one.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +24,7 @@ use crate::text::counted;
 /// restore that was interrupted. Call it before the identity is loaded.
 ///
 /// # Errors
-/// Writes might be lost, which needs an operator's consent; or another process uses the drives.
+/// Fails if writes might be lost, which needs an operator's consent, or if another process is using the drives.
 pub fn restore_if_lost(config: &Config) -> Result<()> {
     refuse_drive(&config.data_dir)?;
 
@@ -61,9 +63,6 @@ pub fn restore_if_lost(config: &Config) -> Result<()> {
 }
 
 /// Restores the node for this `reason`. `paths` are the values of `--drive`.
-///
-/// # Errors
-/// As for [`restore_if_lost`].
 pub(super) fn restore(
     data: &DataDir,
     paths: &[PathBuf],
@@ -81,13 +80,14 @@ pub(super) fn restore(
             ..RecoveryOptions::default()
         };
         Recovery::plan(data, &options).map_err(|error| match error {
-            // The next start may succeed, as when the master key's command could not reach its secret store.
+            // Keep the error retryable. The next startup may succeed, for example if the master key's command could not
+            // reach its secret store.
             Error::Failed(_) => error,
             _ => Error::refused(format!("{reason}; {error}")),
         })
     };
 
-    // The metadata may name more drives than the flags do, but that is known only after a first plan.
+    // The metadata may list more drives than the flags do, but that is known only after a first plan.
     let recovery = plan(paths)?;
     let added = added_drives(&recovery)?;
     if added.is_empty() {
@@ -100,10 +100,10 @@ pub(super) fn restore(
     run_if_lossless(plan(&all_paths)?, reason)
 }
 
-/// Returns the drives that the metadata names and the flags do not, as after `hamster drive add`.
+/// Returns the drives that the metadata lists and the flags do not, as after `hamster drive add`.
 ///
-/// Returns none if a drive in the flags is not at its recorded path. That drive may be a clone, and the original node
-/// may still use the drives at the recorded paths.
+/// Returns no drives if a drive in the flags is not at its recorded path. That drive may be a clone, and the original
+/// node may still be using the drives at the recorded paths.
 fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
     let node = &recovery.node.node;
     let recorded = recovery.survivor()?.record.drives;
@@ -121,8 +121,7 @@ fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
     Ok(added.into_values().collect())
 }
 
-/// Runs the recovery if it loses no acknowledged write. Otherwise returns an error that names the operator's next
-/// step.
+/// Runs the recovery if it loses no acknowledged write. Otherwise returns an error that gives the operator's next step.
 fn run_if_lossless(recovery: Recovery<'_>, reason: &Reason) -> Result<()> {
     // With any other reason, the data directory's log may be outdated, or belong to another node.
     let may_trust_own_log = matches!(reason, Reason::DamagedLog(_) | Reason::InterruptedRestore);

@@ -18,7 +18,7 @@
 //! | N14 | intact                  | some          | have writes that the log lacks    | refuse: recover or readmit      |
 //! | N15 | intact and confirmed    | none          | last ran on an abandoned timeline | refuse: unmount or recover      |
 //!
-//! A restore goes ahead only if it can prove that no acknowledged write is lost. Otherwise the node refuses to start.
+//! A restore proceeds only if it can prove that no acknowledged write is lost. Otherwise the node refuses to start.
 
 use std::path::PathBuf;
 
@@ -49,9 +49,9 @@ pub enum Contents {
 pub struct Facts<'a> {
     /// What the data directory holds.
     pub contents: Contents,
-    /// Whether the node's identity names other members that have the metadata.
+    /// Whether the node's identity lists other members that have the metadata.
     pub has_peers: bool,
-    /// Whether a recovery waits for its confirmation, so that the node deletes nothing.
+    /// Whether a recovery is awaiting the operator's confirmation. Until then, the node deletes nothing.
     pub is_unconfirmed: bool,
     /// The drives that the node would use.
     pub survey: &'a DriveSurvey,
@@ -99,16 +99,16 @@ pub enum Reason {
     AbsentAtConfirmation(PathBuf),
 }
 
-/// What the operator must do about a refusal.
+/// What the operator must do when the node refuses to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cure {
     /// Run the interrupted `hamster recover` again.
     RepeatRecovery,
     /// Compare the timelines with `hamster recover`, and keep one.
     ChooseTimeline,
-    /// The same for a member of a cluster, which may also give up the other timeline in a readmission.
+    /// As for `ChooseTimeline`, but for a member of a cluster, which can also abandon its timeline by being readmitted.
     ChooseTimelineOfCluster,
-    /// Take the drive away, or run `hamster recover --force` to confirm the recovery again with the drive.
+    /// Unmount the drive, or run `hamster recover --force` and confirm the recovery again with the drive present.
     UnmountOrRecover,
     /// Run `hamster recover --force`, which may lose the latest writes.
     Recover,
@@ -117,7 +117,7 @@ pub enum Cure {
 }
 
 impl Cure {
-    /// Returns the error that describes the `problem`, and tells the operator to apply this cure.
+    /// Returns an error that describes the `problem` and tells the operator to take this step.
     pub fn refusal(self, problem: &dyn std::fmt::Display) -> Error {
         match self {
             Cure::RepeatRecovery => Error::refused(format!(
@@ -171,10 +171,10 @@ pub fn decide(facts: Facts<'_>) -> Decision {
     }
 }
 
-/// Whether a node whose log ends at `own` may use a drive that has or knows of the log that ends at `other`.
+/// Whether a node whose log ends at `own` may use a drive whose mirror or manifest has the tip `other`.
 pub fn accepts(own: &LogTip, other: &LogTip, has_peers: bool, is_unconfirmed: bool) -> bool {
-    // A member that resynchronises has no history to compare, and a mirror of version 0.4 may be ahead of its member's log.
-    // In both cases only the other members can tell whether the data directory is current.
+    // A resynchronising member has no timeline history to compare, and a mirror from version 0.4 may be ahead of its
+    // member's log. In both cases, only the other members can tell whether the data directory is current.
     let is_comparable = own.history.has_ancestors() && other.history.has_nonce();
     if has_peers && !is_comparable && other.history.timeline == own.history.timeline {
         return true;
@@ -187,7 +187,7 @@ pub fn accepts(own: &LogTip, other: &LogTip, has_peers: bool, is_unconfirmed: bo
     }
 }
 
-/// Decides how a node starts whose intact log ends at `own`.
+/// Decides how a node starts if its log is intact and ends at `own`.
 fn compare_with_drives(own: &LogTip, facts: &Facts<'_>) -> Decision {
     let survey = facts.survey;
     let is_newer = |tip: &LogTip| !accepts(own, tip, facts.has_peers, facts.is_unconfirmed);

@@ -1,7 +1,8 @@
-//! Decides how a node starts, and brings back one whose data directory is damaged, lost or outdated.
+//! Decides how a node starts, and recovers a node whose data directory is damaged, lost or outdated.
 //!
-//! The promise: recovery destroys nothing. After any sequence of mistakes short of erasing disks or confirming a deletion,
-//! mounting the right disks and running the command that Hamster names brings back every acknowledged object.
+//! Recovery destroys nothing. After any sequence of mistakes, short of erasing disks or confirming a deletion, the
+//! operator can get back every acknowledged object by mounting the right disks and running the command that Hamster
+//! suggests.
 //!
 //! At startup, [`store`] collects the facts, and [`decision`] decides. A *restore* ([`automatic`]) needs no operator,
 //! and runs only if no acknowledged write is lost. `hamster recover` may lose writes, so an operator must confirm it.
@@ -12,9 +13,9 @@
 //!
 //! # Detectors
 //!
-//! The detectors find metadata that is old, copied or diverged. Each finds a fault that no other detector finds, so
-//! try to extend one before you add another. Tests whose names begin with `test_` are in `tests/cluster`. A "row" is
-//! a row of the table at the top of the module in the second column.
+//! A detector is a mechanism that finds outdated, copied or diverged metadata. Each finds a fault that no other
+//! detector finds, so try to extend an existing one before you add another. Tests whose names begin with `test_` are in
+//! `tests/cluster`. A "row" refers to the case table at the top of the module in the second column.
 //!
 //! | detector | where | the fault that only it finds | test |
 //! |---|---|---|---|

@@ -4,8 +4,8 @@
 //! understands it, even when an upgrade is rolled back. Phases that share a marker differ in its contents. Only this
 //! module knows the names of the markers.
 //!
-//! A change writes the new marker, and then removes the others. If a crash leaves two, the first of
-//! `MARKERS` counts, and the step that it stands for can be repeated.
+//! A change of phase writes the new marker, and then removes the others. If a crash leaves two markers, the one that
+//! comes first in `MARKERS` takes precedence, and its step is safe to repeat.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -22,7 +22,8 @@ const RECOVERING: &str = "recovering";
 const RESYNC_REQUESTED: &str = "resync.begin";
 const RESYNCING: &str = "resync";
 /// This marker is outside `identity/`, so that restoring an identity cannot create a second Raft group. The marker
-/// holds its own file identity, so that copying the whole directory cannot create one either.
+/// contains its own [`file_identity`], so a copy of the whole directory is recognised, and cannot create a second group
+/// either.
 const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
 /// The contents of [`RESYNC_REQUESTED`] for [`IncarnationLogFate::Keep`].
@@ -35,11 +36,11 @@ const AUTOMATIC: &[u8] = b"automatic\n";
 pub enum Phase {
     /// The node starts with its log and its store as they are.
     Normal,
-    /// `init` ran in this very directory, and the next startup may create the Raft group.
+    /// `init` ran in this directory, not in one from which it was copied. The next startup may create the Raft group.
     Founding,
     /// The next startup moves the log and the store to `replaced/`.
     ResyncRequested(IncarnationLogFate),
-    /// The log and the store have moved, and the node gets the metadata from the leader again.
+    /// The log and the store have been moved, and the node is fetching the metadata from the leader again.
     Resyncing,
     /// `recover` has begun and not finished. The node must not start.
     Recovering,
@@ -52,7 +53,7 @@ pub enum Phase {
 pub enum IncarnationLogFate {
     /// The incarnation log is copied into the new log directory.
     Keep,
-    /// The incarnation log is left behind, because an operator has vouched for the directory.
+    /// The incarnation log stays in `replaced/`, because an operator has vouched for the directory.
     Discard,
 }
 
@@ -102,8 +103,8 @@ impl Phase {
             }
         }
 
-        // Remove the marker with the highest precedence last, so that a crash never uncovers an
-        // outdated one.
+        // Remove the marker with the highest precedence last, so that a crash cannot leave an outdated marker in
+        // effect.
         for name in MARKERS.into_iter().rev() {
             if Some(name) != marker {
                 files::remove(&data_dir.join(name))?;
@@ -132,15 +133,15 @@ impl Phase {
 /// [`identity::prepare_founder`].
 ///
 /// # Errors
-/// The directory already holds a node, or cannot be written.
+/// Fails if the directory already holds a node, or cannot be written.
 pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     let record = identity::prepare_founder(data, record)?;
     Phase::Founding.write(data.path())?;
     identity::create(data, record)
 }
 
-/// Ends the founding or the resynchronisation once the node has joined its group. Runs on a core. If damage has
-/// requested another resynchronisation meanwhile, that request stays.
+/// Leaves the founding or resynchronising phase once the node has joined its Raft group. Runs on a core. If new damage
+/// has led to another request for a resynchronisation meanwhile, that request is kept.
 pub async fn complete_start(data_dir: &Path) -> Result<()> {
     for name in [FOUNDING, RESYNCING] {
         let marker = data_dir.join(name);
@@ -174,7 +175,7 @@ fn read_marker(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Returns false if the file is missing, damaged or a copy.
+/// Whether a file contains its own file identity. Returns false if the file is missing, damaged or a copy.
 fn holds_own_identity(path: &Path) -> Result<bool> {
     match file_identity(path) {
         Ok(identity) => {

@@ -3,7 +3,7 @@
 //! builds the new store, and [`Recovery::run`] puts it in place.
 //!
 //! The recovered cluster keeps its id, on which the master keys depend, and begins a new timeline. The former members
-//! are on another timeline, so they and the recovered cluster refuse each other.
+//! are still on the old timeline, so they and the recovered cluster reject each other.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,7 +37,7 @@ use crate::identity::{self, Identity, NodeRecord};
 use crate::recovery::phase::Phase;
 use crate::recovery::position::{Fork, LogEntry, Position};
 
-/// How long a node that has restored itself keeps the shards that its metadata does not name.
+/// How long a node that has restored itself keeps the shards to which its metadata does not refer.
 const ORPHAN_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The operator's choices.
@@ -53,7 +53,7 @@ pub struct RecoveryOptions<'a> {
     pub drives: &'a [PathBuf],
     /// The member's name. It is needed only if neither an identity nor a drive identifies the node.
     pub node: Option<&'a str>,
-    /// The master keys. They are needed only if the metadata comes from encrypted copies on the drives.
+    /// The master keys. They are needed only if the metadata comes from encrypted mirrors.
     pub master_keys: &'a [KeySource],
 }
 
@@ -61,7 +61,7 @@ pub struct RecoveryOptions<'a> {
 pub enum Source<'a> {
     /// The node's data directory and drives.
     Local,
-    /// A backup, and how far it reaches without a log.
+    /// A backup, its description, and its position before any log is applied to it.
     Backup(&'a BackupFile, BackupRecord, Position),
 }
 
@@ -123,7 +123,7 @@ impl Summary {
     }
 }
 
-/// A recovery that has changed nothing yet.
+/// A planned recovery. Its new store is built in a scratch directory, and nothing else has changed yet.
 pub struct Recovery<'a> {
     data: &'a DataDir,
     pub(super) drives: &'a [PathBuf],
@@ -215,14 +215,16 @@ pub struct LocalMetadata {
     pub position: Position,
     /// The timeline of that metadata.
     pub timeline: u64,
-    /// Whether another timeline has entries that it lacks, and no operator has chosen between the two.
+    /// Whether another timeline has entries that are missing from that metadata, and no operator has chosen between the
+    /// two.
     pub has_two_timelines: bool,
 }
 
 /// Returns what a stopped node's disks hold; `None` if they have no metadata that can be read.
 ///
 /// # Errors
-/// This user may not read the metadata, which can still be intact, or it needs a master key that is not given.
+/// Fails if this user may not read the metadata, or if a master key is needed and not given. The metadata may still be
+/// intact.
 pub fn local_metadata(
     data: &DataDir,
     drives: &[PathBuf],
@@ -242,7 +244,7 @@ pub fn local_metadata(
     }))
 }
 
-/// Returns the node's id as its identity or its drives give it, and checks that they agree.
+/// Returns the node's id from its identity or its drives, and checks that the two agree.
 fn node_id(identity: Option<&Identity>, drives: &[PathBuf]) -> Result<Option<Vec<u8>>> {
     let identity_id = identity.map(|identity| identity.record.node.clone());
     let drive_owner_id = drives::owner(drives)?;
@@ -290,7 +292,7 @@ impl<'a> Recovery<'a> {
         Ok(recovery)
     }
 
-    /// Builds the best store that the node's remains allow, which may be empty.
+    /// Builds the best store possible from what is left of the node's metadata. The store may be empty.
     fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         access::check_stored_files(data.path())?;
@@ -325,6 +327,7 @@ impl<'a> Recovery<'a> {
             &source,
             &survey,
         )?);
+
         let scratch = Scratch::create(data)?;
         let choice = sources::choose(data, node.timeline, &survey, options, keys, &scratch)?;
         let best = choice.best;
@@ -350,8 +353,8 @@ impl<'a> Recovery<'a> {
     }
 
     /// Returns why acknowledged writes may be missing from the metadata; `None` if the drives prove that none is
-    /// missing. With `may_trust_own_log`, a log in the data directory that is intact from a checkpoint to its end is
-    /// proof too.
+    /// missing. With `may_trust_own_log`, the data directory's log also counts as proof if it is intact from a
+    /// checkpoint to its end.
     pub fn possible_data_loss(&self, may_trust_own_log: bool) -> Option<PossibleLoss> {
         let has_metadata = |member: &MemberRecord| member.is_counted() && !member.is_detached;
         if self.others().iter().any(has_metadata) {
@@ -367,8 +370,8 @@ impl<'a> Recovery<'a> {
         self.survey.possible_data_loss(&self.tip, &self.findings)
     }
 
-    /// Returns why the drives of a single node do not prove that the metadata is complete; `None` if they do, or if
-    /// they belong to a cluster's member.
+    /// Returns why the drives of a single-node cluster do not prove that the metadata is complete. Returns `None` if
+    /// they do prove it, or if they belong to a member of a larger cluster.
     pub fn possible_data_loss_on_drives(&self) -> Option<PossibleLoss> {
         if !self.survey.is_of_only_voter() {
             return None;
@@ -400,7 +403,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Finds this node among the members. If the node record is lost, rebuilds it for the cluster that `backup`
-    /// names.
+    /// describes.
     fn identify(&mut self, backup: &BackupRecord, name: Option<&str>) -> Result<()> {
         let id = self.node.is_valid().then(|| self.node.node.clone());
         let id = id.or(drives::owner(self.drives)?);
@@ -460,7 +463,8 @@ impl<'a> Recovery<'a> {
         paths
     }
 
-    /// The directories of the node's other drives, which the recovered node does not use even with a `--drive`.
+    /// The directories of the node's unclaimed drives, which the recovered node does not use even if `serve` has a
+    /// `--drive` for them.
     pub fn unclaimed_drives(&self) -> Vec<PathBuf> {
         let mut known_numbers = drives::numbers(self.drives);
         known_numbers.extend(self.data.claimed_numbers());
@@ -475,7 +479,7 @@ impl<'a> Recovery<'a> {
             .collect()
     }
 
-    /// The other members, as the metadata or the identity knows them.
+    /// The other members, according to the metadata or the identity.
     pub fn others(&self) -> Vec<MemberRecord> {
         let mut others: BTreeMap<u32, MemberRecord> = self.node.members.clone();
         others.extend(NodeRecord::known_members(&self.summary.members));
@@ -540,7 +544,8 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Loads the master keys. The salt of a passphrase is the cluster's id, which may survive only in a backup or a checkpoint.
+/// Loads the master keys. A passphrase is salted with the cluster's id, which may have survived only in a backup or a
+/// checkpoint.
 fn load_master_keys(
     keys: &[KeySource],
     node: &NodeRecord,
@@ -559,7 +564,7 @@ fn load_master_keys(
         }
     }
 
-    // Without the cluster's id no recovery is possible, which the plan reports.
+    // No recovery is possible without the cluster's id. [`Recovery::plan`] reports that.
     if cluster.is_empty() {
         return Ok(KeyRing::default());
     }

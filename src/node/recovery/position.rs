@@ -1,9 +1,10 @@
-//! Compares the metadata of survivors, for `recover` and `join --readmit`. Does no I/O.
+//! Compares the metadata of *survivors*, the members that are left after a disaster, for `recover` and `join
+//! --readmit`. Does no I/O.
 //!
-//! On one timeline, the survivor with the higher term, and then the higher index, has every acknowledged write of the
-//! other. A recovery forks the timeline and begins a new term. So a recovered survivor looks newer even if another
-//! survivor has more of the writes from before the recovery. Such survivors are therefore compared by the log entry
-//! at which their timelines forked. A recovery that both survivors went through is ignored.
+//! On one timeline, the survivor with the higher term, and then the higher index, has every acknowledged write that the
+//! other has. But a recovery forks the timeline and begins a new term, so a recovered survivor looks newer even if
+//! another survivor has more of the writes from before the recovery. Such survivors are therefore compared by the log
+//! entry at which their timelines forked. A recovery that both survivors went through is ignored.
 
 use std::fmt;
 
@@ -34,8 +35,8 @@ impl fmt::Display for LogEntry {
     }
 }
 
-/// The last recovery that the metadata went through. If several followed each other without a confirmation, it is the
-/// first of them. Field numbers are frozen.
+/// The last recovery that the metadata went through. If several recoveries followed each other without a confirmation,
+/// this is the first of them. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Fork {
     /// The last entry that the recovery kept.
@@ -76,11 +77,12 @@ pub struct Position {
 pub enum Lack {
     /// No write is missing.
     Nothing,
-    /// The writes up to the end of the member's log. The member would have been the better one to recover from.
+    /// The writes up to the end of the member's log are missing. It would have been better to recover from this member.
     LaterWrites,
-    /// The writes up to this entry, which an unconfirmed recovery of the member has kept.
+    /// The writes up to this entry are missing. An unconfirmed recovery on the member has kept them.
     BetterRecovery(LogEntry),
-    /// At most the writes since the member's own recovery, which kept only the entries up to this one.
+    /// At most the writes since the member's own recovery are missing. That recovery kept the log only up to this
+    /// entry.
     WritesSinceRecovery(LogEntry),
 }
 
@@ -93,7 +95,7 @@ impl Position {
         }
     }
 
-    /// The entries from which the metadata was recovered again after its fork, oldest first.
+    /// The last entries kept by the recoveries that followed the fork, oldest first.
     pub fn later_forks(&self) -> Vec<LogEntry> {
         let kept = self.recoveries.iter().map(LogEntry::kept_by);
         kept.filter(|kept| self.fork.is_some_and(|fork| *kept > fork.kept))
@@ -128,7 +130,7 @@ impl Position {
         has_own_fork || other.end > last_kept
     }
 
-    /// Returns the recoveries after the last one that `other` has been through too.
+    /// Returns this survivor's recoveries after the last one that it shares with `other`.
     fn recoveries_since_parting(&self, other: &Position) -> &[RecoveryRecord] {
         let mut recoveries = self.recoveries.iter();
         let shared = recoveries.rposition(|own| other.recoveries.contains(own));
@@ -145,9 +147,9 @@ impl Position {
         }
     }
 
-    /// Compares this survivor with a cluster that went through these `recoveries`, and whose own fork kept the
-    /// entries up to `last_kept`. Returns which writes are missing from the cluster, and the entry at which the two
-    /// timelines forked.
+    /// Compares this survivor with a cluster that went through these `recoveries`, and whose own fork kept the entries
+    /// up to `last_kept`. Returns which of the survivor's writes are missing from the cluster, and the entry at which
+    /// the two timelines forked.
     pub fn compare_with_cluster(
         &self,
         last_kept: LogEntry,
@@ -184,7 +186,8 @@ impl Position {
         match self.fork {
             Some(fork) if fork.kept > last_kept && fork.is_confirmed => Lack::LaterWrites,
             Some(fork) if fork.kept > last_kept => Lack::BetterRecovery(fork.kept),
-            // Every entry after a fork has a higher term. A cluster that kept no such term has none of those entries.
+            // Every entry after a fork has a higher term than the fork. If the cluster kept no higher term, it has none
+            // of those entries.
             Some(fork) if !fork.is_confirmed || last_kept.term == fork.kept.term => {
                 Lack::WritesSinceRecovery(fork.kept)
             }

@@ -1,7 +1,7 @@
 //! Sorts the logs on a node's disks into groups that can be combined, and puts the best group first. Does no I/O.
 //!
-//! Two logs can have different entries with the same id, unless one log contains the other. So each group has one log
-//! as its *head*, and its other members are the logs of the same timeline that the head contains.
+//! Two logs can have different entries with the same term and index, unless one log contains the other. Each group
+//! therefore has one log as its *head*, and its other members are the logs of the same timeline that the head contains.
 
 use std::cmp::Reverse;
 
@@ -10,17 +10,17 @@ use raft::offline::LogTip;
 /// Logs that can be combined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// The tip of the log that goes furthest.
+    /// The tip of the longest log.
     pub head: LogTip,
     /// The indexes of the group's logs in the argument of [`rank`].
     pub members: Vec<usize>,
 }
 
-/// Groups the `logs`, of which those from the position `first_mirror` on lie on drives. `manifests` are the tips that the
-/// drives' manifests record.
+/// Groups the `logs`, and returns the groups with the best first. The logs from index `first_mirror` onwards are
+/// mirrors on drives. `manifests` are the tips that the drives' manifests record.
 ///
-/// Groups that another log continues or has abandoned come last. Among the others, those that ran on the mounted drives
-/// come first, because their shards are there. Then the longest log comes first.
+/// Groups that another log continues or has abandoned come last. Among the rest, groups that have a mirror on the
+/// mounted drives come first, because their shards are on those drives. Ties go to the longest log.
 pub fn rank(logs: &[LogTip], first_mirror: usize, manifests: &[LogTip]) -> Vec<Group> {
     let mut longest_first: Vec<&LogTip> = logs.iter().collect();
     longest_first.sort_by_key(|tip| Reverse((tip.last_index, tip.history.has_nonce())));

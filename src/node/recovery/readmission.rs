@@ -12,11 +12,12 @@ use super::store::save_history;
 use crate::data_dir::DataDir;
 use crate::error::Result;
 
-/// Gives up the log and the store of a `member` that was on `old_timeline`, and takes over its `drives` for the cluster's
-/// `timeline`. The logs on the present disks no longer stop a startup, but a diverged one that turns up later does.
+/// Abandons the log and the store of a `member` that was on `old_timeline`, and claims its `drives` for the cluster's
+/// `timeline`. The logs on the disks that are mounted now no longer prevent startup. A diverged log on a disk that is
+/// mounted later still does.
 ///
 /// # Errors
-/// The data directory cannot be written. The readmission can be repeated.
+/// Fails if the data directory cannot be written. The readmission can then be repeated.
 pub fn prepare_disks(
     data: &DataDir,
     member: &MemberRecord,
@@ -33,7 +34,7 @@ pub fn prepare_disks(
     data.adopt_drives(member, drives)?;
 
     if history != TimelineHistory::of_timeline(timeline) {
-        // The history belongs to the new log, so move the old log away first.
+        // The timeline history is stored with the new log, so move the old log to `replaced/` first.
         data.prepare_start()?;
         save_history(data, &history)?;
     }

@@ -7,10 +7,10 @@
 //! |    | phase             | meaning                                         | action                                            |
 //! |----|-------------------|-------------------------------------------------|---------------------------------------------------|
 //! | R1 | `ResyncRequested` | a crash while the log and the store were moved  | `serve` completes the move                        |
-//! | R2 | `Resyncing`       | the node has not caught up with the cluster yet | go on; further damage leaves `replaced/` as it is |
-//! | R3 | either            | the other members never came                    | `recover` moves the log and the store back first  |
+//! | R2 | `Resyncing`       | the node has not caught up with the cluster yet | continue; further damage leaves `replaced/` as is |
+//! | R3 | either            | the other members never came back               | `recover` moves the log and the store back first  |
 //! | R4 | `Recovering`      | `recover` was interrupted                       | `serve` refuses; `recover` starts over            |
-//! | R5 | `Restoring`       | a restore from the drives was interrupted       | `serve` starts it over                            |
+//! | R5 | `Restoring`       | a restore from the drives was interrupted       | `serve` repeats the restore                       |
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ pub const REPLACED_DIR: &str = "replaced";
 
 /// Makes the node in this data directory resynchronise at its next startup.
 pub fn request_resync(data_dir: &Path, incarnations: IncarnationLogFate) -> Result<()> {
-    // In any other phase, `replaced/` belongs to a resynchronisation or a recovery that has not ended yet.
+    // In any other phase, `replaced/` belongs to an unfinished resynchronisation or recovery, and must stay in place.
     if matches!(Phase::read(data_dir)?, Phase::Normal | Phase::Founding) {
         archive(data_dir)?;
     }
@@ -57,7 +57,7 @@ impl DataDir {
     /// Completes a requested move of the log and the store. Returns the phase in which the node starts.
     ///
     /// # Errors
-    /// A recovery was interrupted, or a file cannot be moved.
+    /// Fails if a recovery was interrupted, or a file cannot be moved.
     pub fn prepare_start(&self) -> Result<Phase> {
         match Phase::read(self.path())? {
             Phase::Recovering | Phase::Restoring => {
@@ -173,7 +173,7 @@ impl DataDir {
         }
     }
 
-    /// Undoes a resynchronisation that has not ended, and puts the directory into `phase` until [`DataDir::end_recovery`].
+    /// Undoes any unfinished resynchronisation, and puts the directory into `phase` until [`DataDir::end_recovery`].
     pub fn begin_recovery(&self, phase: Phase) -> Result<()> {
         // An unfinished resynchronisation may have only part of the metadata, so move the old files back.
         for name in [METADATA_DIR, LOG_DIR] {

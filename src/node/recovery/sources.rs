@@ -56,7 +56,7 @@ pub fn read_drive(number: u32, path: &Path) -> std::result::Result<DriveMetadata
     result.map_err(|error| error.to_string())
 }
 
-/// Returns the node's description of itself in its newest manifest.
+/// Returns the node record in the newest manifest on the drives.
 pub fn node_record(survey: &DriveSurvey) -> Option<NodeRecord> {
     let record = NodeRecord::decode(&survey.manifest()?.node[..]).ok()?;
     record.is_valid().then_some(record)
@@ -136,12 +136,11 @@ struct Builder<'a> {
     scratch: &'a Scratch,
     backup: Option<&'a BackupFile>,
     master_keys: Arc<KeyRing>,
-    /// What was wrong with the groups from which nothing could be salvaged.
+    /// The damage found in the stores that could not be opened, and in the groups from which nothing could be salvaged.
     damage: Vec<String>,
 }
 
-/// Builds the store that `options` ask for, or else the best one. `own_timeline` is the timeline in the node's
-/// identity.
+/// Builds the store that `options` select, or else the best one. `own_timeline` is the timeline in the node's identity.
 pub fn choose(
     data: &DataDir,
     own_timeline: u64,
@@ -194,7 +193,8 @@ impl Builder<'_> {
             }
         }
 
-        // A backup does not say which branch it was taken from. A random timeline matches no log on the disks.
+        // A backup does not record which branch it was taken from. Give it a random timeline, which matches no log on
+        // the disks.
         let last_index = choice.best.tip.last_index;
         let unknown = TimelineHistory::of_timeline(engine::io::random_u64());
         choice.best.tip = LogTip::new(unknown, last_index, last_index);
@@ -208,7 +208,8 @@ impl Builder<'_> {
         archives: &'a [Remains],
         wanted: Option<u64>,
     ) -> Result<Choice> {
-        // A log gets a new id at each startup, so an id that was printed earlier may name one of its ancestors.
+        // A log gets a new id at each startup, so an id that was printed earlier may now belong to an ancestor. If
+        // exactly one log continues that ancestor, choose that log.
         let heads = groups.iter().map(|(head, _)| *head);
         let heads = heads.chain(archives.iter().map(|archive| &archive.tip));
         let wanted = wanted.map(|id| {
@@ -310,7 +311,8 @@ impl Builder<'_> {
             return Ok(None);
         }
 
-        // The timeline history of a cluster's member, or of version 0.4, does not list the earlier timelines.
+        // For a member of a larger cluster, and in version 0.4, the timeline history does not list the earlier
+        // timelines.
         let mut history = head.history.clone();
         if !history.has_ancestors() {
             history.unlisted_index = summary.recoveries.last().map_or(0, |last| last.index);
@@ -328,13 +330,13 @@ impl Builder<'_> {
     }
 }
 
-/// Returns the tips of all logs that the node's data directory and these drives have or know of.
+/// Returns the tips of the data directory's log, and of the mirrors and manifests on these drives.
 pub fn all_tips(data: &DataDir, own_timeline: u64, survey: &DriveSurvey) -> Result<Vec<LogTip>> {
     let own = read_tip(&data.before_replacement(LOG_DIR)?, own_timeline)?;
     Ok(own.into_iter().chain(survey.tips()).collect())
 }
 
-/// Returns the remains in the data directory, and then the mirrors.
+/// Returns the remains in the data directory, followed by the mirrors.
 fn find_remains(data: &DataDir, own_timeline: u64, survey: &DriveSurvey) -> Result<Vec<Remains>> {
     let log = data.before_replacement(LOG_DIR)?;
     let store = data.before_replacement(METADATA_DIR)?;
@@ -384,7 +386,7 @@ fn read_tip(directory: &Path, timeline: u64) -> Result<Option<LogTip>> {
     })
 }
 
-/// Returns the directory of a store, unless it is missing or empty: opening it would create files.
+/// Returns the directory of a store, unless it is missing or empty, in which case opening it would create files.
 fn if_not_empty(store: PathBuf) -> Option<PathBuf> {
     let is_empty = std::fs::read_dir(&store).is_ok_and(|mut entries| entries.next().is_none());
     (store.exists() && !is_empty).then_some(store)

@@ -1,4 +1,5 @@
-//! Opens the metadata store before the cores start: collects the facts, and carries out the [decision](super::decision).
+//! Opens the metadata store before the cores start. It collects the facts about the data directory and the drives, and
+//! carries out the [decision](super::decision).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ pub struct OpenStore {
     pub kv: Arc<DiskKv>,
     /// The phase in which the node starts.
     pub phase: Phase,
-    /// Checks a drive that is mounted only after the decision, and refuses it if it would have changed the decision.
+    /// The check for a drive that is mounted only after the decision. It rejects a drive that would have changed the
+    /// decision.
     pub drive_check: DriveCheck,
 }
 
@@ -50,7 +52,7 @@ impl Examination {
             return Ok(false);
         };
         if *phase == Phase::Resyncing {
-            // The node has no rows yet, and its drives are still as the readmission saw them.
+            // The node has no rows yet, and its drives are unchanged since the readmission.
             return Ok(true);
         }
 
@@ -65,7 +67,7 @@ impl Examination {
 /// the stored identity.
 ///
 /// # Errors
-/// The node must not start. The error names the next step.
+/// Fails if the node must not start. The message gives the operator's next step.
 pub fn open(
     data: &DataDir,
     record: &NodeRecord,
@@ -109,7 +111,7 @@ pub fn open(
     }
 }
 
-/// Returns the check for a drive that returns while the node runs. The check refuses a drive with entries that are
+/// Returns the check for a drive that comes back while the node runs. The check rejects a drive with entries that are
 /// missing from the node's log.
 pub fn check_while_running(data: &DataDir) -> DriveCheck {
     let directory = data.path().join(LOG_DIR);
@@ -117,7 +119,7 @@ pub fn check_while_running(data: &DataDir) -> DriveCheck {
         let history = block_on(TimelineHistory::read(&directory));
         let history = history.map_err(|error| format!("it cannot be examined: {error}"))?;
 
-        // No drive can be ahead on the branch that this process writes, so the log counts as endless.
+        // No drive can be ahead on the branch that this process is writing, so treat the log as infinitely long.
         match history {
             Some(history) => {
                 // Only a resynchronisation leaves a running node without a branch of its own.
@@ -134,7 +136,7 @@ pub fn check_while_running(data: &DataDir) -> DriveCheck {
     })
 }
 
-/// Fails if the drive has entries that would have stopped the startup of a node whose log ends at `own`.
+/// Fails if the drive has entries that would have prevented the startup of a node whose log ends at `own`.
 fn check_drive(
     own: &LogTip,
     has_peers: bool,
@@ -144,7 +146,7 @@ fn check_drive(
     let drive = match sources::read_drive(number, path) {
         Ok(drive) => drive,
         Err(cause) => {
-            // The drive's shards may be all that is left of some objects.
+            // Accept the drive anyway, because its shards may be all that is left of some objects.
             tracing::error!(
                 "cannot read the metadata on {}: {cause}; check the drive",
                 path.display()
@@ -153,7 +155,7 @@ fn check_drive(
         }
     };
 
-    // In doubt, the next startup decides.
+    // Apply the stricter rule. If it rejects the drive, the next startup decides with all the facts.
     let is_unconfirmed = false;
     if drive
         .tips()
@@ -193,8 +195,8 @@ fn examine(
         }
     };
 
-    // After a restore, a flag may bring back a drive that was absent. After `recover`, a flag is not enough, because
-    // this directory may only be testing a backup while another directory uses the drive.
+    // After a restore, a `--drive` may bring back a drive that was absent. After `recover`, a `--drive` is not enough,
+    // because this data directory may only be testing a backup while another one is using the drive.
     let mut flags = flags.to_vec();
     let was_restored = opened
         .as_ref()
@@ -217,8 +219,8 @@ fn examine(
     })
 }
 
-/// Returns the history of the log that ends at `tip`. If the log has none, as after an upgrade from version 0.4, makes one
-/// from what the rows and the drives say.
+/// Returns the timeline history of the log that ends at `tip`. If the log has none, as after an upgrade from version
+/// 0.4, builds one from the rows and the drives.
 fn load_history(
     data: &DataDir,
     kv: &DiskKv,
@@ -234,7 +236,8 @@ fn load_history(
         return Ok(history);
     }
 
-    // A drive whose manifest is of this timeline was accepted before, together with its older mirrors.
+    // A drive whose manifest is on this timeline has been accepted before, so its mirrors of older timelines count as
+    // abandoned.
     let mut history = TimelineHistory::of_timeline(timeline);
     let is_accepted = |drive: &&DriveMetadata| {
         drive
@@ -256,14 +259,14 @@ fn load_history(
     Ok(history)
 }
 
-/// Durably writes the history of the data directory's log.
+/// Durably writes the timeline history of the data directory's log.
 pub(super) fn save_history(data: &DataDir, history: &TimelineHistory) -> Result<()> {
     let directory = data.path().join(LOG_DIR);
     let written = offline_work(async { Ok(history.write(&directory).await) })?;
     written.map_err(|error| files::cannot("write the timeline history in", &directory, &error))
 }
 
-/// Tells damage to the log itself from damage to the other files of the data directory.
+/// Distinguishes damage to the log itself from damage to the other files of the data directory.
 fn classify_damage(data: &DataDir, cause: String) -> Result<Contents> {
     let log = log_at(&data.path().join(LOG_DIR));
     if offline_work(async { Ok(offline::is_log_damaged(&log).await) })? {
@@ -320,8 +323,8 @@ fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<Ope
     })
 }
 
-/// Opens the store, and brings it up to the committed entries of the log. Also returns the tip of the log,
-/// without its history.
+/// Opens the store, and applies the committed entries of the log to it. Also returns the tip of the log, without its
+/// timeline history.
 fn open_and_prepare(
     data: &DataDir,
     record: &NodeRecord,
@@ -339,7 +342,8 @@ fn open_and_prepare(
     let prepare =
         || block_on(offline::prepare(&log, &kv, record.number().into())).map_err(no_executor)?;
 
-    // A complete log is a better source than the store of version 0.3, whose journal may have been cut.
+    // Try the log first. A complete log is a better source than the store of version 0.3, whose journal may have been
+    // truncated.
     let mut prepared = prepare();
     let may_convert = legacy::exists(&path) && !has_left_legacy_store(&kv);
     if may_convert && matches!(prepared, Ok(None) | Err(raft::Error::Lost(_))) {
@@ -352,7 +356,7 @@ fn open_and_prepare(
     Ok((kv, LogTip::new(history, last_index, last_index)))
 }
 
-/// Fills the store from that of version 0.3.
+/// Fills the store from the store of version 0.3.
 fn convert(path: &Path, kv: &DiskKv) -> raft::Result<()> {
     tracing::info!("converting the metadata store of version 0.3");
     let converted = legacy::convert(path, kv).and_then(|()| recount::check(&kv.snapshot()));
@@ -383,8 +387,8 @@ fn remove_legacy_store(data: &DataDir, kv: &DiskKv) -> Result<()> {
     Ok(())
 }
 
-/// Returns the handler for a running node whose store cannot be rebuilt. The handler ends the process, after it has
-/// requested a resynchronisation if the node has peers. `current_record` returns the node's record.
+/// Returns the handler for a running node whose store cannot be rebuilt. The handler requests a resynchronisation if
+/// the node has peers, and terminates the process. `current_record` returns the node's record.
 pub fn on_lost(
     data: &DataDir,
     current_record: impl Fn() -> NodeRecord + Send + Sync + 'static,
