@@ -26,8 +26,8 @@ const BUILT_IN: [(&str, &[&str]); 5] = [
 
 const CREATE_ACCOUNT: &str = "admin:CreateServiceAccount";
 
-/// MinIO's action for each thing that a user can do with its service accounts, and whether [`CREATE_ACCOUNT`] allows it
-/// too. At MinIO, every user can list and remove its own.
+/// For each operation on a user's own service accounts: MinIO's action, and whether [`CREATE_ACCOUNT`] also allows the
+/// operation. In MinIO, every user can list and remove its own service accounts.
 const SELF_SERVICE: [(SelfService, &str, bool); 4] = [
     (SelfService::List, "admin:ListServiceAccounts", true),
     (SelfService::Create, CREATE_ACCOUNT, true),
@@ -38,7 +38,7 @@ const SELF_SERVICE: [(SelfService, &str, bool); 4] = [
 /// Policies in MinIO's JSON, by name.
 pub(crate) type Policies = BTreeMap<String, String>;
 
-/// Returns the stored policies, and the built-in ones that they do not replace.
+/// Returns the stored policies, and the built-in policies that no stored policy overrides.
 pub(crate) fn with_built_in(stored: MinioPolicies) -> Policies {
     let mut policies = stored.documents;
     for (name, actions) in BUILT_IN {
@@ -54,13 +54,14 @@ pub(crate) fn with_built_in(stored: MinioPolicies) -> Policies {
 
 /// Validates a policy, and returns it without white space; `None` if it is the document that MinIO writes in place of no policy.
 pub(crate) fn compact(text: &str) -> Result<Option<String>, String> {
-    // The original text is validated, because the compact form has dropped repeated names.
+    // Validate the original text, because converting it to the compact form drops duplicate names.
     let document = parse(text)?;
     if document.is_absent() {
         return Ok(None);
     }
     document.statements().try_for_each(check)?;
     document.statements().try_for_each(check_deny)?;
+
     let value: serde_json::Value = serde_json::from_str(text).map_err(|why| why.to_string())?;
     Ok(Some(value.to_string()))
 }
@@ -72,16 +73,19 @@ pub(crate) fn count_conditions(text: &str) -> Result<usize, String> {
     Ok(operators.map(BTreeMap::len).sum())
 }
 
-/// Refuses what MinIO refuses too, and what would otherwise allow more than its author means.
+/// Rejects a statement that MinIO also rejects, or that would allow more than its author intends.
 fn check(statement: &Statement) -> Result<(), String> {
     let actions = &statement.action.0;
     if actions.is_empty() && statement.not_action.0.is_empty() {
         return Err("a statement of the policy has no Action: add one".to_owned());
     }
+
     let has_resource = !statement.resource.0.is_empty() || !statement.not_resource.0.is_empty();
     if !has_resource && actions::all().any(|action| statement.covers(action)) {
         return Err("a statement of the policy has no Resource: add one".to_owned());
     }
+
+    // A misspelt action in a Deny or a NotAction would silently restrict nothing.
     let restricting = match statement.effect {
         Effect::Allow => &statement.not_action.0,
         Effect::Deny => actions,
@@ -90,7 +94,7 @@ fn check(statement: &Statement) -> Result<(), String> {
         if !is_of_other_service(pattern) {
             return !actions::all().any(|action| matches_wildcard(pattern, action));
         }
-        // Hamster serves no action of KMS.
+        // Hamster serves no KMS actions, so their spelling does not matter.
         !pattern.to_ascii_lowercase().starts_with("kms:")
             && !actions::of_other_services().any(|action| matches_in_any_case(pattern, &action))
     };
@@ -152,8 +156,8 @@ fn parse(text: &str) -> Result<Document, String> {
     serde_json::from_str(text).map_err(|why| format!("cannot understand the policy: {why}"))
 }
 
-/// Gives the key of an account the rights that MinIO would. `attached` names the policies of its user. Returns the ways in which
-/// the rights differ from MinIO's, one sentence each.
+/// Gives an account's key the rights that the account would have in MinIO. `attached` has the names of its user's
+/// policies. Returns the ways in which the rights differ from MinIO's, one sentence each.
 pub(crate) fn grant(
     key: &mut KeyRecord,
     attached: &[String],
@@ -166,11 +170,13 @@ pub(crate) fn grant(
         ..
     } = key.minio.clone().unwrap_or_default();
     let user = Caller::User(parent.as_ref().unwrap_or(&user));
+
     let documents: Vec<Document> = attached
         .iter()
         .filter_map(|name| policies.get(name))
         .map(|text| parse(text))
         .collect::<Result<_, _>>()?;
+
     let mut rights = Rights::of(documents.iter().flat_map(Document::statements), user);
     if let Some(limit) = limit {
         rights = rights.intersect(Rights::of(parse(&limit)?.statements(), user));
@@ -178,6 +184,7 @@ pub(crate) fn grant(
     if parent.is_some() {
         rights.deny_sessions();
     }
+
     key.is_admin = rights.is_admin;
     key.policy = if rights.is_admin {
         String::new()
@@ -197,13 +204,15 @@ pub(crate) fn grant(
         };
         rights.differences.insert(sentence.to_owned());
     }
+
     if let Some(account) = &mut key.minio {
         account.self_service = allowed.into_iter().map(i32::from).collect();
     }
     Ok(Vec::from_iter(rights.differences))
 }
 
-/// Returns a hash of the documents from which [`grant`] derives a key's rights. It is stored, so it is frozen.
+/// Returns a hash of the documents from which [`grant`] derives a key's rights. The hash is stored, so this function
+/// must not change.
 pub(crate) fn sources_hash(key: &KeyRecord, attached: &[String], policies: &Policies) -> u64 {
     let limit = key.minio.as_ref().and_then(|it| it.limit.as_deref());
     let mut hasher = Sha256::new();
@@ -217,8 +226,8 @@ pub(crate) fn sources_hash(key: &KeyRecord, attached: &[String], policies: &Poli
     u64::from_le_bytes(std::array::from_fn(|index| hash[index]))
 }
 
-/// Returns what a user with these policies may do with its own service accounts. Conditions are not evaluated, so an
-/// Allow with one is left out, and a Deny applies without it.
+/// Returns what a user with these policies may do with its own service accounts. Conditions are not evaluated: an Allow
+/// with a condition is left out, and a Deny applies regardless of its condition.
 fn self_service(documents: &[Document]) -> Vec<SelfService> {
     let statements = || documents.iter().flat_map(Document::statements);
     let is_allowed = |action: &str| {
@@ -243,7 +252,7 @@ fn self_service(documents: &[Document]) -> Vec<SelfService> {
     allowed
 }
 
-/// Returns one policy with the statements of the attached ones.
+/// Merges the statements of the attached policies into one policy.
 pub(crate) fn join(attached: &[String], policies: &Policies) -> Result<String, String> {
     let mut statements = Vec::new();
     for (name, text) in policies.iter().filter(|(name, _)| attached.contains(name)) {

@@ -1,5 +1,5 @@
-//! The actions that MinIO checks where Hamster checks each of its own. The source is MinIO's
-//! RELEASE.2025-01-20, against which tests/cluster/changes/test_import_minio.py compares the results.
+//! Maps each of Hamster's actions to the actions that MinIO checks for the same requests. Each entry is a *gate*. The
+//! reference is MinIO's RELEASE.2025-01-20, with which tests/cluster/changes/test_import_minio.py compares the results.
 
 /// What MinIO matches the resources of a statement against.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -11,11 +11,12 @@ pub(super) enum Target {
     ObjectsOfBucket,
 }
 
-/// The way in which MinIO decides the requests for which Hamster checks `action`.
+/// How MinIO authorises the requests for which Hamster checks `action`.
 pub(super) struct Gate {
     pub(super) action: &'static str,
     pub(super) target: Target,
-    /// An Allow of any of these allows, and a Deny of any denies. If empty, MinIO checks `action`.
+    /// MinIO's actions. An Allow of any of them allows the request, and a Deny of any denies it. If the list is empty,
+    /// MinIO checks `action`.
     minio_actions: &'static [&'static str],
     pub(super) also_denied_by: Option<&'static str>,
 }
@@ -38,7 +39,7 @@ impl Gate {
         }
     }
 
-    /// Returns the gate that matches Hamster's action by its own name and resource; `None` if this gate does that.
+    /// Returns a gate that matches Hamster's action by its own name and resource; `None` if this gate already does.
     pub(super) fn by_own_name(&self) -> Option<Gate> {
         let target = match self.target {
             Target::ObjectsOfBucket => Target::Object,
@@ -107,7 +108,7 @@ pub(super) const GATES: &[Gate] = &[
     Gate::same("s3:PutObjectLegalHold", Target::Object),
     Gate::same("s3:PutObjectRetention", Target::Object),
     Gate::same("s3:PutObjectTagging", Target::Object),
-    // MinIO decides a request with a version id by the plain action.
+    // MinIO authorises a request with a version id by the action without `Version`.
     Gate::by("s3:GetObjectVersion", Target::Object, &["s3:GetObject"]),
     Gate::by(
         "s3:DeleteObjectVersionTagging",
@@ -137,7 +138,7 @@ pub(super) const GATES: &[Gate] = &[
         Target::Bucket,
         &["s3:ListBucketVersions", "s3:ListBucket"],
     ),
-    // MinIO decides on the settings that it only pretends to have by the actions for policies.
+    // For the settings that MinIO only pretends to have, it checks the actions for bucket policies.
     Gate::by(
         "s3:GetAccelerateConfiguration",
         Target::Bucket,
@@ -170,7 +171,7 @@ pub(super) const GATES: &[Gate] = &[
         Target::ObjectsOfBucket,
         &["s3:GetBucketPolicy"],
     ),
-    // These have other names.
+    // MinIO has other names for these actions.
     Gate::by("s3:GetBucketCORS", Target::Bucket, &["s3:GetBucketCors"]),
     Gate::by("s3:TagResource", Target::Bucket, &["s3:PutBucketTagging"]),
     Gate {
@@ -179,7 +180,8 @@ pub(super) const GATES: &[Gate] = &[
     },
 ];
 
-/// Hamster's other actions. No translation allows them, but a bucket's policy or an ACL can, so a Deny must name them.
+/// Hamster's remaining actions. No translation allows them, but a bucket's policy or an ACL can, so a translated Deny
+/// must include them.
 pub(super) const ONLY_DENIED: &[Gate] = &[
     Gate::same("s3:DeleteBucketWebsite", Target::Bucket),
     Gate::same("s3:GetAnalyticsConfiguration", Target::Bucket),
@@ -201,7 +203,7 @@ pub(super) const ONLY_DENIED: &[Gate] = &[
     Gate::same("s3:PutObjectVersionAcl", Target::Object),
 ];
 
-/// MinIO's actions for requests that Hamster decides by `s3:ListBucket`, so that they cannot be denied alone.
+/// MinIO's actions for requests that Hamster authorises with `s3:ListBucket`. They cannot be denied separately.
 pub(super) const PART_OF_LISTING: [&str; 2] = ["s3:HeadBucket", "s3:ListenBucketNotification"];
 
 /// Returns the gates of all actions that a translation can deny.
@@ -209,7 +211,7 @@ pub(super) fn deniable() -> impl Iterator<Item = &'static Gate> {
     GATES.iter().chain(&IMPLIED_BY_READING).chain(ONLY_DENIED)
 }
 
-/// MinIO's actions that decide none of Hamster's.
+/// MinIO's actions that correspond to none of Hamster's.
 const WITHOUT_GATE: [&str; 11] = [
     "s3:ForceDeleteBucket",
     "s3:GetObjectVersionForReplication",
@@ -224,7 +226,7 @@ const WITHOUT_GATE: [&str; 11] = [
     "s3:RestoreObject",
 ];
 
-/// Returns the actions of S3 that a policy of MinIO can name. Some come more than once.
+/// Returns the S3 actions that a MinIO policy can name. Some appear more than once.
 pub(super) fn all() -> impl Iterator<Item = &'static str> {
     let mut names = WITHOUT_GATE.to_vec();
     for gate in deniable() {
@@ -235,8 +237,8 @@ pub(super) fn all() -> impl Iterator<Item = &'static str> {
     names.into_iter()
 }
 
-/// The actions of MinIO's admin API. A user with any Deny is not an administrator, and so is refused all of them but
-/// those for its own service accounts.
+/// The actions of MinIO's admin API. A user with any Deny does not count as an administrator, and so may use none of
+/// them, except those for its own service accounts.
 const ADMIN_ACTIONS: &str = "\
     AddUserToGroup AttachUserOrGroupPolicy BandwidthMonitor CancelBatchJob ClusterInfo ConfigUpdate ConsoleLog \
     CreatePolicy CreateServiceAccount CreateUser DataUsageInfo Decommission DeletePolicy DeleteUser DescribeBatchJob \
@@ -250,7 +252,7 @@ const ADMIN_ACTIONS: &str = "\
     SiteReplicationOperation SiteReplicationRemove SiteReplicationResync StartBatchJob StorageInfo TopLocksInfo \
     UpdatePolicyAssociation UpdateServiceAccount";
 
-/// The actions of STS that a Deny can name. `AssumeRoleWithWebIdentity` is never a request of a user.
+/// The STS actions that a Deny can name. A user never makes an `AssumeRoleWithWebIdentity` request.
 const STS_ACTIONS: &str = "AssumeRole AssumeRoleWithWebIdentity GetSessionToken";
 
 /// Returns the actions of the admin API and of STS that a policy can deny.

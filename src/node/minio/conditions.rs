@@ -21,11 +21,12 @@ pub(super) type Conditions = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 pub(super) struct Translation {
     /// The conditions that depend on the request.
     pub(super) kept: Conditions,
-    /// Names the conditions that cannot be translated.
+    /// Descriptions of the conditions that cannot be translated.
     pub(super) unknown: Vec<String>,
 }
 
-/// A statement whose conditions have been examined for a caller. That is costly, so it is not done for each action.
+/// A statement whose conditions have been examined for a caller. The examination is costly, so it is done once rather
+/// than for each action.
 pub(super) struct Examined<'a> {
     statement: &'a Statement,
     /// The operator, the key and the fate of each condition.
@@ -34,12 +35,12 @@ pub(super) struct Examined<'a> {
 
 /// What becomes of one condition.
 enum Fate {
-    /// Whether it holds does not depend on the request.
+    /// The condition does not depend on the request, and has this result.
     Decided(bool),
     Kept(Vec<String>),
-    /// It is kept for the actions for which MinIO reads the object's tags.
+    /// The condition is kept for the actions for which MinIO reads the object's tags.
     KeptWithTags(Vec<String>),
-    /// It is kept for the actions whose requests have the key.
+    /// The condition is kept for the actions whose requests have the key.
     KeptWithKey {
         key: Key,
         values: Vec<String>,
@@ -103,9 +104,9 @@ impl Deref for Examined<'_> {
     }
 }
 
-/// Returns `None` if Hamster has no condition that means the same.
+/// Decides what becomes of a condition; `None` if Hamster has no equivalent.
 fn fate(operator: &str, name: &str, values: &[String], caller: Caller<'_>) -> Option<Fate> {
-    // MinIO negates the result of these operators, and AWS each comparison.
+    // For these operators, MinIO negates the overall result, while AWS negates each comparison.
     let is_negated_otherwise = operator.contains("Not")
         && (operator.contains(':')
             || operator.starts_with("Numeric")
@@ -120,7 +121,8 @@ fn fate(operator: &str, name: &str, values: &[String], caller: Caller<'_>) -> Op
         .collect::<Option<_>>()?;
     let key = Key::parse(name).ok()?;
 
-    // Hamster's own parser decides whether it has the condition, and evaluates the condition for a given value.
+    // Use Hamster's own policy engine to find out whether it supports the condition, and to evaluate it for a given
+    // value.
     let statement = json!({"Effect": "Allow", "Action": "s3:*", "Resource": "*", "Condition": {operator: {name: values}}});
     let text = json!({"Version": "2012-10-17", "Statement": statement}).to_string();
     let policy = Policy::parse(&text, Holder::Key).ok()?;

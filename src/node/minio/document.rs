@@ -83,6 +83,7 @@ impl<'de> Deserialize<'de> for Texts {
             Value::Array(values) => values,
             value => vec![value],
         };
+
         let mut texts = Vec::new();
         for value in values {
             texts.push(match value {
@@ -91,7 +92,8 @@ impl<'de> Deserialize<'de> for Texts {
                 _ => return Err(serde::de::Error::custom("expected a string")),
             });
         }
-        // MinIO writes a list in another order each time.
+
+        // Sort the values, because MinIO writes a list in a different order each time.
         texts.sort();
         Ok(Texts(texts))
     }
@@ -102,7 +104,7 @@ impl Document {
         self.statement.iter().flatten()
     }
 
-    /// Makes the resources name buckets as Hamster does.
+    /// Rewrites the resources to use the buckets' names in Hamster.
     pub(super) fn rename_buckets(&mut self, renames: &[Rename], caller: Caller<'_>) {
         for statement in self.statement.iter_mut().flatten() {
             for arn in statement
@@ -120,7 +122,7 @@ impl Document {
         }
     }
 
-    /// Whether the policy of this bucket has only such statements as `mc anonymous set` writes.
+    /// Whether the policy of this bucket has only statements of the kind that `mc anonymous set` writes.
     pub(super) fn is_canned(&self, bucket: &str) -> bool {
         self.statements().next().is_some()
             && self
@@ -135,9 +137,9 @@ impl Document {
 }
 
 impl Statement {
-    /// Whether the statement is about one of MinIO's actions.
+    /// Whether the statement applies to this MinIO action.
     pub(super) fn covers(&self, action: &str) -> bool {
-        // Case is ignored only where that takes rights away. An action of S3 in another case is refused as unknown.
+        // Case is ignored only where doing so takes rights away. An S3 action in the wrong case is rejected as unknown.
         let is_named_in = |patterns: &Texts, restricts: bool| {
             let ignores_case = restricts && !action.starts_with("s3:");
             names(patterns, action)
@@ -149,7 +151,8 @@ impl Statement {
         is_named && !is_named_in(&self.not_action, !is_deny)
     }
 
-    /// Whether the statement's `Action` matches an action. Unlike [`Statement::covers`], a `NotAction` names nothing.
+    /// Whether the statement's `Action` matches an action. Unlike [`Statement::covers`], this is false for a statement
+    /// with only a `NotAction`.
     pub(super) fn names(&self, action: &str) -> bool {
         !self.action.0.is_empty() && self.covers(action)
     }
@@ -163,9 +166,11 @@ impl Statement {
                 (rest.is_empty() || rest.starts_with('/')) && !rest.contains(['?', '$'])
             })
         };
+
         let names_everyone =
             matches!(&self.principal, Some(Principal::Aws { names }) if names.0 == ["*"]);
         let mut conditions = self.condition.iter();
+
         self.effect == Effect::Allow
             && names_everyone
             && self.not_action.0.is_empty()
@@ -209,6 +214,7 @@ fn renamed(arn: &str, renames: &[Rename]) -> Option<String> {
     if let Some(rename) = renames.iter().find(|rename| rename.old == bucket) {
         return Some(format!("{S3_ARN}{}{rest}", rename.new));
     }
+
     let may_match = |name: &str| match bucket.find(['*', '?', '$']) {
         Some(wildcard) => name.starts_with(&bucket[..wildcard]),
         None => name == bucket,

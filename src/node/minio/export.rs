@@ -14,14 +14,14 @@ use super::Rename;
 use super::document::Document;
 use super::rights::{Caller, Rights};
 
-/// The maximum size of a file in the archive, bytes.
+/// The maximum size in bytes of a file in the archive.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The contents of the archive. Each map has names or access key ids as its keys.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Export {
-    /// A policy is parsed only if someone has it, so that it can fail only its own users.
+    /// A policy is parsed only if it is attached to someone, so that an invalid policy affects only its own users.
     policies: BTreeMap<String, Value>,
     users: BTreeMap<String, User>,
     groups: BTreeMap<String, Group>,
@@ -68,7 +68,7 @@ pub struct Account {
     pub id: String,
     /// The user to whom a service account belongs.
     pub parent: Option<String>,
-    /// What becomes of it.
+    /// The key that replaces it, or the reason why it gets none.
     pub plan: Result<PlannedKey, Omission>,
 }
 
@@ -89,7 +89,7 @@ pub struct PlannedKey {
     /// Its policy, if it has any rights.
     pub policy: Option<String>,
     pub is_disabled: bool,
-    /// When it expires, milliseconds since 1970.
+    /// When it expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
     /// The ways in which it differs from the account, one sentence each.
     pub differences: Vec<String>,
@@ -102,10 +102,10 @@ struct UserRights {
 }
 
 impl Export {
-    /// Reads the archive. Its policies will name the renamed buckets by their new names.
+    /// Reads the archive. The translated policies will refer to renamed buckets by their new names.
     ///
     /// # Errors
-    /// It is not a ZIP archive, or one of its files is missing or cannot be parsed.
+    /// Fails if it is not a ZIP archive, or one of its files is missing or cannot be parsed.
     pub fn read(archive: impl Read + Seek, renames: Vec<Rename>) -> Result<Export, String> {
         let mut archive = ZipArchive::new(archive).map_err(|error| error.to_string())?;
         Ok(Export {
@@ -130,6 +130,7 @@ impl Export {
                 plan: rights.map(|rights| planned_key(&user.secret_key, rights)),
             });
         }
+
         for (id, account) in &self.service_accounts {
             accounts.push(Account {
                 id: id.clone(),
@@ -165,6 +166,8 @@ impl Export {
         let mut differences = Vec::new();
         let mut is_disabled = user.status != "enabled";
         let mut mappings = Vec::from_iter(self.user_mappings.get(name));
+
+        // Add the policies of the user's groups.
         for (group_name, group) in &self.groups {
             if !group.members.iter().flatten().any(|member| member == name) {
                 continue;
@@ -173,12 +176,14 @@ impl Export {
                 mappings.extend(self.group_mappings.get(group_name));
                 continue;
             }
+
             is_disabled = true;
             differences.push(format!(
                 "it is disabled, because MinIO refuses the members of the disabled group \
                  {group_name}; `hamster key enable` gives it its other rights"
             ));
         }
+
         let policy_names: BTreeSet<&str> = mappings
             .iter()
             .flat_map(|mapping| mapping.policy.split(','))
@@ -193,6 +198,7 @@ impl Export {
                 })?);
             }
         }
+
         let mut rights = Rights::of(
             documents.iter().flat_map(Document::statements),
             Caller::User(name),
@@ -215,6 +221,7 @@ impl Export {
         if expires_ms.is_some_and(|ms| ms <= now_ms) {
             return Err(Omission::Expired);
         }
+
         let rights = self
             .service_account_rights(account, root_user)
             .map_err(Omission::Untranslatable)?;
@@ -243,6 +250,7 @@ impl Export {
                 ));
             }
         };
+
         if let Some(policy) = &account.session_policy {
             let document = self
                 .parse_policy(policy, parent)
@@ -251,6 +259,7 @@ impl Export {
                 rights = rights.intersect(Rights::of(document.statements(), Caller::User(parent)));
             }
         }
+
         rights.deny_sessions();
         Ok(UserRights {
             rights,
@@ -271,7 +280,8 @@ fn read_file<T: DeserializeOwned>(
     file.take(FILE_BYTES_MAX)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("{path}: {error}"))?;
-    // The parser's own message could quote a secret.
+
+    // Report only the position, because the parser's own message could quote a secret.
     let parsed: Option<_> = serde_json::from_slice(&bytes).map_err(|error| {
         format!(
             "{path} has unexpected contents in line {}, column {}",
@@ -292,7 +302,7 @@ fn root_rights(name: &str) -> Result<UserRights, String> {
     })
 }
 
-/// Parses a time of expiry. MinIO writes the year 1 or the start of 1970 for none.
+/// Parses an expiry time. MinIO writes the year 1 or the start of 1970 for an account that never expires.
 pub(crate) fn expiry_ms(text: Option<&str>) -> Result<Option<u64>, String> {
     let Some(text) = text else {
         return Ok(None);
@@ -317,12 +327,14 @@ fn planned_key(
     } else {
         rights.to_policy()
     };
+
     let mut differences = Vec::from_iter(rights.differences);
     if rights.is_admin {
         differences.push("it may do everything at MinIO, so it is an admin key".to_owned());
     } else if rights.has_admin_actions {
         differences.push("its admin: actions are left out; `hamster key create --help` shows the admin rights that a key can have".to_owned());
     }
+
     PlannedKey {
         secret: Zeroizing::new(secret.to_owned()),
         is_admin: rights.is_admin,

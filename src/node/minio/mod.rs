@@ -1,11 +1,13 @@
 //! Translates MinIO's users and policies into Hamster's keys and policies. Does no I/O.
 //!
-//! MinIO writes policies in AWS's JSON, but gives them another meaning: `bucket/*` also matches the bucket, `s3:GetObject` and
-//! `s3:DeleteObject` also cover versions, and a bucket's policy applies only to anonymous callers. So no policy is copied. It is
-//! evaluated for each of Hamster's actions as MinIO would, and the result is written as a new policy.
+//! MinIO writes policies in AWS's JSON, but gives them a different meaning: `bucket/*` also matches the bucket,
+//! `s3:GetObject` and `s3:DeleteObject` also cover versions, and a bucket's policy applies only to anonymous callers. A
+//! policy is therefore not copied. It is evaluated for each of Hamster's actions as MinIO would evaluate it, and the
+//! result is written as a new policy.
 //!
-//! Guarantee: a translation grants nothing that its original does not. A part that cannot be translated is left out of an Allow,
-//! and widens a Deny. Each such part is reported. A Deny is kept even if the policy allows nothing that it denies.
+//! A translation never grants more than its original. A part that cannot be translated is left out if it is in an
+//! Allow, and is widened if it is in a Deny. Each such part is reported. A Deny is kept even if the policy does not
+//! allow the action.
 
 pub(crate) mod accounts;
 mod actions;
@@ -51,21 +53,23 @@ pub struct Rename {
     pub new: String,
 }
 
-/// Translates the policy of a bucket, which has the name `old` at MinIO and `new` in Hamster. A policy from `mc anonymous set` is
-/// the exception: it only makes objects public, and is kept.
+/// Translates the policy of a bucket that is named `old` in MinIO and `new` in Hamster. As an exception, a policy from
+/// `mc anonymous set`, which only makes objects public, is kept untranslated.
 ///
 /// # Errors
-/// The text is not a policy as MinIO writes it.
+/// Fails if the text is not a MinIO policy.
 pub fn bucket_policy(text: &str, old: &str, new: &str) -> Result<BucketPolicy, String> {
     let mut document: Document = serde_json::from_str(text)
         .map_err(|error| format!("cannot understand MinIO's policy: {error}"))?;
+
     if document.is_canned(old) {
-        // `mc anonymous` can take back only statements that it recognises as its own.
+        // Keep the statements, because `mc anonymous` can remove only those that it recognises as its own.
         return Ok(BucketPolicy {
             json: Some(text.replace(&format!("{S3_ARN}{old}"), &format!("{S3_ARN}{new}"))),
             differences: vec![CANNED_DIFFERENCE.to_owned()],
         });
     }
+
     if old != new {
         document.rename_buckets(
             &[Rename {

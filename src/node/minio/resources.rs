@@ -47,10 +47,10 @@ impl Resources {
     }
 }
 
-/// Returns the resources of a kind on which MinIO applies a statement; `None` if there are none.
+/// Returns the resources of the kind `target` to which MinIO applies a statement; `None` if there are none.
 ///
 /// # Errors
-/// The error names a resource that cannot be translated.
+/// Returns a description of a resource that cannot be translated.
 pub(super) fn translate(
     statement: &Statement,
     target: Target,
@@ -65,6 +65,7 @@ pub(super) fn translate(
             "the resource {arn}, which may match a renamed bucket,"
         ));
     }
+
     let restricts = (statement.effect == Effect::Deny) != is_negated;
     let mut patterns = BTreeSet::new();
     for arn in statement.resource.0.iter().chain(&statement.not_resource.0) {
@@ -75,6 +76,7 @@ pub(super) fn translate(
             None => return Err(untranslatable()),
         };
         let pattern = expand_variables(pattern, caller).ok_or_else(untranslatable)?;
+
         match target {
             // MinIO's name for the service is "/".
             Target::Service if matches_wildcard(&pattern, "/") => {
@@ -90,13 +92,14 @@ pub(super) fn translate(
             }
         }
     }
+
     patterns.retain(|pattern| may_name_a_bucket(pattern));
     Ok(Resources::new(patterns, is_negated))
 }
 
 /// Replaces the variables in a pattern or in the value of a condition; `None` if one has no fixed value.
 ///
-/// The user's name is written out, because MinIO gives a service account the name of its parent.
+/// The variable for the user's name is expanded here, because MinIO gives a service account the name of its parent.
 pub(super) fn expand_variables(text: &str, caller: Caller<'_>) -> Option<String> {
     let mut expanded = String::new();
     let mut rest = text;
@@ -117,7 +120,9 @@ pub(super) fn expand_variables(text: &str, caller: Caller<'_>) -> Option<String>
 /// Returns the patterns of the buckets that a pattern matches.
 fn buckets(pattern: &str, caller: Caller<'_>) -> Vec<String> {
     let mut patterns = Vec::new();
-    // In a user's policy, the pattern must equal the bucket's name, or match that name with a slash after it.
+
+    // In a user's policy, MinIO requires the pattern to equal the bucket's name, or to match the name followed by a
+    // slash.
     let is_literal = !pattern.contains(['*', '?']);
     if is_literal || pattern.ends_with('*') || caller == Caller::Anonymous {
         patterns.push(pattern);
@@ -125,6 +130,7 @@ fn buckets(pattern: &str, caller: Caller<'_>) -> Vec<String> {
     if caller != Caller::Anonymous {
         patterns.extend(pattern.trim_end_matches('*').strip_suffix(['/', '?']));
     }
+
     patterns.retain(|pattern| !pattern.is_empty() && !pattern.contains('/'));
     patterns.into_iter().map(str::to_owned).collect()
 }
@@ -153,7 +159,7 @@ fn objects_of(buckets: &str) -> Option<String> {
     }
 }
 
-/// Whether a pattern begins as the name of a bucket can. Hamster refuses a Deny with any other.
+/// Whether a pattern could match the beginning of a bucket name. Hamster rejects a Deny with any other pattern.
 fn may_name_a_bucket(pattern: &str) -> bool {
     let mut name = pattern.bytes().take_while(|byte| !b"/*?".contains(byte));
     name.all(s3::name::BucketName::may_contain)

@@ -1,4 +1,4 @@
-//! The rights that MinIO's statements give to one caller, by Hamster's actions.
+//! Translates MinIO's policy statements for one caller into rights for Hamster's actions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,8 @@ impl Scope {
         }
     }
 
-    /// Whether a Deny can state the opposite of several such scopes.
+    /// Whether the scope has neither conditions nor a NotResource. Only for such scopes can one Deny express the
+    /// complement.
     fn is_plain(&self) -> bool {
         self.conditions.is_empty() && !self.resources.is_negated
     }
@@ -65,7 +66,7 @@ pub(super) struct Rights {
     pub(super) is_admin: bool,
     /// The caller may use some part of MinIO's admin API.
     pub(super) has_admin_actions: bool,
-    /// The parts that differ from the original, one sentence each.
+    /// How the translation differs from the original, in one sentence for each difference.
     pub(super) differences: BTreeSet<String>,
 }
 
@@ -79,6 +80,7 @@ impl Rights {
             is_anonymous: caller == Caller::Anonymous,
             ..Rights::default()
         };
+
         let mut statements: Vec<&Statement> = statements.into_iter().collect();
         if rights.is_anonymous
             && !statements
@@ -89,6 +91,7 @@ impl Rights {
                 .differ("a statement for named principals has no effect at MinIO, and is left out");
             statements.retain(|statement| statement.names_anonymous());
         }
+
         let examined = Vec::from_iter(statements.iter().map(|it| Examined::new(it, caller)));
         let examined = Vec::from_iter(&examined);
 
@@ -102,7 +105,7 @@ impl Rights {
             }
         }
 
-        // A Deny also counts without an Allow beside it, because a bucket's policy or an ACL can grant the action.
+        // Keep a Deny even without a matching Allow, because a bucket's policy or an ACL can grant the action.
         for gate in actions::deniable() {
             if rights.applies(gate) {
                 rights.add_denies(&examined, gate, caller);
@@ -133,7 +136,7 @@ impl Rights {
         self.differences.insert(sentence.into());
     }
 
-    /// Whether the caller's policy can decide a gate at both servers.
+    /// Whether the caller's policy applies to a gate in both MinIO and Hamster.
     fn applies(&self, gate: &Gate) -> bool {
         let needs_user = gate.target == Target::Service
             || matches!(gate.action, "s3:CreateBucket" | "s3:PutBucketCORS");
@@ -153,7 +156,7 @@ impl Rights {
         self.denies.entry(gate.action).or_default().extend(scopes);
     }
 
-    /// Returns the scopes of the statements with this effect that are about a gate.
+    /// Returns the scopes of the statements that have this effect and cover a gate.
     fn scopes(
         &mut self,
         statements: &[&Examined<'_>],
@@ -165,6 +168,7 @@ impl Rights {
         if effect == Effect::Deny {
             minio_actions.extend(gate.also_denied_by);
         }
+
         let mut scopes = Vec::new();
         for statement in statements {
             if statement.effect == effect
@@ -192,7 +196,8 @@ impl Rights {
         };
         let is_allow = statement.effect == Effect::Allow;
 
-        // A wider Deny of an action that no statement allows takes away nothing that MinIO gave.
+        // Report an untranslatable Deny only if the action is allowed somewhere. Otherwise the wider Deny takes away
+        // nothing that MinIO granted.
         let is_implied = IMPLIED_BY_READING.iter().any(|it| it.action == gate.action);
         let allowing_action = if is_implied {
             "s3:GetObject"
@@ -215,6 +220,7 @@ impl Rights {
         if is_allow && !translation.unknown.is_empty() {
             return None;
         }
+
         if translation.kept.values().any(|keys| {
             keys.contains_key("aws:SourceIp") || keys.contains_key("aws:SecureTransport")
         }) {
@@ -235,6 +241,7 @@ impl Rights {
         let Some(outside) = Resources::except(patterns) else {
             return;
         };
+
         self.denies
             .entry(action)
             .or_default()
@@ -244,7 +251,7 @@ impl Rights {
         }
     }
 
-    /// Reports the Denies that Hamster's actions for listings cannot state exactly.
+    /// Reports the Denies that cannot be expressed exactly with Hamster's listing actions.
     fn check_listing_denies(&mut self, statements: &[&Statement]) {
         for action in statements
             .iter()
@@ -267,21 +274,23 @@ impl Rights {
         }
     }
 
-    /// Evaluates the actions of MinIO's admin API and of STS, for which it ignores resources.
+    /// Evaluates the actions of MinIO's admin API and of STS, for which MinIO ignores resources.
     fn evaluate_other_services(&mut self, statements: &[&Statement]) {
         let mut has_deny = false;
         let mut allows_all_of_s3 = false;
         let mut allows_all_of_admin = false;
+
         for statement in statements {
             let actions = &statement.action.0;
             if statement.effect == Effect::Deny {
                 has_deny = true;
-                // Hamster decides both requests by one action, because they give the same credentials.
+                // Hamster authorises both requests with one action, because they return the same credentials.
                 if statement.covers(ASSUME_ROLE) || statement.names("sts:GetSessionToken") {
                     self.deny_sessions();
                 }
                 continue;
             }
+
             self.has_admin_actions |= actions.iter().any(|action| action.starts_with("admin:"));
             if statement.condition.is_empty()
                 && statement.not_action.0.is_empty()
@@ -296,6 +305,7 @@ impl Rights {
                 allows_all_of_admin |= actions.iter().any(|action| action == "admin:*");
             }
         }
+
         self.is_admin = allows_all_of_s3 && allows_all_of_admin && !has_deny;
     }
 
@@ -305,7 +315,8 @@ impl Rights {
             .insert(ASSUME_ROLE, vec![Scope::unconditional(Resources::all())]);
     }
 
-    /// Returns the rights that both have, as a service account has with its parent.
+    /// Returns the rights that both sets grant. A service account has the intersection of its own rights and its
+    /// parent's.
     pub(super) fn intersect(self, mut other: Rights) -> Rights {
         let mut both = Rights {
             is_admin: self.is_admin && other.is_admin,
@@ -314,15 +325,19 @@ impl Rights {
             differences: self.differences,
             ..Rights::default()
         };
+
         both.differences.extend(other.differences);
         for (action, scopes) in other.denies {
             both.denies.entry(action).or_default().extend(scopes);
         }
+
         for (action, own) in self.allows {
             let Some(others) = other.allows.remove(action) else {
                 continue;
             };
-            // One side is allowed, and all that the other does not allow is denied.
+
+            // A policy cannot intersect two Allows. Keep the Allows of one side, and deny everything that the other
+            // side does not allow.
             let allows_everywhere = own.contains(&Scope::unconditional(Resources::all()));
             let (allowed, limit) = if allows_everywhere || own.iter().all(Scope::is_plain) {
                 (others, own)
@@ -345,6 +360,7 @@ impl Rights {
                     actions_by_scope.entry(scope).or_default().push(action);
                 }
             }
+
             for (scope, mut actions) in actions_by_scope {
                 if effect == "Deny" && !self.is_anonymous && has_all_actions(&scope, &actions) {
                     actions.retain(|action| !action.starts_with("s3:"));
@@ -353,6 +369,7 @@ impl Rights {
                 statements.push(self.statement(effect, &actions, scope));
             }
         }
+
         if statements.is_empty() {
             return None;
         }
@@ -361,6 +378,7 @@ impl Rights {
 
     fn statement(&self, effect: &str, actions: &[&str], mut scope: Scope) -> Value {
         let mut statement = json!({"Effect": effect, "Action": actions});
+
         let element = if scope.resources.is_negated {
             "NotResource"
         } else {
@@ -376,21 +394,24 @@ impl Rights {
                 .map(|pattern| format!("{S3_ARN}{pattern}"))
                 .collect()
         };
+
         if self.is_anonymous {
             statement["Principal"] = json!("*");
-            // `mc anonymous set none` removes a prefix from `StringEquals`, but would keep this statement, which then covers all
-            // prefixes. Both operators mean the same.
+            // Use the equivalent `ForAnyValue:StringEquals`. `mc anonymous set none` removes a prefix from
+            // `StringEquals` but would keep this statement, which would then cover all prefixes.
             if !scope.conditions.contains_key(ANY_EQUALS)
                 && let Some(keys) = scope.conditions.remove("StringEquals")
             {
                 scope.conditions.insert(ANY_EQUALS.to_owned(), keys);
             }
+
             let keys = scope
                 .conditions
                 .entry("StringEquals".to_owned())
                 .or_default();
             keys.insert("aws:PrincipalType".to_owned(), vec!["Anonymous".to_owned()]);
         }
+
         if !scope.conditions.is_empty() {
             statement["Condition"] = json!(scope.conditions);
         }
@@ -398,7 +419,7 @@ impl Rights {
     }
 }
 
-/// Returns an action that a statement denies in vain, because it does not deny `s3:ListBucket` too.
+/// Returns an action whose Deny has no effect, because the statement does not also deny `s3:ListBucket`.
 pub(super) fn denied_part_of_listing(statement: &Statement) -> Option<&'static str> {
     if statement.effect == Effect::Allow || statement.covers("s3:ListBucket") {
         return None;
@@ -407,8 +428,8 @@ pub(super) fn denied_part_of_listing(statement: &Statement) -> Option<&'static s
     parts.find(|action| statement.names(action))
 }
 
-/// Whether these are all actions that can apply to the resources of a scope, so that the shorter `s3:*` denies the
-/// same.
+/// Whether `actions` has every action that can apply to the resources of a scope, so that the shorter `s3:*` is
+/// equivalent.
 fn has_all_actions(scope: &Scope, actions: &[&str]) -> bool {
     let patterns = || scope.resources.patterns.iter();
     let has_only_objects = patterns().all(|pattern| pattern.contains('/'));
@@ -435,6 +456,7 @@ fn merge(scopes: &[Scope]) -> BTreeSet<Scope> {
             patterns.extend(scope.resources.patterns.iter().cloned());
         }
     }
+
     for (conditions, patterns) in patterns_by_conditions {
         merged.extend(Resources::matching(patterns).map(|resources| Scope {
             conditions: conditions.clone(),
