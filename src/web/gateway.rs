@@ -1,7 +1,7 @@
-//! Carries the requests of the admin port's thread to the cores.
+//! Passes requests from the admin port's thread to the cores.
 //!
-//! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a
-//! few at a time.
+//! Admin operations run on core 0, which also runs Raft. They are therefore ordinary rather than urgent tasks, and each
+//! key may run only a few at a time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -28,11 +28,12 @@ use super::keyed_semaphore::KeyedSemaphore;
 
 /// The maximum number of calls, and of S3 connections, that wait for a core.
 const QUEUE_LENGTH: usize = 256;
-/// The time limit of a call. It lets an operation that times out send its own error.
+/// The time limit of a call. It is longer than that of any operation, so that an operation that times out can send its
+/// own error.
 const CALL_TIMEOUT: Duration = longest_response_time().saturating_add(Duration::from_secs(3));
 /// The maximum number of operations that one key runs at a time.
 const OPERATIONS_PER_KEY: usize = 8;
-/// How long a further operation of the key waits for one of them to end.
+/// How long an operation beyond that limit waits for another of the key's operations to finish.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 /// The time within which the admin API responds. It makes one call to authenticate a request, and one to run it.
 pub const API_RESPONSE_TIME: Duration = CALL_TIMEOUT
@@ -60,7 +61,7 @@ type Call = Box<dyn FnOnce(Rc<Backend>) -> BoxedLocal<()> + Send>;
 pub struct Gateway {
     calls: Queue<Call>,
     connections: Queue<Forwarded>,
-    /// Set once core 0 takes calls.
+    /// Set once core 0 accepts calls.
     is_open: Arc<AtomicBool>,
     /// The permits of the keys that run operations, by name.
     permits: Arc<KeyedSemaphore<String>>,
@@ -121,12 +122,14 @@ impl AdminPort for Gateway {
             verifier,
             has_wrong_credential,
         });
+
         let calls = self.calls.receiver.clone();
         spawn_urgent(async move {
             while let Ok(call) = calls.recv_async().await {
                 spawn_urgent(call(backend.clone()));
             }
         });
+
         self.is_open.store(true, Ordering::Release);
     }
 
@@ -172,8 +175,7 @@ impl Gateway {
         })
     }
 
-    /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops
-    /// waiting.
+    /// Runs a function on core 0, as an urgent task. The function runs to completion even if the caller stops waiting.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         run: impl FnOnce(Rc<Backend>) -> BoxedLocal<ApiResult<T>> + Send + 'static,
@@ -181,6 +183,7 @@ impl Gateway {
         if !self.is_open.load(Ordering::Acquire) {
             return Err(ApiError::unavailable("the node is starting: try again"));
         }
+
         let (sender, result) = flume::bounded(1);
         let call: Call = Box::new(move |backend| {
             Box::pin(async move {
@@ -188,6 +191,7 @@ impl Gateway {
             })
         });
         self.calls.sender.try_send(call).map_err(|_| busy())?;
+
         match tokio::time::timeout(CALL_TIMEOUT, result.recv_async()).await {
             Ok(Ok(result)) => result,
             _ => Err(ApiError::unavailable(
@@ -204,7 +208,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Like [`Gateway::forward`]. Returns false if too many connections wait.
+    /// Like [`Gateway::forward`], but returns false if too many connections are waiting.
     pub(crate) fn try_forward(&self, connection: Forwarded) -> bool {
         self.connections.sender.try_send(connection).is_ok()
     }
@@ -215,7 +219,7 @@ fn busy() -> ApiError {
 }
 
 impl Backend {
-    /// Returns the verifier of credentials, unless this node lacks the root credential.
+    /// Returns the verifier of credentials. Fails if this node's root credentials are missing or wrong.
     pub(super) fn verifier(&self) -> ApiResult<&RefCell<Verifier>> {
         match &self.verifier {
             Some(verifier) if !self.has_wrong_credential.load(Ordering::Relaxed) => Ok(verifier),
@@ -233,6 +237,7 @@ impl Backend {
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> ApiResult<Principal> {
         let verifier = self.verifier()?;
+
         match authenticate(&self.admin.metadata, verifier, throttled, verify).await {
             Ok(verified) => Ok(verified.principal),
             Err(error) if error.not_before().is_some() => Err(ApiError::too_many_attempts()),
@@ -242,8 +247,8 @@ impl Backend {
                     error.message()
                 )))
             }
-            // The reply must not reveal which access key ids exist. An error about the clock, which
-            // has a `ServerTime`, is passed on.
+            // The reply must not reveal which access key ids exist. Only an error about the clock, which has a
+            // `ServerTime`, is passed on unchanged.
             Err(error)
                 if error.code().fault() == Fault::Identity
                     && error.field_value("ServerTime").is_none() =>

@@ -38,6 +38,7 @@ impl<K: Ord> KeyedSemaphore<K> {
         if let Some(semaphore) = semaphores.get(&key).and_then(Weak::upgrade) {
             return semaphore;
         }
+
         semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         let semaphore = Arc::new(Semaphore::new(self.permits_per_key));
         semaphores.insert(key, Arc::downgrade(&semaphore));

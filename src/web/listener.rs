@@ -25,18 +25,18 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-/// The maximum length of a request head, and of each read from a connection, bytes.
+/// The maximum length in bytes of a request head, and of each read from a connection.
 const BUFFER_BYTES: usize = 32 << 10;
 /// The time limit of a handshake, and of the wait for each request head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// A client that takes no byte of a response for this long is disconnected, milliseconds.
+/// A client that accepts no byte of a response for this many milliseconds is disconnected.
 const WRITE_TIMEOUT_MS: u32 = 60_000;
 /// The delay after a failed accept, which usually means that the process is out of file
 /// descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// The pause before another look at a PROXY header that has arrived in part.
+/// The pause before peeking again at a PROXY header that has only partly arrived.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 /// The fingerprint of the connections that have sent something, but no complete request head.
 const BEGUN: u64 = 1;
@@ -57,7 +57,7 @@ impl Connection {
         })
     }
 
-    /// Counts the connection among those of the client that has sent a request on it.
+    /// Attributes the connection to the client that has sent a request on it.
     fn note_request(&self, settings: &Settings, headers: &HeaderMap) {
         let client = self
             .peer
@@ -65,7 +65,9 @@ impl Connection {
         self.slot.set_address(client);
         self.slot
             .set_fingerprint(fingerprint(|name| values(headers, name)));
-        // A proxy sends the requests of other clients on a connection that a key has used.
+
+        // A proxy reuses a connection for different clients, so the connection must not stay in the group of an earlier
+        // key.
         if headers.contains_key("x-forwarded-for") {
             self.slot.set_group(Group::Strangers);
         }
@@ -100,6 +102,7 @@ impl Listener {
                 "cannot listen on {address} for the {name} port: {error}"
             ))
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -107,8 +110,10 @@ impl Listener {
         let socket = runtime
             .block_on(TcpListener::bind(address))
             .map_err(cannot_listen)?;
+
         let run = move || {
-            // A panic ends only the task of its connection. Without the accept loop, though, the port would be dead.
+            // A panic in a connection's task affects only that connection. A panic in the accept loop would leave the
+            // port dead, so it terminates the process.
             if let Err(why) = fatal::contain(|| runtime.block_on(Arc::new(self).accept(socket))) {
                 fatal::exit(&Error::failed(format!("the {name} port has failed: {why}")));
             }
@@ -129,6 +134,7 @@ impl Listener {
                     continue;
                 }
             };
+
             let slot = Arc::<Slot>::default();
             slot.set_address(Some(address));
             let connection = Connection {
@@ -144,10 +150,11 @@ impl Listener {
                     );
                 }
             });
+
             for evicted in connections.add(&slot, task.abort_handle()) {
                 evicted.abort();
             }
-            // A flood of connections must not evict a client before its request is read.
+            // Yield, so that a flood of connections cannot evict a client before its request is read.
             tokio::task::yield_now().await;
         }
     }
@@ -155,11 +162,14 @@ impl Listener {
     async fn handshake(&self, socket: TcpStream, mut connection: Connection) -> io::Result<()> {
         socket.set_nodelay(true)?;
         sockopt::set_tcp_user_timeout(&socket, WRITE_TIMEOUT_MS)?;
+
         if connection.peer.is_trusted(&self.settings.proxies) {
             let header = read_proxy_header(&socket, &mut connection.peer);
             timeout(PROXY_HEADER_TIMEOUT, header).await??;
             connection.slot.set_address(connection.peer.address);
         }
+
+        // The first byte distinguishes TLS from plain HTTP.
         let mut first = [0];
         within_head_timeout(socket.peek(&mut first)).await?;
         connection.slot.set_fingerprint(BEGUN);
@@ -209,6 +219,7 @@ async fn serve(
         request.extensions_mut().insert(connection.clone());
         router.call(request)
     });
+
     let mut server = http1::Builder::new();
     server
         .timer(TokioTimer::new())

@@ -1,4 +1,4 @@
-//! The admin port. One thread beside the cores serves it, with tokio and axum.
+//! The admin port. A separate thread, which is not one of the cores, serves it with tokio and axum.
 //!
 //! | path | response | needs |
 //! |---|---|---|
@@ -14,12 +14,11 @@
 //! | `/api/console/` | sessions, and the console's S3 requests | a session |
 //! | `/api/console/sso` | single sign-on | |
 //!
-//! This thread decides nothing about the cluster: core 0 verifies credentials and runs operations,
-//! and the cores serve the S3 requests. With TLS, plain HTTP still reaches metrics and health, and
-//! nothing else.
+//! This thread makes no decisions about the cluster: core 0 verifies credentials and runs operations, and the cores
+//! serve the S3 requests. If TLS is on, plain HTTP can still reach the metrics and the health checks, but nothing else.
 //!
-//! The optional metrics port serves only the paths above `--s3-health`, in plain HTTP.
-//! It has a thread and connection limits of its own.
+//! The optional metrics port serves only the paths above the `--s3-health` row, in plain HTTP. It has its own thread
+//! and connection limits.
 
 mod api;
 mod assets;
@@ -63,7 +62,7 @@ use tokio::sync::Semaphore;
 const ADMIN_CONNECTIONS_MAX: usize = 192;
 const METRICS_CONNECTIONS_MAX: usize = 64;
 
-/// No script, style or connection from elsewhere, no markup from strings, and no framing.
+/// Forbids scripts, styles and connections from other origins, markup built from strings, and framing.
 const CONTENT_SECURITY_POLICY: &str = "\
     default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      media-src 'self'; frame-src 'self'; \
@@ -87,7 +86,7 @@ pub(crate) struct Port {
     pub registry: Arc<StatsRegistry>,
     /// Whether the node is ready.
     pub health: Arc<NodeHealth>,
-    /// The way to the cores.
+    /// The queues to the cores.
     pub gateway: Gateway,
 }
 
@@ -97,7 +96,7 @@ struct App {
     sessions: Mutex<session::Sessions>,
     sso: Option<sso::Sso>,
     throttle: Arc<Throttle>,
-    /// Limit the zip files that are being sent, in all and by [`auth::Caller::account`].
+    /// These limit the zip files that are being sent, in total and for each [`auth::Caller::account`].
     archives: Arc<Semaphore>,
     account_archives: KeyedSemaphore<String>,
 }
@@ -105,7 +104,7 @@ struct App {
 /// Binds the admin port and the metrics port, and serves them until the process ends.
 ///
 /// # Errors
-/// An address cannot be bound, or no thread can be started.
+/// Fails if an address cannot be bound, or a thread cannot be started.
 pub(crate) fn start(port: Port) -> Result<()> {
     if let Some(address) = port.addresses.metrics {
         let router = monitoring_routes(&port).fallback(async || {
@@ -125,6 +124,7 @@ pub(crate) fn start(port: Port) -> Result<()> {
         };
         listener.start(address)?;
     }
+
     let address = port.addresses.admin;
     let app = Arc::new(App {
         sso: port.sso.clone().map(sso::Sso::new),
@@ -183,7 +183,7 @@ async fn serve_liveness() -> Response {
 fn router(app: Arc<App>) -> Router {
     let protected = api::routes()
         .route("/", get(assets::page))
-        // Health checks and bookmarks that were made for MinIO's console ask for these.
+        // Health checks and bookmarks that were made for MinIO's console request these paths.
         .route("/login", get(async || Redirect::to("./")))
         .route("/minio/login", get(async || Redirect::to("../")))
         .route("/minio/index.html", get(async || Redirect::to("../")))
@@ -209,6 +209,7 @@ fn router(app: Arc<App>) -> Router {
         .route(downloads::PREVIEW, post(downloads::prepare_preview))
         .route(downloads::ARCHIVE, post(downloads::prepare_archive))
         .layer(middleware::from_fn_with_state(app.clone(), protect));
+
     monitoring_routes(&app.port)
         .merge(protected.with_state(app.clone()))
         .fallback(move |request: Request| serve_other_path(app.clone(), request))
@@ -219,7 +220,8 @@ async fn serve_other_path(app: Arc<App>, request: Request) -> Response {
     let health = &app.port.health;
     let checks = app.port.settings.health.as_ref();
     match checks.and_then(|checks| checks.probe_at(request.uri().path().as_bytes())) {
-        // Scripts that were written for MinIO take `live` as their signal to begin.
+        // Scripts that were written for MinIO begin their work as soon as `live` succeeds, so it fails until the node
+        // has started.
         Some(Probe::Live) if health.has_started() => serve_liveness().await,
         Some(_) => serve_readiness(State(health.clone())).await,
         None => ApiError::new(
@@ -243,6 +245,7 @@ async fn protect(State(app): State<Arc<App>>, request: Request, next: Next) -> R
         )
         .into_response();
     }
+
     let mut response = next.run(request).await;
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -293,6 +296,7 @@ async fn serve_readiness(State(health): State<Arc<NodeHealth>>) -> Response {
     if engine::io::is_core_blocked() {
         return serve_liveness().await;
     }
+
     let waits_for = health.waits_for();
     if waits_for.is_empty() {
         text(StatusCode::OK, "ready\n".to_owned())

@@ -69,7 +69,8 @@ fn enclose(text: &str, delimiter: &str, tag: &str) -> String {
     html
 }
 
-/// Links to other runbooks. The rest of the book is not served, so a link to it becomes the path of its file.
+/// Converts links. Only links to other runbooks stay links. The rest of the book is not served, so a link to it becomes
+/// the path of its file.
 fn links(mut text: &str) -> String {
     let mut html = String::new();
     while let Some((before, rest)) = text.split_once("](")

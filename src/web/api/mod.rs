@@ -42,6 +42,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let (request, body) = request.into_parts();
     let body = read_body(body).await?;
     let caller = app.authenticate(&request, body.clone()).await?;
+
     let mut actor = caller.actor.clone();
     if bearer(&request).is_none() {
         actor.set_route(Route::AdminApi);
@@ -54,6 +55,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
             row.name, row.level
         )));
     };
+
     let is_protobuf = request
         .headers
         .get(header::CONTENT_TYPE)
@@ -82,6 +84,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
             Ok(response?)
         })
     });
+
     let response = operation_call.await?;
 
     let content_type = if is_protobuf { PROTOBUF } else { JSON };

@@ -30,7 +30,7 @@ fn content(schema: Schema) -> Value {
     json!({ "application/json": { "schema": schema } })
 }
 
-/// Adds the levels of an operation to its route, for people and for programs.
+/// Adds the levels that an operation needs to its route, both as text and as extension fields.
 fn add_levels(route: &mut Value, row: &Row) {
     let mut description = format!("Needs the level {}.", row.level);
     let mut higher_levels = Vec::new();
@@ -38,6 +38,7 @@ fn add_levels(route: &mut Value, row: &Row) {
         description.push_str(&format!(" Needs {higher}."));
         higher_levels.push(json!({ "level": higher.level, "if": higher.condition }));
     }
+
     let highest = row
         .higher_levels
         .last()
@@ -45,6 +46,7 @@ fn add_levels(route: &mut Value, row: &Row) {
     if highest == Level::Local {
         description.push_str(&format!(" {LOCAL_NOTE}"));
     }
+
     route["description"] = json!(description);
     route["x-level"] = json!(row.level);
     route["x-higher-levels"] = json!(higher_levels);
@@ -69,6 +71,7 @@ fn route(
         "summary": summary,
         "responses": { "2XX": { "description": "Success." }, "default": error },
     });
+
     if let Some(request) = request {
         route["requestBody"] = json!({ "content": content(request) });
     }
@@ -123,6 +126,7 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
             None,
         ),
     ];
+
     let preview = Some(types.subschema_for::<PreviewRequest>());
     routes.push((
         PREVIEW,
@@ -131,6 +135,7 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
         preview,
         link.clone(),
     ));
+
     let archive = Some(types.subschema_for::<ArchiveRequest>());
     routes.push((
         ARCHIVE,
@@ -139,6 +144,7 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
         archive,
         link,
     ));
+
     let question = Some(types.subschema_for::<RightsRequest>());
     let answers = Some(types.subschema_for::<Vec<PlaceRights>>());
     routes.push((
@@ -148,11 +154,13 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
         question,
         answers,
     ));
+
     let forwards = "Forwards an S3 request for the parameters `bucket` and `key`, with all other \
                     parameters.";
     for method in ["get", "head", "put", "post", "delete"] {
         routes.push((FORWARD, method, forwards, None, None));
     }
+
     for (path, method, summary, request, response) in routes {
         let mut route = route(types, summary, request, response);
         route["tags"] = json!(["console"]);
@@ -171,6 +179,7 @@ fn add_sso_routes(paths: &mut Value, types: &mut SchemaGenerator) {
     let finish = Some(types.subschema_for::<SsoFinish>());
     let choice = Some(types.subschema_for::<SsoChoice>());
     let result = types.subschema_for::<SsoResult>();
+
     for (path, method, summary, request, response) in [
         (
             sso::SSO,
@@ -213,10 +222,12 @@ pub(crate) fn document() -> Value {
     let settings = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut types = settings.into_generator();
+
     let mut paths = json!({});
     add_admin_routes(&mut paths, &mut types);
     add_console_routes(&mut paths, &mut types);
     add_sso_routes(&mut paths, &mut types);
+
     let schemes = json!({
         "signature": {
             "type": "apiKey",
@@ -227,6 +238,7 @@ pub(crate) fn document() -> Value {
         "session": { "type": "http", "scheme": "bearer" },
         "ticket": { "type": "apiKey", "in": "query", "name": "ticket" },
     });
+
     json!({
         "openapi": "3.1.0",
         "info": {

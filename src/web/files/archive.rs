@@ -1,7 +1,8 @@
-//! Streams folders and objects as a zip file. Each object is read with the session's key, and passes through in small pieces.
+//! Streams folders and objects as a zip file. Each object is read with the session's key, and is forwarded in small
+//! pieces.
 //!
-//! An archive is never silently incomplete. An object that the key cannot read is named in a last entry. After any other failure
-//! the connection is broken off, so that the browser reports a failed download.
+//! An archive is never silently incomplete. Objects that the key cannot read are listed in a final entry. After any
+//! other failure the connection is aborted, so that the browser reports a failed download.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -33,21 +34,22 @@ use crate::web::error::{ApiError, ApiResult};
 use crate::web::session::Login;
 use crate::web::session::auth::Caller;
 
-/// The maximum number of archives that are sent at a time, in all and to one key or person.
+/// The maximum number of archives that are sent concurrently, in total and to one key or person.
 pub(crate) const ARCHIVES_MAX: usize = 8;
 pub(crate) const ARCHIVES_PER_ACCOUNT: usize = 2;
-/// How long a further archive waits for one of those to end.
+/// How long a request beyond those limits waits for another archive to finish.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limits on an archive's objects and on the bytes of their names. The zip's directory stays in memory until its end.
+/// The limits on the number of objects in an archive, and on the total bytes of their names. They are needed because
+/// the zip's directory stays in memory until the archive is complete.
 const OBJECTS_MAX: usize = 50_000;
 const KEYS_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of folders in a request. Each costs a listing, even if it is empty.
 const FOLDERS_MAX: usize = 1000;
-/// The size at which the list of missing objects is cut off, bytes.
+/// The size in bytes at which the list of missing objects is truncated.
 const MISSING_BYTES_MAX: usize = 1 << 20;
-/// The maximum size of a page of a listing, bytes.
+/// The maximum size in bytes of one page of a listing.
 const PAGE_BYTES_MAX: usize = 8 << 20;
-/// The time limit of each step: a piece of an object from a core, or to the browser.
+/// The time limit for receiving one piece of an object from a core, or for sending one to the browser.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The name of the entry that lists what is missing.
 const MISSING_NAME: &str = "MISSING-FILES.txt";
@@ -80,6 +82,7 @@ impl ArchiveRequest {
                 "a key or a folder is empty, too long, or outside the prefix",
             ));
         }
+
         if self.folders.len() > FOLDERS_MAX {
             return Err(ApiError::invalid(format!(
                 "it names more than {FOLDERS_MAX} folders: download the folder that holds them"
@@ -146,7 +149,7 @@ struct Archive {
     keys_bytes: usize,
     /// A line for each object or folder that is left out.
     missing: String,
-    /// The number of those that `missing` has no room for.
+    /// The number of further omissions that do not fit into `missing`.
     unlisted_count: usize,
 }
 
@@ -161,13 +164,14 @@ struct Names {
 /// The permits that an archive holds while it is sent.
 type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
-/// Waits until the caller may have another archive.
+/// Waits until the limits allow the caller another archive.
 pub(crate) async fn admit(app: &App, caller: &Caller) -> ApiResult<Permits> {
     let busy = || {
         ApiError::unavailable(
             "too many zip files are being downloaded: try again when one has ended",
         )
     };
+
     let own_permit = app
         .account_archives
         .acquire_within(caller.account(), ADMISSION_TIMEOUT)
@@ -189,6 +193,8 @@ pub(crate) async fn start(
     request: Arc<ArchiveRequest>,
 ) -> ApiResult<Response> {
     let permits = admit(&app, caller).await?;
+
+    // These headers would otherwise be applied to the request for each object.
     original.method = Method::GET;
     for name in [
         header::RANGE,
@@ -204,8 +210,9 @@ pub(crate) async fn start(
         original,
         request,
     };
+
     let (pieces, received) = flume::bounded(2);
-    // The stream has an end only if the archive was finished, however its task ends.
+    // The body ends normally only if the archive was finished. If the task stops in any other way, the body fails.
     let (finished, is_finished) = flume::bounded(1);
     tokio::spawn(async move {
         let _permits = permits;
@@ -218,6 +225,7 @@ pub(crate) async fn start(
             ),
         }
     });
+
     let end = futures_lite::stream::once_future(async move {
         is_finished
             .recv_async()
@@ -234,7 +242,7 @@ pub(crate) async fn start(
 }
 
 impl Source {
-    /// Makes a GET. Returns its response, or the status that says that the key cannot have it.
+    /// Makes a GET request. Returns the response, or the status if it is a client error.
     async fn get(
         &self,
         key: &str,
@@ -249,10 +257,12 @@ impl Source {
             Body::empty(),
         );
         let response = timeout(STEP_TIMEOUT, response).await.map_err(s3_failed)??;
+
         match response.status() {
             StatusCode::OK => Ok(Ok(response)),
             status if status.is_client_error() => {
-                // The archive must not go on without the object because its key was revoked.
+                // If the cause is that the session's key was revoked, fail the whole archive instead of leaving the
+                // object out.
                 self.app
                     .verify_login(&self.original, self.login.clone())
                     .await?;
@@ -273,10 +283,12 @@ impl Source {
             ("prefix", prefix),
         ];
         query.extend(token.map(|token| ("continuation-token", token)));
+
         let response = match self.get("", &query).await? {
             Ok(response) => response,
             Err(status) => return Ok(Err(status)),
         };
+
         let page = timeout(
             STEP_TIMEOUT,
             to_bytes(Body::new(response.into_body()), PAGE_BYTES_MAX),
@@ -311,6 +323,7 @@ impl Archive {
         for folder in &source.request.folders {
             self.add_folder(source, folder).await?;
         }
+
         if self.unlisted_count > 0 {
             self.missing += &format!("and {} more\n", self.unlisted_count);
         }
@@ -322,6 +335,7 @@ impl Archive {
                 .write_all(self.missing.as_bytes())
                 .map_err(s3_failed)?;
         }
+
         self.zip.finish().map_err(s3_failed)?;
         send_output(&self.output, &self.pieces).await
     }
@@ -334,10 +348,12 @@ impl Archive {
                 Ok(listing) => listing,
                 Err(status) => return self.leave_out(folder, status),
             };
+
             for listed in &listing.contents {
                 let key = decode_str(listed.key.as_bytes(), Plus::Space).map_err(s3_failed)?;
                 self.add_object(source, &key).await?;
             }
+
             token = listing.next_continuation_token;
             if token.is_none() {
                 return Ok(());
@@ -350,6 +366,7 @@ impl Archive {
             Ok(response) => response.into_parts(),
             Err(status) => return self.leave_out(key, status),
         };
+
         let size = body.size_hint().exact().unwrap_or(u64::MAX);
         let path = key.strip_prefix(&source.request.prefix).unwrap_or(key);
         let modified = head
@@ -357,8 +374,9 @@ impl Archive {
             .get(header::LAST_MODIFIED)
             .and_then(|date| zip_time(date.as_bytes()));
         let options = stored().last_modified_time(modified.unwrap_or_default());
+
         if size == 0 && key.ends_with('/') {
-            // The object stands for a folder, which may be the archive's own.
+            // The object stands for a folder, which may be the archive's root folder.
             let name = path
                 .strip_suffix('/')
                 .and_then(|folder| self.names.add_folder(folder));
@@ -370,11 +388,13 @@ impl Archive {
             }
             return send_output(&self.output, &self.pieces).await;
         }
+
         let name = self.names.add_file(path);
         self.count(&name)?;
         self.zip
             .start_file(name, options.large_file(size >= u32::MAX.into()))
             .map_err(s3_failed)?;
+
         loop {
             send_output(&self.output, &self.pieces).await?;
             let frame = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
@@ -397,7 +417,7 @@ impl Archive {
         self.check_browser()
     }
 
-    /// Fails if the browser has gone. Steps that send nothing would not notice that.
+    /// Fails if the browser has disconnected. A step that sends nothing would not otherwise notice.
     fn check_browser(&self) -> ApiResult<()> {
         if self.pieces.is_disconnected() {
             return Err(browser_gone());
@@ -434,12 +454,13 @@ impl Names {
         self.hashes.insert(hash.finalize().into()).then_some(name)
     }
 
-    /// Returns a name for a file that no other entry has. Different keys can have the same safe name.
+    /// Returns a name for a file that no other entry has. Different keys can map to the same sanitised name.
     fn add_file(&mut self, path: &str) -> String {
         let (folder, folder_hash) = match path.rsplit_once('/') {
             Some((folder, _)) => self.folder_name(folder),
             None => (String::new(), Sha256::new()),
         };
+
         let mut file = safe_segment(path.rsplit('/').next().unwrap_or(path));
         loop {
             let hash = hash_with(&folder_hash, &file);
@@ -451,8 +472,8 @@ impl Names {
         }
     }
 
-    /// Returns a folder's name with its last slash, and the hash of that so far. No segment is the name of an earlier file,
-    /// although a bucket can have both `a` and `a/b`.
+    /// Returns a folder's name with its trailing slash, and the state of the hash after that name. A segment that
+    /// collides with an earlier file is renamed, because a bucket can have both `a` and `a/b`.
     fn folder_name(&mut self, path: &str) -> (String, Sha256) {
         let mut name = String::new();
         let mut hash = Sha256::new();
@@ -472,13 +493,13 @@ impl Names {
     }
 }
 
-/// Returns the hash of a segment's path, given that of its folder.
+/// Returns the hash of a segment's path, given the hash state of its folder.
 fn hash_with(folder_hash: &Sha256, segment: &str) -> [u8; 32] {
     let hash = folder_hash.clone().chain_update(comparable(segment));
     hash.finalize().into()
 }
 
-/// Returns a segment without what some file systems ignore: case, and dots and spaces at its end.
+/// Normalises a segment by removing what some file systems ignore: case, and trailing dots and spaces.
 fn comparable(segment: &str) -> String {
     segment.trim_end_matches(['.', ' ']).to_lowercase()
 }
@@ -513,7 +534,8 @@ fn zip_time(date: &[u8]) -> Option<zip::DateTime> {
     .ok()
 }
 
-/// Returns a segment of a name that stays inside the folder into which the archive is unpacked, on any system.
+/// Sanitises a segment of a name, so that on any system the entry stays inside the folder into which the archive is
+/// unpacked.
 fn safe_segment(segment: &str) -> String {
     // Windows ignores the dots and spaces at the end of a name.
     if segment.trim_end_matches(['.', ' ']).is_empty() {

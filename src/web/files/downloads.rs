@@ -1,9 +1,9 @@
 //! Downloads and previews. A browser cannot send a header when it follows a link or loads an image, so the console first asks for
 //! a ticket, and then passes that in a URL.
 //!
-//! A preview is the only response with an object that a browser renders. Its type comes from a fixed list, and never from the
-//! object. None of those types can run a script in the console's origin: images and media have none, an SVG image runs none
-//! in its sandbox, and browsers show a PDF in a viewer with an origin of its own.
+//! A preview is the only response in which a browser renders an object. Its content type comes from a fixed list, and
+//! never from the object. None of those types can run a script in the console's origin: images and media contain no
+//! scripts, an SVG image is sandboxed, and browsers show a PDF in a viewer with its own origin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ const PREVIEW_TYPES: [&str; 18] = [
 /// The security policy of a preview, which matters if its URL is opened as a page.
 const PREVIEW_POLICY: &str =
     "sandbox; default-src 'none'; img-src data:; style-src 'unsafe-inline'; frame-ancestors 'none'";
-/// Not every browser shows a PDF in a sandbox.
+/// The security policy of a PDF. It has no sandbox, because not every browser shows a PDF in one.
 const PDF_POLICY: &str = "default-src 'none'; frame-ancestors 'self'";
 
 /// What a ticket is for.
@@ -59,7 +59,7 @@ const PDF_POLICY: &str = "default-src 'none'; frame-ancestors 'self'";
 pub(crate) enum Target {
     /// The download of the object with this path and query.
     Object(String),
-    /// The object with this path and query, to be rendered as a type.
+    /// A preview of the object with this path and query, to be rendered as `content_type`.
     Preview {
         object: String,
         content_type: &'static str,
@@ -68,7 +68,7 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// How long a ticket works.
+    /// How long a ticket is valid.
     pub(crate) fn lifetime(&self) -> Duration {
         match self {
             Target::Object(_) | Target::Archive(_) => Duration::from_secs(30),
@@ -133,10 +133,12 @@ async fn issue_ticket<T: serde::de::DeserializeOwned>(
     let (request, body) = request.into_parts();
     let (_, caller) = app.session(&request).await?;
     let target = target_of(read_json(body).await?)?;
-    // The console can show a refusal now, but not once the browser has followed the link.
+
+    // Check the limits now, because the console cannot show an error once the browser has followed the link.
     if matches!(target, Target::Archive(_)) {
         drop(archive::admit(app, &caller).await?);
     }
+
     let ticket = app
         .sessions
         .lock()
@@ -158,6 +160,7 @@ pub(crate) async fn redeem(State(app): State<Arc<App>>, request: Parts) -> ApiRe
             ApiError::unauthenticated("the link was used or has expired: start the download again")
         })?;
     let caller = app.verify_login(&request, login.clone()).await?;
+
     match target {
         Target::Object(object) => {
             let response = send(&app, &login, &request, &object, Body::empty()).await?;
@@ -171,6 +174,7 @@ pub(crate) async fn redeem(State(app): State<Arc<App>>, request: Parts) -> ApiRe
             if !response.status().is_success() {
                 return Ok(response);
             }
+
             let policy = if content_type == PDF {
                 PDF_POLICY
             } else {
@@ -192,7 +196,8 @@ pub(crate) async fn redeem(State(app): State<Arc<App>>, request: Parts) -> ApiRe
     }
 }
 
-/// Names a response after the last segment of a target's path, which is percent-encoded as RFC 8187 needs it.
+/// Sets a response's file name to the last segment of a target's path. The path is already percent-encoded, as RFC 8187
+/// requires.
 fn with_file_name(mut response: Response, disposition: &str, target: &str) -> ApiResult<Response> {
     let path = target.split('?').next().unwrap_or_default();
     let name = path.rsplit('/').next().unwrap_or_default();

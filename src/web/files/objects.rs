@@ -2,8 +2,8 @@
 //! other, with the browser's address and transport. Policies therefore apply to these requests, and
 //! the access log shows them.
 //!
-//! Every response is an attachment of an inert type in a sandbox: no object can run in the
-//! console's origin. Only [`super::downloads`] changes that, for previews.
+//! Every response is a sandboxed attachment of a type that browsers do not render, so no object can run in the
+//! console's origin. The only exception is a preview, which [`super::downloads`] serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +35,8 @@ use crate::web::{App, Connection};
 pub(crate) const FORWARD: &str = "/api/console/s3";
 pub(crate) const SHARE: &str = "/api/console/share";
 
-/// The time limit of a request until its response begins. It includes an upload of one part, or a
-/// copy.
+/// The time limit for the response to a request to begin. It must allow for the upload of one part, or for a
+/// CopyObject.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The headers of a request that are passed on, besides `x-amz-*` and those of proxies.
 const REQUEST_HEADERS: [&str; 7] = [
@@ -56,8 +56,8 @@ const RESPONSE_HEADERS: [&str; 5] = [
     "etag",
     "last-modified",
 ];
-/// The headers that are stored with an object, each with the name under which it travels to and from the console. A browser
-/// would act on the real ones, and adds some of its own.
+/// The headers that are stored with an object, each with the alias under which it travels to and from the console.
+/// Aliases are needed because a browser would act on the real headers, and adds some of them itself.
 const OBJECT_HEADERS: [(&str, &str); 6] = [
     ("cache-control", "x-object-cache-control"),
     ("content-disposition", "x-object-content-disposition"),
@@ -107,6 +107,7 @@ impl ObjectName {
                 "the bucket, the key or the version id is invalid or too long",
             ));
         }
+
         let query = Vec::from_iter(self.version_id.as_deref().map(|id| ("versionId", id)));
         Ok(s3_target(&self.bucket, &self.key, &query))
     }
@@ -123,6 +124,7 @@ pub(crate) fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
 pub(crate) async fn forward(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
     let (login, _) = app.session(&request).await?;
+
     let parameters = parameters(&request)?;
     let mut bucket = None;
     let mut key = None;
@@ -134,6 +136,7 @@ pub(crate) async fn forward(State(app): State<Arc<App>>, request: Request) -> Ap
             name => query.push((name, value.as_str())),
         }
     }
+
     let target = s3_target(bucket.unwrap_or_default(), key.unwrap_or_default(), &query);
     send(&app, &login, &request, &target, body).await
 }
@@ -146,6 +149,7 @@ pub(crate) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
         endpoint,
         seconds,
     } = serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
+
     if !(1..=EXPIRES_SECONDS_MAX).contains(&seconds) {
         return Err(ApiError::invalid(
             "a link's lifetime must be between one second and seven days",
@@ -158,6 +162,7 @@ pub(crate) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
             "a link cannot outlast a session of single sign-on: choose a shorter lifetime",
         ));
     }
+
     let endpoint: Endpoint = endpoint.parse().map_err(ApiError::invalid)?;
     let mut link = endpoint
         .request("GET", &object.target()?)
@@ -167,6 +172,7 @@ pub(crate) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
     signer
         .sign(&mut link, Signing::S3Url(Duration::from_secs(seconds)))
         .map_err(ApiError::invalid)?;
+
     Ok(json(&Link {
         url: link.uri().to_string(),
     }))
@@ -188,7 +194,7 @@ pub(crate) fn s3_failed(error: impl std::fmt::Display) -> ApiError {
     ApiError::unavailable(format!("the S3 request failed ({error}): try again"))
 }
 
-/// Makes a browser's request for an S3 target, and returns a response that the browser cannot render.
+/// Makes an S3 request on behalf of a browser, and returns a response that the browser will not render.
 pub(crate) async fn send(
     app: &App,
     login: &Login,
@@ -199,6 +205,7 @@ pub(crate) async fn send(
     let (head, body) = exchange(app, login, original, target, body)
         .await?
         .into_parts();
+
     let mut headers = forwarded_headers(&head.headers, &RESPONSE_HEADERS);
     for (name, disguise) in OBJECT_HEADERS {
         if let Some(value) = head.headers.get(name) {
@@ -206,6 +213,7 @@ pub(crate) async fn send(
         }
     }
     make_inert(&mut headers);
+
     let mut response = Response::new(Body::new(body));
     *response.status_mut() = head.status;
     *response.headers_mut() = headers;
@@ -226,7 +234,7 @@ pub(crate) fn make_inert(headers: &mut HeaderMap) {
     }
 }
 
-/// Signs a request with the session's key, and has a core serve it over a socket pair.
+/// Signs a request with the session's key, and sends it to a core over a socket pair.
 pub(crate) async fn exchange(
     app: &App,
     login: &Login,
@@ -239,6 +247,7 @@ pub(crate) async fn exchange(
         .uri(target)
         .header(header::HOST, "console");
     let mut request = request.body(body).map_err(ApiError::invalid)?;
+
     let headers = request.headers_mut();
     headers.extend(forwarded_headers(&original.headers, &REQUEST_HEADERS));
     for (name, disguise) in OBJECT_HEADERS {
@@ -246,6 +255,7 @@ pub(crate) async fn exchange(
             headers.insert(name, value.clone());
         }
     }
+
     login
         .signer(&app.port.settings.region)
         .sign(&mut request, Signing::S3)
@@ -256,6 +266,7 @@ pub(crate) async fn exchange(
         socket: core_end.into_std().map_err(s3_failed)?.into(),
         peer: Connection::of(&original.extensions).peer,
     })?;
+
     let exchange = async {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(local_end)).await?;

@@ -1,8 +1,8 @@
 //! Authenticates a request by its signature (AWS Signature Version 4, service `hamster`) or by the
 //! token of a console session.
 //!
-//! No credential travels in a cookie, so another site cannot make a browser send one. Each request
-//! checks its key anew: a revocation takes effect at once.
+//! No credential travels in a cookie, so another site cannot make a browser send one. The key is checked again for
+//! every request, so a revocation takes effect immediately.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -40,7 +40,7 @@ use crate::web::error::{ApiError, ApiResult};
 use crate::web::gateway::Backend;
 use crate::web::listener::{Connection, values};
 
-/// The time limit of receiving a body that is not an object.
+/// The time limit for receiving a body that is not an object.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Verifies the credential of one request against the current keys.
@@ -54,7 +54,8 @@ pub(crate) struct Credential {
 }
 
 impl Credential {
-    /// Returns the records that give the credential this level now; `None` if it no longer has it.
+    /// Verifies the credential again, and returns the records that give it this level; `None` if it no longer has the
+    /// level.
     pub(crate) fn authority(&self, backend: &Backend, level: Level) -> Option<Authority> {
         let verified = (self.verify)(&mut backend.verifier().ok()?.borrow_mut()).ok()?;
         let principal = verified.principal;
@@ -71,28 +72,28 @@ impl Credential {
 pub(crate) struct Caller {
     /// The name of its key.
     pub(crate) name: String,
-    /// Who has signed in with the role `name`, if it is one.
+    /// The person who has signed in, if `name` is a role.
     pub(crate) person: Option<SignedInPerson>,
     /// The highest level of admin operations that it may run; `None` if it may run none.
     pub(crate) level: Option<Level>,
-    /// The buckets that its key's permissions name. It may be unable to list all buckets.
+    /// The buckets that its key's permissions mention. The key may be unable to list all buckets.
     pub(crate) buckets: BTreeSet<String>,
-    /// Who it is, for the audit log. The route is that of the console.
+    /// The caller's identity for the audit log, with the console as its route.
     pub(crate) actor: Actor,
     pub(crate) credential: Credential,
 }
 
 /// A person whom a provider has identified.
 pub(crate) struct SignedInPerson {
-    /// The name by which people know the person.
+    /// The person's display name.
     pub(crate) name: String,
     /// The provider's permanent id of the person.
     pub(crate) subject: String,
 }
 
 impl Caller {
-    /// The name under which the caller's sessions, connections and operations are limited. The people who share a role must
-    /// not displace each other.
+    /// The name under which the caller's sessions, connections and operations are limited. Each person has a separate
+    /// account, so that people who share a role do not displace each other.
     pub(crate) fn account(&self) -> String {
         match &self.person {
             Some(person) => format!("person {}", person.subject),
@@ -102,8 +103,8 @@ impl Caller {
     }
 }
 
-/// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a
-/// minute. The longest wait leaves time for the read barrier within the limit of a call to core 0.
+/// Returns the admin port's throttle: an address may fail 10 times in a burst, and then 10 times a minute. The longest
+/// wait is short enough to leave time for the read barrier within the time limit of a call to core 0.
 pub(crate) fn new_throttle() -> Throttle {
     let limits = ThrottleLimits {
         burst: 10,
@@ -128,8 +129,8 @@ pub(crate) async fn read_body(body: Body) -> ApiResult<Bytes> {
 
 /// Like [`read_json`], for a request that has no session yet.
 pub(crate) async fn read_sign_in<T: DeserializeOwned>(request: &Parts, body: Body) -> ApiResult<T> {
-    // Another site can send this type only after a preflight, which fails. It could otherwise get
-    // the browser's address blocked.
+    // Require JSON, which another site can send only after a CORS preflight that fails. Otherwise that site could get
+    // the browser's address throttled with failed sign-ins.
     let kind = request.headers.get(header::CONTENT_TYPE);
     if kind.is_none_or(|kind| !kind.as_bytes().starts_with(b"application/json")) {
         return Err(ApiError::invalid(
@@ -214,7 +215,8 @@ impl App {
         self.verify(request, credential, None).await
     }
 
-    /// Returns the error of a single sign-on, or that of the throttle in its place.
+    /// Counts and logs a failed single sign-on. Returns the error, or the throttle's error if the client has failed too
+    /// often.
     pub(crate) async fn count_failure(&self, request: &Parts, mut error: ApiError) -> ApiError {
         let client = Client {
             port: Port::Admin,
@@ -228,6 +230,7 @@ impl App {
             tokio::time::sleep(THROTTLED_DELAY).await;
             error = ApiError::too_many_attempts();
         }
+
         self.log_failure(request, &error);
         error
     }
@@ -255,6 +258,7 @@ impl App {
             let (_, caller) = self.session(request).await?;
             return Ok(caller);
         }
+
         if !request.headers.contains_key(header::AUTHORIZATION) {
             let error = ApiError::unauthenticated(format!(
                 "sign the request with an admin key, by AWS Signature Version 4 for the service \
@@ -263,6 +267,7 @@ impl App {
             self.log_failure(request, &error);
             return Err(error);
         }
+
         let head = to_head(request)?;
         let verify = move |verifier: &mut Verifier| {
             verifier.verify_service(SERVICE, &head, &body, unix_ms() / 1000)
@@ -270,7 +275,7 @@ impl App {
         self.throttled(request, verify).await
     }
 
-    /// Verifies a credential that the client has chosen, and so may have guessed.
+    /// Verifies a credential under the throttle, because the client has chosen it and may be guessing.
     pub(crate) async fn throttled(
         &self,
         request: &Parts,
@@ -280,6 +285,7 @@ impl App {
             verify: Arc::new(verify),
             level_of: level_of_key,
         };
+
         // The delay begins now, so that it hides how long the verification takes.
         let delay = tokio::time::sleep(THROTTLED_DELAY);
         let throttle = Some(self.throttle.clone());
@@ -302,6 +308,7 @@ impl App {
         let address = self.client_of(request);
         let fingerprint = fingerprint(|name| values(&request.headers, name));
         let slot = Connection::of(&request.extensions).slot;
+
         let identify = async move |backend: Rc<Backend>| {
             let client = Client {
                 port: Port::Admin,
@@ -311,6 +318,7 @@ impl App {
             };
             let throttled = throttle.as_deref().zip(Some(client));
             let principal = backend.authenticate(throttled, &*credential.verify).await?;
+
             let name = principal.name().unwrap_or_default().to_owned();
             let buckets = backend
                 .admin
@@ -330,9 +338,11 @@ impl App {
                 actor: principal.actor(Route::Console, address),
                 credential,
             };
+
             slot.set_group(Group::Key(FixedState.hash_one(caller.account())));
             Ok(caller)
         };
+
         let gateway = &self.port.gateway;
         gateway
             .call(move |backend| Box::pin(identify(backend)))
@@ -351,8 +361,8 @@ fn level_of_key(principal: &Principal) -> Option<Level> {
     }
 }
 
-/// Returns the level of a person who has signed in to the console with a role. The credentials of that session have no
-/// policy, and never leave the node. Those that STS issues for the same role have no level.
+/// Returns the level of a person who has signed in to the console with a role. The session's credentials have no
+/// policy, and never leave the node. Credentials that STS issues for the same role have no level.
 fn level_of_person(principal: &Principal) -> Option<Level> {
     let role = principal.identity()?;
     if role.is_unrestricted_admin() {
@@ -379,14 +389,14 @@ fn to_head(request: &Parts) -> ApiResult<RequestHead> {
     }
 }
 
-/// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that
-/// allow something.
+/// Returns the buckets in a key's `--read` and `--write`, and in the Allow statements of its policy.
 fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
     fn as_list(value: &Value) -> &[Value] {
         value
             .as_array()
             .map_or(std::slice::from_ref(value), Vec::as_slice)
     }
+
     let policy: Value = serde_json::from_str(&key.policy).unwrap_or_default();
     let allow_statements = as_list(&policy["Statement"])
         .iter()
@@ -394,6 +404,7 @@ fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
     let resources = allow_statements.flat_map(|statement| as_list(&statement["Resource"]));
     let in_policy =
         resources.filter_map(|arn| arn.as_str()?.strip_prefix(S3_ARN)?.split('/').next());
+
     let names = key
         .read
         .iter()

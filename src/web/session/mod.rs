@@ -33,9 +33,9 @@ pub(super) const SIGN_OUT: &str = "/api/console/sign-out";
 pub(super) const SESSION: &str = "/api/console/session";
 
 pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// The maximum number of sessions of one access key or person. At the limit, its oldest session ends.
+/// The maximum number of sessions of one access key or person. At the limit, its oldest session is closed.
 const KEY_SESSIONS_MAX: usize = 32;
-/// The maximum number of sessions of all keys. At the limit, the key with the most loses its oldest.
+/// The maximum number of sessions in total. At the limit, the key with the most sessions loses its oldest one.
 const SESSIONS_MAX: usize = if cfg!(test) { 128 } else { 4096 };
 /// The maximum number of tickets of one session.
 const TICKETS_MAX: usize = 16;
@@ -51,11 +51,11 @@ pub(super) struct Login {
     pub(super) temporary: Option<Temporary>,
 }
 
-/// What temporary credentials have besides their pair.
+/// The extra parts of temporary credentials.
 #[derive(Clone)]
 pub(super) struct Temporary {
     pub(super) token: String,
-    /// When they expire, milliseconds since 1970.
+    /// When the credentials expire, in milliseconds since 1970.
     pub(super) expires_ms: u64,
 }
 
@@ -85,7 +85,8 @@ struct Session {
     tickets: Vec<Ticket>,
 }
 
-/// The permission for a download or a preview. A browser cannot send a header when it follows a link.
+/// A token in a URL that authorises a download or a preview. It is needed because a browser cannot send a header when
+/// it follows a link.
 struct Ticket {
     token: TokenHash,
     issued: Instant,
@@ -104,6 +105,7 @@ pub(super) fn new_token() -> String {
 
 impl Sessions {
     fn open(&mut self, login: Login, account: String) -> String {
+        // If a limit is reached, make room by closing the oldest session of one account.
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for session in &self.0 {
             *counts.entry(&session.account).or_default() += 1;
@@ -123,6 +125,7 @@ impl Sessions {
         if let Some(oldest) = oldest {
             self.0.remove(oldest);
         }
+
         let token = new_token();
         self.0.push(Session {
             token: hash(&token),
@@ -158,11 +161,13 @@ impl Sessions {
             .current()
             .find(|session| session.token == token)?
             .tickets;
-        // The names of an archive can take much memory.
+
+        // Keep only one ticket for an archive, because its list of names can take a lot of memory.
         if matches!(target, Target::Archive(_)) {
             tickets.retain(|ticket| !matches!(ticket.target, Target::Archive(_)));
         }
         tickets.drain(..tickets.len().saturating_sub(TICKETS_MAX - 1));
+
         tickets.push(Ticket {
             token: hash(&ticket),
             issued: now(),
@@ -171,7 +176,8 @@ impl Sessions {
         Some(ticket)
     }
 
-    /// Returns the credentials of a ticket's session, and its target. This uses the ticket up, unless it is for a preview.
+    /// Returns the credentials of a ticket's session, and the ticket's target. This consumes the ticket, unless it is
+    /// for a preview.
     pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Login, Target)> {
         let token = hash(ticket);
         for session in self.current() {
@@ -182,12 +188,14 @@ impl Sessions {
             else {
                 continue;
             };
+
             let ticket = session.tickets.remove(index);
             if ticket.issued.elapsed() >= ticket.target.lifetime() {
                 return None;
             }
+
             let target = ticket.target.clone();
-            // A player asks for one range after another.
+            // Keep the ticket, because a media player requests one range after another.
             if matches!(target, Target::Preview { .. }) {
                 session.tickets.push(ticket);
             }
@@ -282,6 +290,7 @@ pub(super) fn begin(app: &App, request: &Parts, login: Login, caller: Caller) ->
         address = %app.address_of(request),
         "console sign-in"
     );
+
     let token = app.sessions.lock().open(login.clone(), caller.account());
     SessionReport {
         token: Some(token),
@@ -302,6 +311,7 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
         },
         temporary: None,
     };
+
     let caller = app.throttled(&request, check_secret(login.clone())).await?;
     Ok(json(&begin(&app, &request, login, caller)))
 }
@@ -312,7 +322,7 @@ pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> Api
 }
 
 pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
-    // The key is not verified, so that a session can end without a quorum.
+    // The key is not verified, so that signing out works without a quorum.
     let token = bearer(&request).map(hash);
     let sessions = &mut app.sessions.lock().0;
     let index = sessions

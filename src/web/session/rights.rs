@@ -1,4 +1,4 @@
-//! Tells the console what its session may do, so that it offers nothing else. See [`s3::iam::summary`].
+//! Tells the console what its session may do, so that it offers only those actions. See [`s3::iam::summary`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::web::listener::{Connection, values};
 
 pub(crate) const RIGHTS: &str = "/api/console/rights";
 
-/// The maximum number of places times actions in a request.
+/// The limit on the number of places multiplied by the number of actions in a request.
 const CHECKS_MAX: usize = 1024;
 /// The time limit of a request. Only the most complex policies come near it.
 const TIME_LIMIT: Duration = Duration::from_secs(2);
@@ -86,6 +86,7 @@ impl RightsRequest {
         {
             return Err(ApiError::invalid("a bucket or a path is too long"));
         }
+
         let parse = |name: &String| {
             Action::named(name)
                 .ok_or_else(|| ApiError::invalid(format!("{} is not an action", quoted(name))))
@@ -99,6 +100,8 @@ pub(crate) async fn check(State(app): State<Arc<App>>, request: Request) -> ApiR
     let (login, caller) = app.session(&request).await?;
     let question: RightsRequest = read_json(body).await?;
     let actions = question.validate()?;
+
+    // The condition keys whose values are already known.
     let mut known = vec![
         (Key::CurrentTime, iso8601_string(unix_ms())),
         (Key::EpochTime, (unix_ms() / 1000).to_string()),
@@ -112,6 +115,7 @@ pub(crate) async fn check(State(app): State<Arc<App>>, request: Request) -> ApiR
             .ok()
             .map(|address| (Key::SourceIp, address.to_string())),
     );
+
     let account = caller.account();
     let answers = app.port.gateway.run_operation(&account, move |backend| {
         Box::pin(async move {
@@ -132,9 +136,10 @@ async fn answer(
     actions: &[Action],
     places: &[PlaceName],
 ) -> ApiResult<Vec<PlaceRights>> {
-    // Each bucket's policy is parsed once, in whatever order the places come.
+    // Group the places by bucket, so that each bucket's policy is parsed only once.
     let mut numbered: Vec<(usize, &PlaceName)> = places.iter().enumerate().collect();
     numbered.sort_by_key(|(_, place)| &place.bucket);
+
     let mut answers = BTreeMap::new();
     for same_bucket in numbered.chunk_by(|(_, first), (_, second)| first.bucket == second.bucket) {
         let name = &same_bucket[0].1.bucket;
@@ -153,9 +158,11 @@ async fn answer(
             record,
             policy: policy.as_ref(),
         });
+
         let rights = Rights::new(principal, name, bucket, known);
         let history_from_s = history_start(backend, record.as_deref()).await?;
         let view_stem = view_stem(backend, name);
+
         for (
             position,
             PlaceName {
@@ -175,18 +182,21 @@ async fn answer(
                 view_stem: view_stem.clone(),
                 entrances: Vec::new(),
             };
+
             for action in actions {
                 if rights.allows(*action, place) {
                     answer.actions.push(action.name());
                 }
                 yield_if_needed().await;
             }
+
             if !answer.actions.is_empty() {
                 answer.history_from_s = history_from_s;
             }
             if *position == 0 && !rights.allows(Action::LIST_BUCKET, place) {
                 answer.entrances = entrances(&rights).await;
             }
+
             answers.insert(*position, answer);
             yield_if_needed().await;
         }
@@ -206,7 +216,7 @@ async fn history_start(backend: &Backend, bucket: Option<&BucketRecord>) -> ApiR
 
 /// Returns the part of the names of a bucket's views that does not depend on their time.
 fn view_stem(backend: &Backend, bucket: &str) -> String {
-    // The console shows the name for use at any node, and those of version 0.4 know no short stems.
+    // The name that the console shows must work at any node, and nodes of version 0.4 do not support short stems.
     if backend.admin.metadata.generation() >= SHORT_VIEW_NAME_GENERATION {
         s3::view_stem(bucket)
     } else {
@@ -214,7 +224,8 @@ fn view_stem(backend: &Backend, bucket: &str) -> String {
     }
 }
 
-/// Returns the prefixes that work, without those inside another.
+/// Returns the prefixes that the session may list or upload to, except those that can be reached by listing another of
+/// them.
 async fn entrances(rights: &Rights<'_>) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for prefix in rights.candidate_entrances() {

@@ -1,8 +1,8 @@
-//! The secrets of one sign-in through the provider, and the memory that lets each be used once. Does no I/O.
+//! The secrets of one sign-in through the provider, and the bookkeeping that lets each be used only once. Does no I/O.
 //!
-//! A *flow* is a token that only the browser's tab and this node see. The `state`, the `nonce` and the PKCE verifier are MACs
-//! of it. So the node stores nothing for a stranger who begins a sign-in, and nobody who sees the provider's response can
-//! use it in another tab.
+//! A *flow* is one sign-in. It has a token that only the browser's tab and this node see, and its `state`, `nonce` and
+//! PKCE verifier are MACs of that token. The node therefore stores nothing for an unauthenticated client that begins a
+//! sign-in, and someone who sees the provider's response cannot use it in another tab.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use sha2::{Digest, Sha256};
 
 /// How long a person may take to sign in at the provider.
 pub(super) const FLOW_LIFETIME: Duration = Duration::from_secs(600);
-/// The maximum number of sign-ins that succeed within that time.
+/// The maximum number of sign-ins that can succeed within [`FLOW_LIFETIME`].
 const USED_MAX: usize = 1 << 16;
 /// The number of flows whose attempt is remembered.
 const ATTEMPTED_MAX: usize = 1 << 14;
 
-/// The start of a flow in nanoseconds of this process's clock, big-endian, and then random bytes.
+/// A flow's start time in nanoseconds of this process's clock, big-endian, followed by random bytes.
 type FlowBytes = [u8; 32];
 
 /// One sign-in.
@@ -37,7 +37,7 @@ pub(super) struct Flow {
 /// Why a flow cannot be finished.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FlowError {
-    /// This process has not begun the flow, or the response is for another.
+    /// This process did not begin the flow, or the response belongs to another flow.
     Foreign,
     Expired,
     Used,
@@ -50,7 +50,8 @@ pub(super) struct Flows {
     key: [u8; 32],
     /// The flows that were finished and have not expired, oldest first.
     used: BTreeSet<FlowBytes>,
-    /// The newest flows that have had their call to the provider. Strangers can fill this set, so it forgets and never refuses.
+    /// The newest flows for which the provider has been called. Unauthenticated clients can fill this set, so when it
+    /// is full, the oldest flow is dropped instead of a new one being rejected.
     attempted: BTreeSet<FlowBytes>,
 }
 
@@ -91,12 +92,13 @@ impl Flows {
         self.derive(bytes)
     }
 
-    /// Returns the flow with this token, if the provider's `state` is its own and it can still be finished.
+    /// Returns the flow with this token, if the provider's `state` matches it and it can still be finished.
     pub(super) fn resume(&self, token: &str, state: &str, now: Instant) -> Result<Flow, FlowError> {
         let mut bytes = FlowBytes::default();
         hex::decode_to_slice(token, &mut bytes).map_err(|_| FlowError::Foreign)?;
         let flow = self.derive(bytes);
-        // Comparing hashes takes a time that reveals nothing about the state.
+
+        // Compare hashes, so that the time taken reveals nothing about the state.
         if Sha256::digest(&flow.state) != Sha256::digest(state) {
             return Err(FlowError::Foreign);
         }
@@ -109,7 +111,7 @@ impl Flows {
         Ok(flow)
     }
 
-    /// Claims a flow's only call to the provider.
+    /// Records that the provider is being called for a flow. Fails if it has been called before.
     pub(super) fn attempt(&mut self, flow: &Flow) -> Result<(), FlowError> {
         if !self.attempted.insert(flow.bytes) {
             return Err(FlowError::Used);
@@ -129,6 +131,7 @@ impl Flows {
         {
             self.used.pop_first();
         }
+
         if has_expired(&flow.bytes, now) {
             return Err(FlowError::Expired);
         }

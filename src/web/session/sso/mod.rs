@@ -5,8 +5,8 @@
 //! 3. The node redeems the code, verifies the ID token, and begins a session with temporary credentials of a [role](roles).
 //!    A person with several roles first picks one, through [`choose`].
 //!
-//! No cookie is involved, and the browser never sees the ID token or the credentials. Calls to the provider run on threads of
-//! their own, so a provider that hangs delays only these routes.
+//! No cookie is involved, and the browser never sees the ID token or the credentials. Calls to the provider run on
+//! separate threads, so a provider that hangs delays only these routes.
 
 mod flow;
 mod roles;
@@ -51,20 +51,20 @@ pub(crate) const CHOOSE: &str = "/api/console/sso/choose";
 /// How long the discovery document is used, and how long a failure to fetch it is remembered.
 const DISCOVERY_LIFETIME: Duration = Duration::from_secs(300);
 const FAILURE_LIFETIME: Duration = Duration::from_secs(3);
-/// The maximum number of calls to the provider at a time, in all and for one address. The clients at an address
-/// take turns, with one call each.
+/// The maximum number of concurrent calls to the provider, in total and for one address. Each client at an address may
+/// have one call at a time.
 const CALLS_MAX: usize = 16;
 const CALLS_PER_NETWORK: usize = 4;
 /// The maximum number of people who are choosing a role.
 const CHOICES_MAX: usize = 1024;
-/// The maximum length of an authorisation code, bytes.
+/// The maximum length in bytes of an authorisation code.
 const CODE_BYTES_MAX: usize = 4096;
 
 /// The state of single sign-on.
 pub(crate) struct Sso {
     config: SsoConfig,
     flows: Mutex<Flows>,
-    /// The last attempt to fetch the discovery document, and until when it counts.
+    /// The result of the last attempt to fetch the discovery document, and the time until which it is cached.
     discovery: tokio::sync::Mutex<Option<(Instant, ApiResult<Arc<Discovery>>)>>,
     calls: Arc<Semaphore>,
     network_calls: KeyedSemaphore<u64>,
@@ -199,11 +199,13 @@ impl Sso {
         let permit = timeout(ISSUER_FETCH_TIMEOUT, self.calls.clone().acquire_owned())
             .await
             .map_err(|_| busy())?;
+
         let config = self.config.clone();
         let thread = tokio::task::spawn_blocking(move || {
             let _permits = (client_permit, network_permit, permit);
             Provider::new(&config.issuer, &config.ca)?.call(call)
         });
+
         let ended = timeout(ISSUER_FETCH_TIMEOUT, thread)
             .await
             .map_err(provider_failed)?;
@@ -213,7 +215,7 @@ impl Sso {
         })
     }
 
-    /// Returns the discovery document. Strangers can ask for it, so the provider is asked only now and then.
+    /// Returns the discovery document. It is cached, because unauthenticated clients can trigger this call.
     async fn discovery(&self) -> ApiResult<Arc<Discovery>> {
         let mut last = timeout(ISSUER_FETCH_TIMEOUT, self.discovery.lock())
             .await
@@ -223,12 +225,15 @@ impl Sso {
         {
             return result.clone();
         }
-        // The result is everybody's, so it must not wait behind the calls of one address.
+
+        // All clients share the result, so the call is made as the node itself, and does not wait behind the calls of
+        // one address.
         let result = self
             .call(Client::default(), |provider| {
                 provider.discover().map(Arc::new)
             })
             .await;
+
         let lifetime = if result.is_ok() {
             DISCOVERY_LIFETIME
         } else {
@@ -238,23 +243,28 @@ impl Sso {
         result
     }
 
-    /// Verifies the provider's response, and uses its flow up.
+    /// Verifies the provider's response, and consumes its flow.
     async fn identify(&self, client: Client, response: SsoFinish) -> ApiResult<Identified> {
         let flow = self
             .flows
             .lock()
             .resume(&response.flow, &response.state, now())?;
+
         let issuer = self.config.issuer.as_str();
         if response.iss.is_some_and(|named| named != issuer) {
             return Err(refused("the response comes from another provider"));
         }
-        // The provider might answer such a code with an error that looks like its own failure, which no throttle counts.
+
+        // Reject a malformed code here. The provider might answer it with an error that looks like an outage, which the
+        // throttle does not count.
         let is_printable = response.code.bytes().all(|byte| byte.is_ascii_graphic());
         if !(1..=CODE_BYTES_MAX).contains(&response.code.len()) || !is_printable {
             return Err(refused("its code is malformed"));
         }
+
         self.flows.lock().attempt(&flow)?;
         let (id_token, keys) = self.redeem(client, &flow, response.code).await?;
+
         let provider = WebIdentity {
             issuer: issuer.to_owned(),
             audience: self.config.registration.client_id.clone(),
@@ -267,6 +277,7 @@ impl Sso {
         if claims.text("nonce") != Some(&flow.nonce) {
             return Err(refused("the ID token belongs to another sign-in"));
         }
+
         self.flows.lock().finish(&flow, now())?;
         Ok(Identified {
             provider,
@@ -276,7 +287,8 @@ impl Sso {
         })
     }
 
-    /// Returns the ID token for a code, and the provider's keys. They are fetched each time, so a new key works at once.
+    /// Returns the ID token for a code, and the provider's keys. The keys are fetched each time, so that a new key
+    /// works immediately.
     async fn redeem(
         &self,
         client: Client,
@@ -307,6 +319,7 @@ impl Sso {
         if choices.len() >= CHOICES_MAX {
             return Err(busy());
         }
+
         let token = session::new_token();
         choices.insert(
             session::hash(&token),
@@ -364,7 +377,9 @@ pub(crate) async fn finish(State(app): State<Arc<App>>, request: Request) -> Api
     let sso = app.sso()?;
     let (request, body) = request.into_parts();
     let response = read_sign_in(&request, body).await?;
-    // Nothing in a response can be guessed, so earlier failures never keep a valid one out.
+
+    // Nothing in a response can be guessed, so the throttle applies only after a failure, and never blocks a valid
+    // response.
     let client = Client {
         network: network(app.client_of(&request)),
         fingerprint: fingerprint(|name| values(&request.headers, name)),
@@ -373,6 +388,7 @@ pub(crate) async fn finish(State(app): State<Arc<App>>, request: Request) -> Api
         Ok(person) => person,
         Err(error) => return Err(app.count_failure(&request, error).await),
     };
+
     begin_session(&app, &request, person, None).await
 }
 
@@ -399,6 +415,7 @@ async fn begin_session(
             Ok((assumed, person))
         })
     });
+
     let (assumed, person) = assume.await.inspect_err(|error| {
         tracing::warn!(
             name: REFUSAL,
@@ -409,6 +426,7 @@ async fn begin_session(
             "single sign-on was refused"
         );
     })?;
+
     let result = match assumed {
         Assumed::Role(login) => {
             let caller = app.verify_login(request, login.clone()).await?;

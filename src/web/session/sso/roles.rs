@@ -1,4 +1,4 @@
-//! Finds the roles that a person may use, and issues the temporary credentials of one. Runs on core 0.
+//! Finds the roles that a person may use, and issues temporary credentials for one of them. Runs on core 0.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub(super) struct Identified {
     /// The console's issuer and audience, and the keys that the issuer had at the sign-in.
     pub(super) provider: WebIdentity,
     pub(super) id_token: String,
-    /// When the token was verified, milliseconds since 1970.
+    /// When the token was verified, in milliseconds since 1970.
     pub(super) verified_ms: u64,
     pub(super) claims: Claims,
 }
@@ -35,12 +35,15 @@ impl Identified {
         let Some(trust) = &key.web_identity else {
             return false;
         };
+
         let is_active = !key.is_disabled && key.expires_ms.is_none_or(|ms| ms > unix_ms());
-        // The other conditions only save the verification of a signature.
+        // The issuer and the claims are checked here only to avoid verifying a signature needlessly.
         if !is_active || trust.issuer != self.provider.issuer || !self.claims.meet(trust) {
             return false;
         }
-        // An operator who has given the issuer's keys trusts no others.
+
+        // If the operator has configured the issuer's keys, trust only those. Otherwise use the keys that were just
+        // fetched.
         let mut trust = trust.clone();
         if !trust.is_static {
             trust.jwks.clone_from(&self.provider.jwks);
@@ -61,6 +64,7 @@ pub(super) async fn assume(
             "cannot look up your roles ({error}): without a quorum, only the root credential works"
         ))
     })?;
+
     let mut roles: Vec<Arc<KeyRecord>> = Vec::new();
     for key in metadata.keys().all() {
         if chosen.as_ref().is_none_or(|name| *name == key.name) && person.may_use(&key) {
@@ -68,6 +72,7 @@ pub(super) async fn assume(
         }
         yield_if_needed().await;
     }
+
     let role = match &roles[..] {
         [] => {
             return Err(ApiError::denied(format!(
@@ -83,6 +88,7 @@ pub(super) async fn assume(
             ));
         }
     };
+
     let now_ms = unix_ms();
     let token = SessionToken {
         subject: Some(person.claims.subject().to_owned()),
@@ -106,6 +112,7 @@ pub(super) async fn assume(
             error.message()
         ))
     })?;
+
     let identity = signer.principal.identity();
     Ok(Assumed::Role(Login {
         pair: Credentials {
