@@ -1,5 +1,5 @@
-// The console's frame: the session, navigation, the colour theme, and the choice of a page by the
-// address.
+// The console's frame: the session, the navigation, the colour theme, and the routing from the URL
+// to a page.
 
 import { resume, session, signOut } from "./lib/api.js";
 import { bucketPage } from "./pages/bucket.js";
@@ -67,10 +67,12 @@ function showSignIn(reason) {
 function render() {
   closeDialogs();
   if (!session) return showSignIn();
+
   const [, path = "", query] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
   const sections = SECTIONS.filter((section) => session.level || !section.needsAdmin);
   const page = path || sections[0].name;
   const current = sections.find((section) => Object.hasOwn(section.pages, page));
+
   const link = (section) =>
     h(
       "a",
@@ -78,6 +80,7 @@ function render() {
       icon(section.name),
       section.title,
     );
+
   const content = current?.pages[page](Object.fromEntries(new URLSearchParams(query))) ?? [
     header("Not available"),
     h(
@@ -88,6 +91,7 @@ function render() {
       ),
     ),
   ];
+
   const account = h(
     ".account",
     h(
@@ -101,6 +105,7 @@ function render() {
       button("Sign out", signOut),
     ),
   );
+
   show(
     app,
     h("aside", brand(), h("nav", { "aria-label": "Sections" }, sections.map(link)), account),
@@ -124,7 +129,7 @@ async function start() {
 
 addEventListener("hashchange", render);
 addEventListener("signout", (event) => {
-  // Only a session that the user has not ended has a reason.
+  // The event has a reason only if the user did not sign out, as when the session expires.
   if (event.detail) interruptTasks();
   else cancelTasks();
   closeDialogs();
@@ -137,6 +142,7 @@ addEventListener("storage", (event) => {
     cancelTasks();
     document.querySelector("dialog.lasting")?.close();
   }
+
   if (event.key !== "token") return;
   interruptTasks();
   closeDialogs();

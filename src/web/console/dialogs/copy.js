@@ -12,11 +12,11 @@ import { writeAll, writeInParts } from "./write.js";
 /** S3's limit on one CopyObject, and the size of the parts of a larger copy. */
 const COPY_BYTES_MAX = 5 * 2 ** 30;
 const PART_BYTES = 2 ** 30;
-/** The most objects in one copy. Their names stay in the tab's memory. */
+/** The maximum number of objects in one copy task. Their names stay in the tab's memory. */
 export const OBJECTS_MAX = 100000;
-/** Tells two writes of the same bytes apart. */
+/** The header that distinguishes two writes of the same bytes. */
 const WRITE_ID = "x-amz-hamster-write-id";
-/** The headers that a copy has only if its request repeats them. */
+/** The headers that CopyObject does not carry over unless its request repeats them. */
 const REPEATED_HEADERS = ["x-amz-storage-class", "x-amz-website-redirect-location"];
 
 const pick = (headers, isWanted) =>
@@ -33,8 +33,9 @@ export async function tagHeader(source) {
 }
 
 /**
- * Copies an object whose response to HEAD had the headers `found`, unless it has changed since.
- * The copy gets the request headers `headers`, and `metadata` or else that of the source.
+ * Copies an object, unless it has changed since a HEAD returned the headers `found`.
+ * `options.headers` are added to the request. `options.metadata`, if given, replaces the source's
+ * metadata.
  */
 export async function copyObject(source, found, target, options = {}) {
   const { metadata, attempt = (request) => request() } = options;
@@ -45,12 +46,15 @@ export async function copyObject(source, found, target, options = {}) {
     "x-amz-copy-source": `${source.bucket}/${encodeURIComponent(source.key)}${version}`,
     "x-amz-copy-source-if-match": found.get("etag"),
   };
+
   const size = Number(found.get("content-length"));
   if (size <= COPY_BYTES_MAX) {
     const replacement = metadata && { "x-amz-metadata-directive": "REPLACE", ...metadata };
     await attempt(() => s3("PUT", target, undefined, { ...from, ...headers, ...replacement }));
     return;
   }
+
+  // The object is too large for one CopyObject, so copy it in parts.
   const sendPart = async (part, start, end) => {
     const range = { "x-amz-copy-source-range": `bytes=${start}-${end - 1}` };
     return (await s3("PUT", part, undefined, { ...from, ...range })).xml.get("ETag");
@@ -63,7 +67,7 @@ export async function copyObject(source, found, target, options = {}) {
   await writeInParts(target, description, { size, partBytes: PART_BYTES, sendPart, attempt });
 }
 
-/** Lists all objects first, so that the copies are never taken for sources. */
+/** Lists all objects before copying any, so that a new copy is never mistaken for a source. */
 async function plan(task, bucket, entries, rename) {
   const items = [];
   for await (const objects of expand(bucket, entries, false, (request) => task.retry(request))) {
@@ -81,6 +85,7 @@ function start(verb, bucket, entries, targetBucket, rename) {
   let items = [];
   let done = 0;
   let skipped = 0;
+
   const run = async (task) => {
     const attempt = (request) => task.retry(request);
     items = await plan(task, bucket, entries, rename);
@@ -89,6 +94,7 @@ function start(verb, bucket, entries, targetBucket, rename) {
     if (overlap) throw new Error(`${overlap.key} is both a source and a destination.`);
     if (items.some((item) => item.key === ""))
       throw new Error("The folder's own object would have no name there. Choose a folder.");
+
     const write = async (item, headers) => {
       const source = { bucket, key: item.from };
       const head = () => s3("HEAD", source, undefined, { [WRITE_ID]: "?" });
@@ -99,17 +105,20 @@ function start(verb, bucket, entries, targetBucket, rename) {
         { bucket: targetBucket, key: item.key },
         { headers, attempt },
       );
-      // An object that was written meanwhile must stay, even with the same bytes: it may be the
-      // result of a move in the other direction.
+      // The delete is conditional. An object that was written meanwhile must stay, even if it has
+      // the same bytes, because it may be the result of a move in the other direction.
       if (verb === "Move") await removeCopied(attempt, source, found);
+
       done++;
       task.report(
         `${number(done)} of ${counted(items.length, "object")}`,
         (done + skipped) / items.length,
       );
     };
+
     await writeAll(task, targetBucket, items, { write, skip: () => skipped++ });
   };
+
   const summarise = () =>
     `${verb === "Move" ? "Moved" : "Copied"} ${number(done)} of ${counted(items.length, "object")}` +
     (skipped > 0 ? `, and skipped ${number(skipped)}.` : ".");
@@ -127,13 +136,16 @@ async function removeCopied(attempt, source, found) {
   }
 }
 
-/** Asks where to copy or move some entries of `folder`, and starts that. `verb` is Copy or Move. */
+/**
+ * Asks where to copy or move some entries of `folder`, and starts the task. `verb` is Copy or Move.
+ */
 export async function copyDialog(verb, bucket, folder, entries) {
   const rights = await bucketRights([bucket, ...(await visibleBuckets()).keys()]);
   const buckets = [...rights].map(([name, { isPublic }]) => [
     name,
     isPublic ? `${name} (public)` : name,
   ]);
+
   const [only] = entries.length === 1 ? entries : [];
   const onlyName = only?.key.slice(folder.length).replace(/\/$/, "");
   const fields = [
@@ -143,6 +155,7 @@ export async function copyDialog(verb, bucket, folder, entries) {
     Boolean(onlyName) && field("Name", input("name", { value: onlyName, required: true })),
     h("small", "Metadata and tags are kept. Earlier versions, ACLs and retention are not."),
   ];
+
   const submit = (values) => {
     const into = /(^|\/)$/.test(values.folder) ? values.folder : `${values.folder}/`;
     const [from, to] = onlyName
@@ -151,9 +164,11 @@ export async function copyDialog(verb, bucket, folder, entries) {
     const rename = (key) => to + key.slice(from.length);
     const isInsideItself = (entry) =>
       entry.isFolder ? rename(entry.key).startsWith(entry.key) : rename(entry.key) === entry.key;
+
     if (values.bucket === bucket && entries.some(isInsideItself))
       throw new Error("The destination is the source, or inside it. Choose another.");
     start(verb, bucket, entries, values.bucket, rename);
   };
+
   return dialog(`${verb} ${counted(entries.length, "item")}`, fields, { action: verb, submit });
 }

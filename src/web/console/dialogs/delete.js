@@ -6,14 +6,16 @@ import { expand, measure } from "../lib/listing.js";
 import { CHANGES, startTask } from "../lib/tasks.js";
 import { checkbox, dialog, field, h, input, lazy, nameList, notice, show } from "../lib/ui.js";
 
-/** A dialog stops counting here. */
+/** A dialog stops counting objects at this number. */
 const COUNTED_MAX = 10000;
 /** S3's limit on DeleteObjects. */
 const BATCH_KEYS = 1000;
 /** XML cannot carry these characters. */
 const NOT_IN_XML = /[\0-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]/;
 
-/** Whether the bucket has ever had versioning; null if the key may not know. */
+/**
+ * Returns the bucket's versioning status, or "Off" if it never had one; null if access is denied.
+ */
 export async function keepsVersions(bucket) {
   const found = await orNull(
     s3("GET", { bucket, versioning: "" }),
@@ -22,7 +24,7 @@ export async function keepsVersions(bucket) {
   return found && (found.xml.get("Status") ?? "Off");
 }
 
-/** An element that says how much some entries hold. */
+/** An element that shows the number and size of the objects in some entries. */
 const amount = (bucket, entries, hasVersions) =>
   lazy(async () => {
     const total = await measure(bucket, entries, hasVersions, COUNTED_MAX);
@@ -31,7 +33,9 @@ const amount = (bucket, entries, hasVersions) =>
     return h("p", "This deletes ", h("strong", total.isComplete ? size : `at least ${size}`), ".");
   });
 
-/** Deletes objects or versions. Returns the number that are gone, and adds the other keys to `kept`. */
+/**
+ * Deletes objects or versions. Returns the number deleted, and adds the keys that failed to `kept`.
+ */
 async function deleteBatch(task, bucket, objects, hasVersions, kept) {
   const idOf = (object) => (hasVersions ? object.versionId : undefined);
   const listed = objects.filter((object) => !NOT_IN_XML.test(object.key));
@@ -49,6 +53,8 @@ async function deleteBatch(task, bucket, objects, hasVersions, kept) {
     }
     deleted += listed.length - errors.length;
   }
+
+  // Keys that XML cannot carry are deleted one by one.
   await task.forEach(
     objects.filter((object) => NOT_IN_XML.test(object.key)),
     async (object) => {
@@ -72,12 +78,14 @@ async function abortUploads(task, bucket) {
     const uploads = page
       .all("Upload")
       .map((upload) => ({ key: upload.decoded("Key"), uploadId: upload.get("UploadId") }));
+
     await task.forEach(uploads, (upload) =>
       orNull(
         task.retry(() => s3("DELETE", { bucket, ...upload })),
         (error) => error.code === "NoSuchUpload",
       ),
     );
+
     cursor = page.get("IsTruncated") === "true" && {
       "key-marker": page.decoded("NextKeyMarker"),
       "upload-id-marker": page.get("NextUploadIdMarker"),
@@ -88,6 +96,7 @@ async function abortUploads(task, bucket) {
 function start(title, bucket, entries, { hasVersions, abortsUploads }) {
   const noun = hasVersions ? "version" : "object";
   let deleted = 0;
+
   const run = async (task) => {
     task.report("Counting");
     const total = await task.retry(() => measure(bucket, entries, hasVersions, COUNTED_MAX));
@@ -96,6 +105,7 @@ function start(title, bucket, entries, { hasVersions, abortsUploads }) {
       task.report(`${number(deleted)} of ${counted(total.count, noun)}`, deleted / total.count);
     };
     report();
+
     const attempt = (request) => task.retry(request);
     const kept = new Set();
     const deleteAll = async (objects) => {
@@ -106,8 +116,9 @@ function start(title, bucket, entries, { hasVersions, abortsUploads }) {
         report();
       }
     };
-    // A key's newest version goes last, and only with all others. An old one would otherwise
-    // become current, even if the object was deleted.
+
+    // Delete a key's newest version last, and only if all its other versions were deleted.
+    // Otherwise an old version would become current, even for an object that had been deleted.
     const isNewest = (object) => hasVersions && object.isLatest;
     const deleteNewest = (objects) => deleteAll(objects.filter(({ key }) => !kept.has(key)));
     let newest = [];
@@ -120,8 +131,10 @@ function start(title, bucket, entries, { hasVersions, abortsUploads }) {
       newest = newest.filter(({ key }) => key === lastKey);
     }
     await deleteNewest(newest);
+
     if (abortsUploads) await abortUploads(task, bucket);
   };
+
   startTask(CHANGES, title, run, () => `Deleted ${counted(deleted, noun)}.`);
 }
 
@@ -137,7 +150,7 @@ function consequence(versioning, hasVersions, { historyFrom }) {
   return notice("warn", "Unless the bucket keeps their versions, this cannot be undone.");
 }
 
-/** Asks whether to delete some entries of a listing, and starts that. */
+/** Asks whether to delete some entries of a listing, and starts the task. */
 export async function deleteDialog(bucket, entries, mayDeleteVersions, rights) {
   const versioning = await keepsVersions(bucket);
   const effect = h(".stack");
@@ -146,23 +159,26 @@ export async function deleteDialog(bucket, entries, mayDeleteVersions, rights) {
   const versions = checkbox("versions", "Also delete all their versions, permanently");
   versions.onchange = (event) => describe(event.target.checked);
   describe(false);
+
   const content = [
     nameList(entries.map((entry) => `${bucket}/${entry.key}`)),
     versioning !== "Off" && mayDeleteVersions && versions,
     effect,
   ];
+
   const submit = (values) =>
     start(`Delete in ${bucket}`, bucket, entries, { hasVersions: Boolean(values.versions) });
   const title = `Delete ${counted(entries.length, "item")}?`;
   return dialog(title, content, { action: "Delete", danger: true, submit });
 }
 
-/** Asks whether to empty a bucket, as far as the key may, and starts that. */
+/** Asks whether to empty a bucket, as far as the key's rights allow, and starts the task. */
 export async function emptyDialog(bucket, rights) {
   const { may } = rights;
   const versioning = await keepsVersions(bucket);
   const hasVersions = versioning !== "Off" && may("ListBucketVersions", "DeleteObjectVersion");
   const abortsUploads = may("ListBucketMultipartUploads", "AbortMultipartUpload");
+
   const everything = [{ key: "", isFolder: true }];
   const content = [
     amount(bucket, everything, hasVersions),
@@ -170,6 +186,7 @@ export async function emptyDialog(bucket, rights) {
     consequence(versioning, hasVersions, rights),
     field(`Type ${bucket} to confirm`, input("confirmation", { required: true })),
   ];
+
   const submit = ({ confirmation }) => {
     if (confirmation !== bucket) throw new Error("That is not the name of the bucket.");
     start(`Empty ${bucket}`, bucket, everything, { hasVersions, abortsUploads });

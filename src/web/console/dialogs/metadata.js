@@ -5,7 +5,7 @@ import { copyObject } from "./copy.js";
 import { dialog, field, h, input, pairEditor } from "../lib/ui.js";
 
 const USER_PREFIX = "x-amz-meta-";
-/** The stored headers, under the names by which the node passes them on. */
+/** The labels of the stored headers, keyed by the names under which the node forwards them. */
 const STORED_HEADERS = {
   "x-object-content-type": "Content-Type",
   "x-object-cache-control": "Cache-Control",
@@ -48,6 +48,7 @@ async function inheritedHeaders(object, found) {
   if (new Date(found.get("x-amz-object-lock-retain-until-date")) > Date.now())
     ["x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date"].forEach(inherit);
   if (found.get("x-amz-object-lock-legal-hold") === "ON") inherit("x-amz-object-lock-legal-hold");
+
   const acl = await orNull(s3("GET", { ...object, acl: "" }), (error) => error.status === 403);
   for (const grant of acl?.xml.find("AccessControlList").children ?? []) {
     const group = grant.get("Grantee", "URI");
@@ -62,6 +63,7 @@ export async function metadataDialog(object) {
   const head = async () => (await s3("HEAD", object)).headers;
   const editedPart = (found) => [found.get("etag"), storedHeaders(found), userMetadata(found)];
   const found = await head();
+
   const editor = pairEditor("entry", userMetadata(found));
   const fields = [
     h(
@@ -76,6 +78,7 @@ export async function metadataDialog(object) {
       "The object is copied onto itself, and gets a new modification time or version. It keeps its tags, and the retention and the ACL that you may read.",
     ),
   ];
+
   const submit = async (values) => {
     const metadata = {};
     for (const header of Object.keys(STORED_HEADERS)) {
@@ -86,12 +89,15 @@ export async function metadataDialog(object) {
         throw new Error(`The key "${key}" must consist of letters, digits and hyphens.`);
       metadata[USER_PREFIX + key.toLowerCase()] = encodeWords(value);
     }
-    // A lock or the storage class may have changed without the metadata.
+
+    // Read the headers again, because a lock or the storage class may have changed even if the
+    // metadata has not.
     const current = await head();
     requireUnchanged(editedPart(found), editedPart(current));
     const inherited = await inheritedHeaders(object, current);
     const headers = { ...inherited, "if-match": current.get("etag") };
     await copyObject(object, current, object, { metadata, headers });
   };
+
   return dialog("Edit metadata", fields, { action: "Save", submit });
 }

@@ -1,5 +1,6 @@
-// Restores objects and folders: from a view of an earlier time, or from the versions under their
-// delete markers. A restore is a copy on the node. For whole folders, administrators have the rewind.
+// Restores objects and folders, either from a view of an earlier time or from the versions under
+// their delete markers. A restore is a server-side copy. For whole folders, administrators can also
+// use a rewind.
 
 import { orNull, s3 } from "../lib/api.js";
 import { OBJECTS_MAX, copyObject, tagHeader } from "./copy.js";
@@ -18,13 +19,16 @@ function reportFound(task, items) {
     );
 }
 
-/** Returns the objects of a view that have been deleted, replaced or tagged since. */
+/**
+ * Returns the objects of a view that have been deleted, replaced or tagged since the view's time.
+ */
 async function planFromView(task, bucket, entries, view) {
   const found = [];
   for await (const objects of expand(view, entries, false, (request) => task.retry(request))) {
     found.push(...objects);
     reportFound(task, found);
   }
+
   const secondOf = (text) => Math.floor(new Date(text) / 1000);
   const tagsOf = async (object) =>
     JSON.stringify(
@@ -33,6 +37,7 @@ async function planFromView(task, bucket, entries, view) {
         (error) => error.status === 403,
       ),
     );
+
   const items = [];
   await task.forEach(found, async ({ key, etag, modified }) => {
     const source = { bucket: view, key };
@@ -49,7 +54,7 @@ async function planFromView(task, bucket, entries, view) {
   return items;
 }
 
-/** Returns the newest version of each key that is deleted. */
+/** Returns the newest version of each key whose current version is a delete marker. */
 async function planFromVersions(task, bucket, entries) {
   const items = [];
   let deletedKey;
@@ -69,6 +74,7 @@ function start(bucket, plan) {
   let items;
   let done = 0;
   let skipped = 0;
+
   const run = async (task) => {
     const attempt = (request) => task.retry(request);
     items = await plan(task);
@@ -83,6 +89,7 @@ function start(bucket, plan) {
     };
     await writeAll(task, bucket, items, { write, skip: () => skipped++ });
   };
+
   const summarise = () => {
     if (!items?.length) return "No object was restored.";
     const rest = skipped > 0 ? `, and skipped ${number(skipped)}.` : ".";
@@ -92,8 +99,9 @@ function start(bucket, plan) {
 }
 
 /**
- * Asks whether to restore some entries of a listing, and starts that. They are those of `view`,
- * which shows the second `at`, or else of a listing with deleted objects.
+ * Asks whether to restore some entries of a listing, and starts the task. With `at`, the entries
+ * come from `view`, which shows that second. Otherwise they come from a listing with deleted
+ * objects.
  */
 export async function restoreDialog(bucket, entries, at, view) {
   const isSuspended = (await keepsVersions(bucket)) === "Suspended";
@@ -107,6 +115,7 @@ export async function restoreDialog(bucket, entries, at, view) {
       notice("warn", "Versioning is suspended, so each copy destroys the version with the ID null."),
     h("small", "Metadata and tags are restored. ACLs and retention are not."),
   ];
+
   const plan = (task) =>
     at ? planFromView(task, bucket, entries, view) : planFromVersions(task, bucket, entries);
   const submit = () => start(bucket, plan);

@@ -1,7 +1,8 @@
-// Previews a rewind and starts it. The cluster runs it, so it goes on without the browser.
+// Previews a rewind and starts it. The cluster runs the rewind, so it continues without the
+// browser.
 //
-// A rewind starts only with the options of the preview on the screen. It accepts harmful settings
-// only if the user has agreed to those of that same preview.
+// A rewind always starts with the options of the preview on the screen. It accepts harmful settings
+// only if the user has agreed to the ones in that same preview.
 
 import { admin } from "../lib/api.js";
 import { bytes, counted, exactTime, href, number, sum } from "../lib/format.js";
@@ -19,14 +20,14 @@ import {
   show,
 } from "../lib/ui.js";
 
-/** The number of keys of each kind that a preview keeps, and so can list. */
+/** The maximum number of keys of each kind that a preview keeps for display. */
 const LISTED_MAX = 1000;
 /** The kinds of differences, each with what a rewind does to its objects. */
 const VERBS = { returning: "return", changing: "change", going: "be deleted" };
 
 /**
- * Reads all pages of a preview, and returns the last one. There, each list of keys is replaced by
- * the `count`, the `bytes` and the first `entries` of all pages. `onPage(preview)` may throw to stop.
+ * Reads all pages of a preview, and returns the last page, with each list of keys replaced by the
+ * `count`, the `bytes` and the first `entries` of all pages. `onPage(preview)` may throw to stop.
  */
 export async function readPreview(request, onPage, isSkipped = () => true) {
   const kinds = [...Object.keys(VERBS), "skipped"];
@@ -164,7 +165,8 @@ class RewindForm {
   }
 
   #show(request, preview, history) {
-    // A rewind that holds this view must still succeed once, even if nothing is left to do.
+    // If an earlier rewind holds this view, a rewind must succeed to release it, even if no object
+    // differs.
     const releasesView = history.held_views.some(
       (held) => held.to_s === request.to_s && held.prefix.startsWith(request.prefix),
     );
@@ -206,7 +208,7 @@ class RewindForm {
   }
 }
 
-/** Offers to rewind the keys with a prefix to the second `at`, and then leads to the progress. */
+/** Offers to rewind the keys with a prefix to the second `at`, and then opens the progress page. */
 export async function rewindDialog({ bucket, prefix, at, keepsNew = false }) {
   const form = new RewindForm({ bucket, prefix, to_s: at, keeps_new: keepsNew });
   const content = [
@@ -218,6 +220,7 @@ export async function rewindDialog({ bucket, prefix, at, keepsNew = false }) {
     ),
     form.element,
   ];
+
   const options = { action: "Rewind", danger: true, submit: () => form.start() };
   const answer = dialog(prefix ? "Rewind the folder?" : "Rewind the bucket?", content, options);
   form.preview();

@@ -1,4 +1,4 @@
-// Shows a new pair, with the settings that common clients need for it.
+// Shows new credentials, with the settings that common clients need to use them.
 
 import { s3Endpoint, session } from "../lib/api.js";
 import { button, copyText, copyable, dialog, field, h, input, notice, select } from "../lib/ui.js";
@@ -42,6 +42,7 @@ export function pairDialog(key) {
     Object.keys(CLIENTS).map((name) => [name, name]),
   );
   const snippet = h("pre", { tabindex: 0, role: "region", "aria-label": "Snippet" });
+
   const update = () => {
     const settings = {
       name: `hamster-${key.name.replace(/[^\w-]/g, "-")}`,
@@ -55,6 +56,7 @@ export function pairDialog(key) {
   endpoint.oninput = update;
   client.onchange = update;
   update();
+
   const copy = () => copyText(snippet.textContent, () => getSelection().selectAllChildren(snippet));
   return dialog(
     `The key ${key.name} is ready`,

@@ -28,15 +28,19 @@ async function walk(entry, found) {
     found.push({ path, file: await new Promise((resolve, reject) => entry.file(resolve, reject)) });
     return;
   }
+
   const children = await readFolder(entry);
   if (children.length === 0) found.push({ path: `${path}/`, file: new Blob() });
   for (const child of children) await walk(child, found);
 }
 
-/** Returns the files of a drop, with those in its folders. Must be called during the event. */
+/**
+ * Returns the dropped files, including those in dropped folders. Must be called during the event.
+ */
 export async function droppedFiles(transfer) {
   const entries = [...transfer.items].map((item) => item.webkitGetAsEntry()).filter(Boolean);
   if (entries.length === 0) return chosenFiles(transfer.files);
+
   const found = [];
   for (const entry of entries) await walk(entry, found);
   return found;
@@ -47,6 +51,7 @@ function send(task, object, file, conditions, onProgress) {
   const attempt = (request) => task.retry(request);
   if (file.size <= PART_BYTES)
     return attempt(() => put(object, file, headers, task.signal, onProgress));
+
   const sendPart = (part, start, end) =>
     put(part, file.slice(start, end), {}, task.signal, (sent) => onProgress(start + sent));
   return writeInParts(object, headers, {
@@ -65,9 +70,10 @@ function titleOf(files) {
 /** Queues files for a folder of a bucket. */
 export function upload(bucket, folder, files) {
   if (files.length === 0) return;
+
   const items = files.map(({ path, file }) => ({ key: folder + path, file }));
   const totalBytes = sum(items, (item) => item.file.size);
-  /** The bytes sent of each file that is under way. */
+  /** The bytes sent so far for each file that is being uploaded. */
   const sending = new Map();
   let endedBytes = 0;
   let uploaded = 0;
@@ -82,11 +88,13 @@ export function upload(bucket, folder, files) {
         totalBytes > 0 ? done / totalBytes : ended / items.length,
       );
     };
+
     const write = async (item, conditions) => {
       const onProgress = (sent) => {
         sending.set(item, sent);
         report();
       };
+
       try {
         onProgress(0);
         await send(task, { bucket, key: item.key }, item.file, conditions, onProgress);
@@ -97,12 +105,14 @@ export function upload(bucket, folder, files) {
         report();
       }
     };
+
     const skip = (item) => {
       skipped++;
       endedBytes += item.file.size;
     };
     return writeAll(task, bucket, items, { write, skip });
   };
+
   const summarise = () =>
     `Uploaded ${number(uploaded)} of ${counted(items.length, "file")}` +
     (skipped > 0 ? `, and skipped ${number(skipped)}.` : ".");

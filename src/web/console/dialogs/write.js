@@ -1,4 +1,4 @@
-// What uploads and copies share: multipart uploads, and the one question about replacing objects.
+// Code that uploads and copies share: multipart uploads, and asking whether to replace objects.
 
 import { s3, xml } from "../lib/api.js";
 import { counted, number } from "../lib/format.js";
@@ -7,12 +7,13 @@ import { dialog, h, nameList, toast } from "../lib/ui.js";
 const PARTS_MAX = 10000;
 
 /**
- * Writes an object of `size` bytes in parts. `sendPart(part, start, end)` returns the ETag of one,
- * and `attempt` runs each request. The upload is aborted if it fails.
+ * Writes an object of `size` bytes in parts. `sendPart(part, start, end)` sends one part and
+ * returns its ETag, and `attempt` runs each request. The upload is aborted if it fails.
  */
 export async function writeInParts(object, headers, { size, partBytes, sendPart, attempt }) {
   const created = await attempt(() => s3("POST", { ...object, uploads: "" }, undefined, headers));
   const upload = { ...object, uploadId: created.xml.get("UploadId") };
+
   try {
     const step = Math.max(partBytes, Math.ceil(size / PARTS_MAX));
     const parts = [];
@@ -30,7 +31,9 @@ export async function writeInParts(object, headers, { size, partBytes, sendPart,
   }
 }
 
-/** Resolves to true for replacing, and to false for skipping. Otherwise cancels the task. */
+/**
+ * Resolves to true to replace and to false to skip. Cancels the task if the dialog is dismissed.
+ */
 async function askToReplace(task, keys, isComplete) {
   const subject = keys.length === 1 ? "This object exists" : `${number(keys.length)} objects exist`;
   const content = [
@@ -45,25 +48,28 @@ async function askToReplace(task, keys, isComplete) {
     submit: (values) => (values.alternative ? "skip" : "replace"),
     signal: task.signal,
   });
+
   if (!answer) task.cancel();
   task.signal.throwIfAborted();
   return answer === "replace";
 }
 
-/** Returns the items whose `key` exists, and whether that is known for all. */
+/** Returns the items whose `key` exists, and whether every item could be checked. */
 async function findExisting(task, bucket, items) {
   const existing = new Set();
   let isComplete = true;
   let checked = 0;
+
   await task.forEach(items, async (item) => {
     try {
       await task.retry(() => s3("HEAD", { bucket, key: item.key }));
       existing.add(item);
     } catch (error) {
       if (error.code === "Unreachable") throw error;
-      // A key that may only write cannot know.
+      // A key that may only write gets 403 whether or not the object exists.
       isComplete &&= error.status === 404;
     }
+
     checked++;
     task.report(`Checking ${number(checked)} of ${counted(items.length, "name")}`);
   });
@@ -71,9 +77,9 @@ async function findExisting(task, bucket, items) {
 }
 
 /**
- * Writes each item to its `key`, by `write(item, headers)`. Asks once whether to replace objects,
- * and calls `skip(item)` for each that stays. Until then every write is conditional, so nothing is
- * replaced unasked.
+ * Writes each item to its `key` with `write(item, headers)`. Asks once whether to replace existing
+ * objects, and calls `skip(item)` for each object that is kept. Until the user has answered, every
+ * write is conditional, so nothing is replaced without consent.
  */
 export async function writeAll(task, bucket, items, { write, skip }) {
   const { existing, isComplete } = await findExisting(task, bucket, items);
@@ -83,13 +89,14 @@ export async function writeAll(task, bucket, items, { write, skip }) {
     answer = askToReplace(task, keys, isComplete);
     await answer;
   }
+
   await task.forEach(items, async (item) => {
     if (!existing.has(item)) {
       try {
         return await write(item, { "if-none-match": "*" });
       } catch (error) {
         if (error.code !== "PreconditionFailed") throw error;
-        // The question has named all objects that its answer covers.
+        // The user agreed to replace a complete list of objects, and this object was not in it.
         if (existing.size > 0 && isComplete && (await answer))
           throw new Error("An object with this name has appeared meanwhile, and was kept.", {
             cause: error,
@@ -97,6 +104,7 @@ export async function writeAll(task, bucket, items, { write, skip }) {
         answer ??= askToReplace(task, [item.key], false);
       }
     }
+
     if (await answer) await write(item, {});
     else skip(item);
   });

@@ -1,10 +1,10 @@
-// Calls the admin API, and sends S3 requests through it. The session's token is in the storage of
-// the console's origin, which all its tabs share. It is never in a cookie, which a browser would
-// also send to other ports.
+// Calls the admin API, and sends S3 requests through it. The session's token is kept in the local
+// storage of the console's origin, which all its tabs share. It is never put in a cookie, because a
+// browser would also send a cookie to other ports.
 
 /** The description of the current session; null while nobody is signed in. */
 export let session = null;
-/** This tab's copy, so that work under way never continues as somebody else. */
+/** This tab's copy of the token, so that running work never continues as a different user. */
 let token = null;
 
 const authorization = () => ({ authorization: `Bearer ${token}` });
@@ -40,10 +40,11 @@ function parseErrorBody(body) {
 /** Returns the error in a failed response: JSON from the admin API, or XML from S3. */
 function errorOf(status, body, sentToken) {
   const { code, message } = parseErrorBody(body);
-  // A late refusal of a replaced token says nothing about the present session.
+  // A late rejection of a token that has since been replaced must not end the current session.
   if (session && sentToken === token && (status === 401 || code === "InvalidAccessKeyId")) {
     endSession("Your session has ended. Sign in again.");
   }
+
   const fallback = DEFAULT_MESSAGES[status] ?? `The request failed with status ${status}.`;
   return failure(status, code, message || fallback);
 }
@@ -76,6 +77,7 @@ async function send(path, options) {
     });
     if (response.ok && options.headers?.range)
       return { content: new Uint8Array(await response.arrayBuffer()) };
+
     const body = await response.text();
     // A copy can fail after its status was sent.
     const hasErrorBody = /^(<\?[^>]*>)?\s*<Error>/.test(body);
@@ -101,7 +103,10 @@ export const mayOperate = () => session.level === "operate";
 /** Runs an admin operation, such as `get-status`. */
 export const admin = (operation, request = {}) => post(`api/v1/${operation}`, request);
 
-/** Ends a session that no tab can sign out of any more. If the node is unreachable, the session still expires. */
+/**
+ * Ends a session whose token was replaced, so that no tab can sign out of it any more. If the node
+ * is unreachable, the session expires by itself.
+ */
 function revoke(replaced) {
   const headers = { authorization: `Bearer ${replaced}` };
   fetch("api/console/sign-out", { method: "POST", headers }).catch(console.warn);
@@ -111,12 +116,16 @@ function beginSession({ token: given, ...described }) {
   // Another tab may have signed in meanwhile.
   const replaced = localStorage.getItem("token");
   if (replaced) revoke(replaced);
+
   token = given;
   session = described;
   localStorage.setItem("token", token);
 }
 
-/** Returns a random id of this browser, by which a node tells it from a guesser at the same address. */
+/**
+ * Returns a random id for this browser, by which a node distinguishes it from an attacker who
+ * guesses credentials from the same address.
+ */
 function deviceId() {
   const id = localStorage.getItem("device") ?? crypto.getRandomValues(new Uint32Array(4)).join("-");
   localStorage.setItem("device", id);
@@ -156,7 +165,8 @@ export async function resume() {
 export async function signOut() {
   // The node may have ended the session already, and the other tabs must still be cleared.
   await orNull(post("api/console/sign-out", {}), (error) => error.status === 401);
-  // This tells the other tabs that the user is leaving, and that the session has not just ended.
+  // This tells the other tabs that the user has signed out, rather than that the session has
+  // expired.
   localStorage.setItem("signed-out", Date.now());
   endSession();
 }
@@ -168,7 +178,7 @@ export const shareLink = async (request) => (await post("api/console/share", req
 export const guessedEndpoint = () =>
   `${session.s3_tls ? "https" : "http"}://${location.hostname}:${session.s3_port}`;
 
-/** The URL of the S3 port that the user has last given, or else a guess. */
+/** The URL of the S3 port that the user last entered, or else a guess. */
 export const s3Endpoint = () => localStorage.getItem("endpoint") ?? guessedEndpoint();
 
 const ticketLink = async (route, request) =>
@@ -182,7 +192,7 @@ function save(address) {
 }
 
 export async function download(bucket, key, versionId) {
-  // The browser would save an error as the file.
+  // Check the object first, because the browser would save an error response as the file.
   await s3("HEAD", { bucket, key, versionId });
   save(await ticketLink("download", { bucket, key, version_id: versionId }));
 }
@@ -218,8 +228,10 @@ function crc32(bytes) {
  */
 export async function s3(method, parameters, text, headers = {}) {
   const body = text && new TextEncoder().encode(text);
-  // In CompleteMultipartUpload the header would describe the object.
+  // Send no checksum with CompleteMultipartUpload, where the header would describe the whole
+  // object.
   const checksum = body && !parameters.uploadId ? { "x-amz-checksum-crc32": crc32(body) } : {};
+
   const response = await send(s3Path(parameters), {
     method,
     body,
@@ -232,13 +244,18 @@ export async function s3(method, parameters, text, headers = {}) {
 export const setting = (parameters) =>
   orNull(s3("GET", parameters), (error) => error.status === 404 && error.code !== "NoSuchBucket");
 
-/** Fails unless `current` is what the page has `shown`. Saving a form would otherwise undo a change. */
+/**
+ * Fails unless `current` equals what the page has `shown`, so that saving a form cannot undo
+ * someone else's change.
+ */
 export function requireUnchanged(shown, current) {
   if (JSON.stringify(shown) !== JSON.stringify(current))
     throw new Error("Somebody has changed this meanwhile. Reload the page, and edit it again.");
 }
 
-/** Replaces a setting whose response was `shown`, unless it has changed. Without a text, deletes it. */
+/**
+ * Replaces a setting, unless it has changed since the response `shown`. Without `text`, deletes it.
+ */
 export async function replaceSetting(parameters, shown, text) {
   requireUnchanged(shown?.body, (await setting(parameters))?.body);
   return text ? s3("PUT", parameters, text) : s3("DELETE", parameters);
@@ -257,6 +274,7 @@ export function put(parameters, blob, headers, signal, onProgress) {
     for (const [name, value] of Object.entries({ ...authorization(), ...headers })) {
       request.setRequestHeader(name, value);
     }
+
     let timer;
     const awaitProgress = () => {
       clearTimeout(timer);
@@ -265,6 +283,7 @@ export function put(parameters, blob, headers, signal, onProgress) {
         request.abort();
       }, STALL_MS);
     };
+
     request.upload.onprogress = (event) => {
       awaitProgress();
       onProgress(event.loaded);
@@ -278,12 +297,14 @@ export function put(parameters, blob, headers, signal, onProgress) {
       reject(Object.assign(failure(0, "Unreachable", message), { mayBeRefusal: true }));
     };
     request.onabort = () => reject(signal.reason);
+
     const abort = () => request.abort();
     signal.addEventListener("abort", abort);
     request.onloadend = () => {
       clearTimeout(timer);
       signal.removeEventListener("abort", abort);
     };
+
     awaitProgress();
     request.send(blob);
   });
@@ -300,8 +321,8 @@ function decodeEntities(text) {
 }
 
 /**
- * An XML element. The console reads only the plain XML that Hamster writes: its security policy
- * forbids the browser's parser.
+ * An XML element. The console has its own parser, because its security policy forbids the
+ * browser's. It reads only the plain XML that Hamster writes.
  */
 class Element {
   children = [];
@@ -365,8 +386,8 @@ export function xml(name, ...children) {
 }
 
 /**
- * Returns all items of a paged admin operation. `request` makes the request that follows the last
- * item so far.
+ * Returns all items of a paged admin operation. `request(last)` returns the request for the page
+ * after the item `last`.
  */
 export async function allPages(operation, field, request) {
   const all = [];

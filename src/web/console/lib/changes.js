@@ -54,7 +54,7 @@ export function intervalOf({ from, until }) {
 export function barsOf(span, intervalS, counts) {
   const byStart = Map.groupBy(counts, (count) => count.from_s);
   const bars = [];
-  // The node's intervals begin at multiples of their length.
+  // Align the bars with the node's intervals, which begin at multiples of their length.
   for (let start = span.from - (span.from % intervalS); start <= span.until; start += intervalS) {
     const own = byStart.get(start) ?? [];
     const from = Math.max(start, span.from);
@@ -87,8 +87,8 @@ function moveFocus(event) {
 
 /**
  * Draws new objects upwards, and deleted and overwritten ones downwards. Each direction has its own
- * scale, so that many uploads cannot hide a few deletes. `chosen` is the span to highlight, and `at`
- * the second to mark. `droppedSpans` are those of the history's report.
+ * scale, so that many uploads cannot hide a few deletes. `chosen` is the span to highlight, and
+ * `at` the second to mark. `droppedSpans` comes from the history's report.
  */
 export function changeChart(bars, { intervalS, chosen, at, droppedSpans, pick }) {
   const createdMax = Math.max(...bars.map((bar) => bar.created));
@@ -96,7 +96,8 @@ export function changeChart(bars, { intervalS, chosen, at, droppedSpans, pick })
   const isChosen = (bar) => Boolean(chosen) && bar.from <= chosen.until && chosen.from <= bar.until;
   const isDropped = (bar) =>
     droppedSpans.some((span) => span.after_s < bar.until && bar.from <= span.until_s);
-  // The chart is one stop for the Tab key, which leads to the greatest damage at first.
+  // The chart is a single stop for the Tab key. Until a bar is chosen, that stop is the bar with
+  // the most damage.
   const tabStop = bars.find(isChosen) ?? bars.findLast((bar) => destroyed(bar) === destroyedMax);
 
   const part = (tone, count, top) =>

@@ -19,8 +19,8 @@ function splitAtGaps(samples) {
 }
 
 /**
- * `samples` have a time `at`; each of `series` is a label and the name of a field. `least` is the
- * lowest top of the axis.
+ * Each of `samples` has a time `at`. Each of `series` is a label and the name of a field. The
+ * vertical axis reaches at least to `least`.
  */
 export function chart(samples, series, format, least) {
   const now = Date.now();
@@ -29,6 +29,7 @@ export function chart(samples, series, format, least) {
     least,
     ...samples.flatMap((sample) => series.map(([, field]) => sample[field] * 1.15)),
   );
+
   const runs = splitAtGaps(samples);
   const x = (sample) => (100 - ((now - sample.at) / span) * 100).toFixed(2);
   const draw = ([, field], index) =>
@@ -43,6 +44,7 @@ export function chart(samples, series, format, least) {
         svg("polyline", { points }),
       );
     });
+
   const latest = ([label, field], index) =>
     h(
       `span.series${index}`,
@@ -50,6 +52,7 @@ export function chart(samples, series, format, least) {
       `${label} `,
       h("strong", format(samples.at(-1)?.[field] ?? 0)),
     );
+
   const plot = svg(
     "svg",
     { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },

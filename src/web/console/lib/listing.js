@@ -5,8 +5,9 @@ import { s3 } from "./api.js";
 export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 
 /**
- * Returns the name under which a bucket can be read as it was at a second since 1970. `rights` are
- * those of a place in the bucket. They have the stem of the name, which is shortened for long names.
+ * Returns the name under which a bucket can be read as it was at `second`, counted since 1970.
+ * `rights` are the rights at any place in the bucket. They supply the stem of the name, which is
+ * shortened if the bucket's name is long.
  */
 export function viewName(bucket, rights, second) {
   const time = new Date(second * 1000).toISOString().replace(/[-:]|\.000/g, "");
@@ -33,6 +34,7 @@ export async function listPage({ bucket, prefix, delimiter, hasVersions }, curso
   const kind = hasVersions ? { versions: "" } : { "list-type": 2 };
   const query = { bucket, prefix, delimiter, "encoding-type": "url", ...kind, ...cursor };
   const { xml } = await s3("GET", query);
+
   const next = hasVersions
     ? {
         "key-marker": xml.decoded("NextKeyMarker"),
@@ -54,19 +56,24 @@ export async function listPage({ bucket, prefix, delimiter, hasVersions }, curso
  */
 export async function* expand(bucket, entries, hasVersions, attempt = (request) => request()) {
   if (!hasVersions) yield entries.filter((entry) => !entry.isFolder && !entry.isDeleted);
+
   for (const { key, isFolder } of entries.filter((entry) => entry.isFolder || hasVersions)) {
     let cursor;
     do {
       const page = await attempt(() => listPage({ bucket, prefix: key, hasVersions }, cursor));
       const own = page.objects.filter((object) => isFolder || object.key === key);
       yield own;
-      // The versions of a key come before those of the keys that begin with it.
+      // A key's versions are listed before those of longer keys that begin with it, so stop at the
+      // first other key.
       cursor = own.length === page.objects.length && page.next;
     } while (cursor);
   }
 }
 
-/** Counts those objects and their bytes. `isComplete` is false if there are more than `limit`. */
+/**
+ * Counts the objects that `expand` yields, and their bytes. `isComplete` is false if there are more
+ * than `limit`.
+ */
 export async function measure(bucket, entries, hasVersions, limit) {
   const total = { count: 0, bytes: 0, keyBytes: 0, isComplete: true };
   for await (const objects of expand(bucket, entries, hasVersions)) {

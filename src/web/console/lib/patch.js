@@ -1,7 +1,7 @@
-// Makes a part of the page look like a new version of it, and leaves alone what is the same. The
-// focus, the selected text and the scroll positions then survive.
+// Updates a part of the page to match a new version of it, and leaves unchanged nodes in place.
+// This preserves the focus, the selected text and the scroll positions.
 //
-// The new version is thrown away, so its handlers must not refer to its elements.
+// The elements of the new version may be discarded, so their handlers must not refer to them.
 
 const HANDLERS = ["onclick", "onchange"];
 
@@ -18,12 +18,14 @@ function signature(node) {
 function patchText(node, text) {
   const old = node.data;
   if (old === text) return;
+
   const shorter = Math.min(old.length, text.length);
   let start = 0;
   while (start < shorter && old[start] === text[start]) start++;
   let end = 0;
   while (end < shorter - start && old.at(-1 - end) === text.at(-1 - end)) end++;
-  // Inserting first keeps a selection that ends with the old text.
+
+  // Insert before deleting, to preserve a selection that ends where the old text ends.
   const middle = text.slice(start, text.length - end);
   node.insertData(start, middle);
   node.deleteData(start + middle.length, old.length - start - end);
@@ -31,21 +33,24 @@ function patchText(node, text) {
 
 function patchAttributes(element, model) {
   for (const attribute of element.getAttributeNames()) {
-    // A button is marked as disabled while its action runs, and the user opens details.
+    // Keep the attributes that hold live state: a button is disabled while its action runs, and the
+    // user opens `details`.
     if (!model.hasAttribute(attribute) && !["aria-disabled", "open"].includes(attribute))
       element.removeAttribute(attribute);
   }
+
   for (const { name, value } of model.attributes) {
     if (element.getAttribute(name) === value) continue;
     // The security policy allows styles only through this interface.
     if (name === "style") element.style.cssText = value;
     else element.setAttribute(name, value);
   }
+
   for (const handler of HANDLERS) element[handler] = model[handler];
   if (element.type === "checkbox") element.checked = model.checked;
 }
 
-/** Gives `element` children like those of `model`, which loses its own. */
+/** Makes the children of `element` match those of `model`. Children may be moved out of `model`. */
 export function patchChildren(element, model) {
   const old = [...element.childNodes];
   const signatures = old.map(signature);
@@ -56,6 +61,7 @@ export function patchChildren(element, model) {
       element.insertBefore(wanted, old[next] ?? null);
       continue;
     }
+
     old.slice(next, index).forEach((node) => node.remove());
     next = index + 1;
     if (wanted.nodeType === Node.ELEMENT_NODE) {
@@ -65,6 +71,7 @@ export function patchChildren(element, model) {
       patchText(old[index], wanted.data);
     }
   }
+
   old.slice(next).forEach((node) => node.remove());
   return element;
 }

@@ -3,11 +3,16 @@
 import { checkRights } from "./api.js";
 import { badge, h, show } from "./ui.js";
 
-/** The node's limit on places times actions, and a part of its limit on a request's size. */
+/**
+ * The node's limit on places multiplied by actions, and a size safely below its limit on requests.
+ */
 const CHECKS_MAX = 1024;
 const REQUEST_BYTES_MAX = 48 << 10;
 
-/** Without an answer everything is offered, and the node refuses what is not allowed. */
+/**
+ * If the node does not answer, the console offers everything, and the node rejects what is not
+ * allowed.
+ */
 const UNKNOWN = { may: () => true, isPublic: null, historyFrom: null, entrances: [] };
 
 function inBatches(places, actionCount) {
@@ -28,10 +33,10 @@ function inBatches(places, actionCount) {
 }
 
 /**
- * Returns the rights at each place, which is a `bucket`, with a `path` and `is_object` for a part
- * of it. `may(...actions)` is true if all of these actions may succeed. Actions lack `s3:`.
- * `historyFrom` is the first second of the bucket's history, if it keeps one. `viewStem` is what
- * the names of its views begin with.
+ * Returns the rights at each place. A place has a `bucket`, and for a folder or an object also a
+ * `path` and `is_object`. Actions are named without `s3:`. In each result, `may(...actions)` is
+ * true if all of these actions may succeed, `historyFrom` is the first second of the bucket's
+ * history if it keeps one, and `viewStem` is the prefix of the names of its views.
  */
 export async function rightsOf(places, actions = []) {
   const all = [];
@@ -61,7 +66,7 @@ export async function rightsOf(places, actions = []) {
 
 export const rightsAt = async (place, actions) => (await rightsOf([place], actions))[0];
 
-/** Returns the rights in each of these buckets, by its name. */
+/** Returns the rights in each of these buckets, keyed by the bucket's name. */
 export async function bucketRights(buckets, actions) {
   const names = [...new Set(buckets)];
   const all = await rightsOf(

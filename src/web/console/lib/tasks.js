@@ -9,8 +9,8 @@ const ATTEMPTS = 4;
 const LISTED_FAILURES_MAX = 50;
 
 /**
- * A queue runs one task at a time, with `width` requests. A browser opens only six connections to a
- * node, and the page needs one too.
+ * A queue runs one task at a time, with `width` concurrent requests. A browser opens only six
+ * connections to a node, and the page itself needs one of them.
  */
 const newQueue = (element, width) => ({ element, width, last: Promise.resolve() });
 export const UPLOADS = newQueue(h("section.uploads", { "aria-label": "Uploads" }), 3);
@@ -21,7 +21,7 @@ const running = new Set();
 
 addEventListener("beforeunload", (event) => running.size > 0 && event.preventDefault());
 
-/** Stops all tasks because the session has ended. The panel goes on saying how far they got. */
+/** Stops all tasks because the session has ended. The panel still shows how far they got. */
 export function interruptTasks() {
   running.forEach((task) => task.cancel("Stopped: the session has ended."));
 }
@@ -51,7 +51,7 @@ class Task {
     this.row = h(".task", h(".row", name(title), this.#button), this.#progress, this.#failures);
   }
 
-  /** `interruption` says why the task ends, unless the user has chosen that. */
+  /** `interruption` is the reason to show, unless the user has cancelled the task. */
   cancel(interruption) {
     this.#interruption = interruption;
     this.#button.textContent = "Cancelling";
@@ -63,14 +63,14 @@ class Task {
     refresh(this.#progress, fraction != null && meter(fraction, this.title), h("small", text));
   }
 
-  /** Notes that one object has failed. The task goes on. */
+  /** Records that one object has failed. The task continues. */
   fail(key, message) {
     this.failureCount++;
     if (this.failureCount <= LISTED_FAILURES_MAX)
       this.#failures.append(h("li.problem", name(key), `: ${message}`));
   }
 
-  /** Repeats a request after errors that may pass. */
+  /** Retries a request after transient errors. */
   async retry(request) {
     for (let attempt = 1; ; attempt++) {
       this.signal.throwIfAborted();
@@ -84,8 +84,8 @@ class Task {
   }
 
   /**
-   * Calls `step` for each item, several at a time. An item that fails is noted by its source
-   * `from`, or else its `key`. The task ends if the node does not respond.
+   * Calls `step` for each item, several at a time. A failed item is recorded under its source
+   * `from`, or else its `key`. The task stops if the node does not respond.
    */
   async forEach(items, step) {
     const pending = items.values();
@@ -102,6 +102,7 @@ class Task {
         }
       }
     };
+
     await Promise.all(Array.from({ length: this.width }, work));
     this.signal.throwIfAborted();
     if (outage) throw outage;
@@ -114,6 +115,7 @@ class Task {
       error &&
         (this.signal.aborted ? (this.#interruption ?? "Cancelled.") : `Stopped: ${error.message}`),
     ].filter(Boolean);
+
     show(
       this.#progress,
       h("small", { role: "status" }, summary),
@@ -125,8 +127,8 @@ class Task {
 }
 
 /**
- * Queues work that changes objects. `run(task)` does it, and `summarise()` says what has been done
- * when it ends in any way.
+ * Queues work that changes objects. `run(task)` does the work. `summarise()` returns a text about
+ * what has been done, and is called however the task ends.
  */
 export function startTask(queue, title, run, summarise) {
   const task = new Task(title, queue.width);
@@ -135,9 +137,11 @@ export function startTask(queue, title, run, summarise) {
     running.delete(task);
     task.conclude(summarise(), error);
   };
+
   task.signal.addEventListener("abort", () => hasBegun || end(task.signal.reason));
   running.add(task);
   queue.element.append(task.row);
+
   queue.last = queue.last.then(async () => {
     if (task.signal.aborted) return;
     hasBegun = true;

@@ -82,7 +82,7 @@ export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, text);
 export const notice = (tone, ...children) =>
   h(`.notice.${tone}`, { role: tone === "error" ? "alert" : null }, children);
 
-/** Shows a message of the server, in which `this` marks a command. */
+/** Shows a message from the server, in which backticks mark a command. */
 export const prose = (text) =>
   text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
 
@@ -138,9 +138,9 @@ function columnOf(column) {
 }
 
 /**
- * A column is its title, followed by `|number` or `|wide` for one that is right-aligned or hidden
- * on narrow screens. It can also be an object with the `title`, the `kinds` and the `order` by
- * which it is sorted. A row is an array of cells, which may have a `key` for `refresh`.
+ * A column is given by its title, followed by `|number` to align it right, or `|wide` to hide it on
+ * narrow screens. It can also be an object with the `title`, the `kinds` and the sort `order`. A
+ * row is an array of cells, and may have a `key` for `refresh`.
  */
 export function table(columns, rows) {
   const all = columns.map(columnOf);
@@ -152,6 +152,7 @@ export function table(columns, rows) {
       column.title || h("span.unseen", "Actions"),
     ),
   );
+
   const body = rows.map((cells) =>
     h(
       "tr",
@@ -171,7 +172,8 @@ export function toast(text, tone = "ok") {
 
 /** A button that ignores clicks while its action runs, and reports the action's error. */
 export function button(text, action, kind = "plain", attributes = {}) {
-  // After a `refresh`, another element has this handler.
+  // Take the element from the event, because `refresh` may have moved this handler to another
+  // element.
   const onclick = async ({ currentTarget: element }) => {
     if (element.ariaDisabled) return;
     element.ariaDisabled = "true";
@@ -182,12 +184,13 @@ export function button(text, action, kind = "plain", attributes = {}) {
     }
     element.ariaDisabled = null;
   };
+
   return h(`button.${kind}`, { type: "button", onclick, ...attributes }, text);
 }
 
 /**
- * An element that shows the result of `render(reload)`, and meanwhile the loading or the error
- * state.
+ * An element that shows the result of `render(reload)`. It shows a spinner until the result is
+ * ready, or the error if `render` fails.
  */
 export function lazy(render) {
   const element = h("div", loading());
@@ -200,10 +203,10 @@ export function lazy(render) {
   return element;
 }
 
-/** Shows the current page afresh. */
+/** Renders the current page again. */
 export const reloadPage = () => dispatchEvent(new HashChangeEvent("hashchange"));
 
-/** Calls `step` again and again for as long as `element` is in the document. */
+/** Calls `step` repeatedly for as long as `element` is in the document. */
 export async function poll(element, step, intervalMs = 2000) {
   do {
     if (!document.hidden) await step();
@@ -230,7 +233,10 @@ export function field(label, control, hint) {
 export const input = (name, attributes = {}) =>
   h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
 
-/** A text field drops the line breaks of its value, so one that was not edited gives the original. */
+/**
+ * Returns a text field's value. The field drops line breaks, so if it was not edited, this returns
+ * the original text.
+ */
 function valueOf(control) {
   const isUnedited = control.value === control.defaultValue.replace(/[\r\n]/g, "");
   return isUnedited ? control.defaultValue : control.value;
@@ -263,12 +269,14 @@ export function pairEditor(noun, initial, limit = Infinity) {
       });
     rows.append(h(".pair", cell("Key", key), cell("Value", value)));
   };
+
   [...initial, []].forEach(addRow);
   const footer = h(
     ".actions",
     button("Add a row", () => addRow(), "small"),
     h("small", `Clear a key to remove its ${noun}.`),
   );
+
   const pairs = () => {
     const all = [...rows.children].map((row) => [...row.children].map(valueOf));
     const unnamed = all.slice(initial.length).find(([key, value]) => value && !key);
@@ -296,14 +304,16 @@ export function form(content, buttons, submit) {
     }
     element.ariaBusy = null;
   };
+
   const element = h("form", { onsubmit }, content, problem, h("footer", buttons));
   return element;
 }
 
 /**
- * Opens a modal dialog. Resolves when it closes: to the result of `submit`, or true, or to false if
- * it was cancelled. If the user chooses the button `alternative`, the values have that name.
- * `signal` closes the dialog. One that `isLasting` stays open when the page or the session changes.
+ * Opens a modal dialog, and resolves when it closes. The result is that of `submit` (true if it
+ * returns nothing), or false if the dialog was cancelled. If the user chooses the `alternative`
+ * button, `values.alternative` is set. `signal` closes the dialog. With `isLasting`, it stays open
+ * when the page or the session changes.
  */
 export function dialog(title, content, options = {}) {
   const { action, alternative, submit, danger, signal, isLasting } = options;
@@ -315,6 +325,7 @@ export function dialog(title, content, options = {}) {
       { type: "button", onclick: () => submission || element.close() },
       action ? "Cancel" : "Close",
     );
+
     const run = async (values) => {
       result = (await submit?.(values)) ?? true;
       element.close();
@@ -338,13 +349,16 @@ export function dialog(title, content, options = {}) {
         }
       },
     );
+
     const oncancel = (event) => submission && event.preventDefault();
-    // A browser can close a dialog at any time. The result still counts: it may be a new secret.
+    // A browser can close a dialog at any time. Still wait for the submission, whose result may be
+    // a new secret.
     const onclose = async () => {
       element.remove();
       await submission?.catch((error) => toast(error.message, "error"));
       resolve(result);
     };
+
     const element = h("dialog", { "aria-label": title, oncancel, onclose }, h("h2", title), body);
     element.classList.toggle("lasting", Boolean(isLasting));
     document.body.append(element);

@@ -1,5 +1,5 @@
-// The settings of a bucket. Each card loads and fails by itself, and appears only if the key may
-// read it.
+// The settings of a bucket. Each card loads and fails independently, and appears only if the key
+// may read its setting.
 
 import {
   admin,
@@ -67,6 +67,7 @@ async function usage({ bucket }, reload) {
       "Every version, delete marker and open upload counts.",
     ),
   ];
+
   const limits = (report) => [report.quota_bytes, report.quota_objects];
   const submit = async (values) => {
     requireUnchanged(limits(report), limits(await admin("change-quota", { bucket })));
@@ -76,6 +77,7 @@ async function usage({ bucket }, reload) {
       objects: Number(values.objects),
     });
   };
+
   return body(usageFacts(report), mayOperate() && edit("Set quota", fields, submit, reload));
 }
 
@@ -105,6 +107,7 @@ async function versioning({ bucket, may }, reload) {
           "Enable versioning",
           "Every write and delete keeps the earlier version. Versioning can be suspended later, but not turned off.",
         ];
+
   const submit = () =>
     s3("PUT", { bucket, versioning: "" }, xml("VersioningConfiguration", xml("Status", next)));
   return body(
@@ -119,11 +122,13 @@ async function lock({ bucket, may }, reload) {
   const rule = current?.xml.find("Rule", "DefaultRetention");
   const unit = rule?.find("Years") ? "Years" : "Days";
   const period = rule?.get(unit);
+
   const fields = () => [
     !current && notice("warn", "Object Lock needs versioning, and cannot be turned off again."),
     field("Default retention of new versions", select("mode", MODES, rule?.get("Mode"))),
     field(unit, count("period", period)),
   ];
+
   const submit = ({ mode, period }) =>
     replaceSetting(
       { bucket, "object-lock": "" },
@@ -134,6 +139,7 @@ async function lock({ bucket, may }, reload) {
         mode !== "" && xml("Rule", xml("DefaultRetention", xml("Mode", mode), xml(unit, period))),
       ),
     );
+
   const retention = rule
     ? `${rule.get("Mode").toLowerCase()}, ${counted(Number(period), unit.toLowerCase().slice(0, -1))}`
     : "none";
@@ -152,6 +158,7 @@ async function policy({ bucket, may, isPublic }) {
   const current = await setting({ bucket, policy: "" });
   const pretty = (value) => JSON.stringify(value, null, 2);
   const text = current ? pretty(JSON.parse(current.body)) : "";
+
   const publicRead = {
     Version: "2012-10-17",
     Statement: [
@@ -163,6 +170,7 @@ async function policy({ bucket, may, isPublic }) {
       },
     ],
   };
+
   const fields = () => {
     const area = editor("policy", text);
     const useExample = () => {
@@ -173,6 +181,7 @@ async function policy({ bucket, may, isPublic }) {
       h(".actions", button("Use the example: anyone may download", useExample, "small")),
     ];
   };
+
   const submit = ({ policy }) => replaceSetting({ bucket, policy: "" }, current, policy.trim());
   return body(
     [
@@ -181,7 +190,7 @@ async function policy({ bucket, may, isPublic }) {
         ? h("pre", { tabindex: 0 }, text)
         : h("p.muted", "No policy: the permissions of each key decide."),
     ],
-    // The policy can change what the whole page offers.
+    // Reload the whole page, because the policy can change which actions it offers.
     may("PutBucketPolicy") && edit("Edit policy", fields, submit, reloadPage),
   );
 }
@@ -209,7 +218,7 @@ const SETTINGS = [
   ["CORS", cors, "GetBucketCORS", "PutBucketCORS"],
   ["Website", website, "GetBucketWebsite", "PutBucketWebsite", "DeleteBucketWebsite"],
 ];
-/** The number of those cards that are small. */
+/** The first this many cards are small. */
 const SMALL_SETTINGS = 2;
 const ACTIONS = [
   ...SETTINGS.flatMap(([, , ...actions]) => actions),
@@ -232,9 +241,11 @@ function cards(bucket, rights) {
     settings
       .filter(([, , read]) => rights.may(read))
       .map(([title, render]) => section(title, render));
+
   const small = readable(SETTINGS.slice(0, SMALL_SETTINGS));
   const large = readable(SETTINGS.slice(SMALL_SETTINGS));
   if (session.level) small.unshift(section("Usage and quota", usage), section("History", history));
+
   if (small.length + large.length === 0)
     return h(".card", empty("You may see none of this bucket's settings"));
   return h(".stack", small.length > 0 && h(".grid.charts", small), large);

@@ -20,7 +20,7 @@ import {
   table,
 } from "../lib/ui.js";
 
-/** `rights` is a promise of the rights at the page, and `actions(rights)` returns its buttons. */
+/** `rights` is a promise of the rights for the page, and `actions(rights)` returns its buttons. */
 export function bucketHeader(bucket, current, rights, actions) {
   const tab = (page, title) =>
     h(
@@ -55,6 +55,7 @@ function create() {
       "Object Lock: versions can be protected from deletion. It cannot be turned off.",
     ),
   ];
+
   const submit = async ({ bucket, lock }) => {
     await s3(
       "PUT",
@@ -102,6 +103,7 @@ export async function visibleBuckets() {
     listBuckets(),
     session.level ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : [],
   ]);
+
   const all = new Map((listed ? [] : session.buckets).map((bucket) => [bucket, {}]));
   for (const { bucket, created } of listed ?? []) all.set(bucket, { created });
   // A read-only administrator may not list the buckets in S3, but sees the usage of each.
@@ -130,12 +132,14 @@ function bucketTable(buckets, rights) {
     h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket),
     h("span.mark", publicBadge(rights.get(bucket))),
   ];
+
   // Only an administrator can see the usage.
   if (!session.level)
     return table(
       ["Name"],
       [...buckets.keys()].map((bucket) => [link(bucket)]),
     );
+
   const rows = [...buckets].map(([bucket, { created, usage }]) => [
     link(bucket),
     usage?.objects == null ? "–" : number(usage.objects),

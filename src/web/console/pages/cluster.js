@@ -78,8 +78,8 @@ const whatIf = (label, targets, subject = label) =>
   );
 
 /**
- * Drains or undrains. If the node wants consent, it changes nothing: only a command on a node's
- * machine can give that.
+ * Drains or undrains a node or a drive. If the change needs the operator's consent, the node
+ * changes nothing, because only a command on a node's machine can give that consent.
  */
 async function change(verb, label, request) {
   const title = `${verb} ${label}`;
@@ -92,16 +92,19 @@ async function change(verb, label, request) {
       "ul",
       report.facts.map((fact) => h("li", prose(fact))),
     );
+
   const report = await dialog(`${title}?`, h("p", explanation), {
     action: verb,
     submit: () => admin(verb.toLowerCase(), request),
   });
   if (!report) return;
+
   if (!report.applied) {
     const command = `hamster ${verb.toLowerCase()} --node ${report.target.node}${request.drive ? ` --drive ${request.drive}` : ""}`;
     const nextStep = `Nothing was changed. The console cannot confirm this change: run \`${command}\` on a node's machine.`;
     return dialog(`${title}: not started`, [list(report), notice("warn", prose(nextStep))]);
   }
+
   if (report.facts.length > 0) await dialog(`${title}: started`, list(report));
   toast(`${label} is ${verb === "Drain" ? "draining" : "undrained"}`);
 }
@@ -124,6 +127,7 @@ function driveCounts(counts) {
     ["reads", counts.read_latency_us],
     ["writes", counts.write_latency_us],
   ];
+
   const parts = [
     ...latencies.filter(([, us]) => us != null).map(([kind, us]) => `${kind} ${micros(us)}`),
     ...faults.filter(([count]) => count > 0).map(([count, noun]) => counted(count, noun)),
@@ -177,7 +181,10 @@ function usedFraction(drive) {
   return drive.used_bytes / size;
 }
 
-/** A square that fills up with the drive. The node's details offer the same choice by keyboard. */
+/**
+ * A square that shows how full a drive is. Keyboard users select the drive in the node's details
+ * instead.
+ */
 function driveCell(member, drive, selection) {
   const { state, tone } = driveCondition(member, drive);
   const label = `Drive ${drive.number} of ${member.name}${drive.class ? ` (${drive.class})` : ""}`;
@@ -366,6 +373,7 @@ function jobRow(status, job) {
     left?.blobs > 0 && `${blobs(left)} left`,
     job.eta_seconds != null && `about ${duration(job.eta_seconds)}`,
   ].filter(Boolean);
+
   return [
     [
       job.name,
@@ -417,11 +425,14 @@ class Selection {
     this.onChoice();
   }
 
-  /** Returns the selected member. At first that is one with a problem, if there is any. */
+  /**
+   * Returns the selected member. The initial selection is a member with a problem, if there is one.
+   */
   member(status) {
     const isTroubled = (member) => worstTone(status, member) !== "ok";
     const selected = status.members.find((member) => member.number === this.node);
     if (selected) return selected;
+
     const first = status.members.find(isTroubled) ?? status.members[0];
     this.node = first?.number;
     this.drive = undefined;
@@ -436,6 +447,7 @@ export function clusterPage() {
   });
   const { element, redraw } = live((status) => {
     const member = selection.member(status);
+
     const zones = [...Map.groupBy(status.members, (member) => member.zone)];
     zones.sort(([first], [second]) => first.localeCompare(second, "en", { numeric: true }));
     return h(

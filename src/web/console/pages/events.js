@@ -5,7 +5,9 @@ import { others, ruleList } from "./rules.js";
 import { progressOf, rulesOf, targetField, targetsOf } from "./targets.js";
 import { checkbox, field, h, input, name, notice, prose } from "../lib/ui.js";
 
-/** The events that the form offers. It also has any others that a rule names. */
+/**
+ * The events that the form offers. The form also shows any other events that a rule already has.
+ */
 const EVENTS = new Map([
   ["s3:ObjectCreated:*", "Created"],
   ["s3:ObjectRemoved:*", "Deleted"],
@@ -62,6 +64,7 @@ async function form(rule) {
     const advice = `There is no webhook or Kafka target yet. Add one with \`${command}\`.`;
     return { fields: notice("warn", prose(advice)) };
   }
+
   const target = rule && targetOf(rule);
   const chosen = rule ? eventsOf(rule) : ["s3:ObjectCreated:*", "s3:ObjectRemoved:*"];
   const offered = [...new Set([...EVENTS.keys(), ...chosen])];
@@ -80,6 +83,7 @@ async function form(rule) {
     ),
     h("small", "Type them as they are in the keys, or leave them empty for all objects."),
   ];
+
   const build = (values) => {
     const element = arnElement(rule);
     const arn =
@@ -87,6 +91,7 @@ async function form(rule) {
         ? rule.get(element)
         : (targets?.find((found) => found.name === values.target).arn ??
           `arn:aws:sqs:::${values.target.trim()}`);
+
     const filters = FILTERS.map((kind) =>
       values[kind] === filterOf(rule, kind)
         ? filterRule(rule, kind)
@@ -96,6 +101,7 @@ async function form(rule) {
     const otherFilters = filter
       ?.find("S3Key")
       ?.children.filter((part) => !FILTERS.includes(part.get("Name")));
+
     return xml(
       `${element}Configuration`,
       xml("Id", values.id),
@@ -105,6 +111,7 @@ async function form(rule) {
       others(rule, "Id", element, "Event", "Filter"),
     );
   };
+
   return { fields, build };
 }
 

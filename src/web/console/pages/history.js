@@ -13,6 +13,7 @@ function historyFacts(report) {
   const heldSeconds = report.held_views.map((held) => held.to_s);
   if (report.window_s === 0 && report.bytes === 0)
     return h("p", badge("Off"), " With a window, the bucket can be read as it was at any second.");
+
   return facts([
     ["Window", report.window_s > 0 ? duration(report.window_s) : badge("Off")],
     report.from_s && ["Reaches back to", exactTime(report.from_s * 1000)],
@@ -37,6 +38,7 @@ export async function history({ bucket }, reload) {
       "At the limit, objects cannot be replaced or deleted. Empty for no limit. Only an operator on a node can raise or remove it.",
     ),
   ];
+
   const settings = (report) => [report.window_s, report.limit_bytes];
   const submit = async (values) => {
     requireUnchanged(settings(report), settings(await admin("change-history", { bucket })));
@@ -49,13 +51,14 @@ export async function history({ bucket }, reload) {
       const isRaised = (limitBytes || Infinity) > (report.limit_bytes ?? Infinity);
       if (error.status !== 403 || !isRaised) throw error;
 
-      // The node's message is about the flags of a command.
+      // Replace the node's message, which refers to command-line flags.
       const message =
         "Nothing was saved. The console cannot raise or remove the limit, because a thief with a key " +
         `could then fill the cluster. Run \`hamster history ${bucket} --limit ${limitBytes || "none"}\` on a node's machine.`;
       throw new Error(message, { cause: error });
     }
   };
+
   return h(
     ".stack",
     historyFacts(report),

@@ -90,6 +90,7 @@ async function create(reload) {
     { action: "Create", submit },
   );
   if (!key) return;
+
   reload();
   await pairDialog(key);
 }
@@ -106,11 +107,13 @@ async function rotate(key, reload) {
         h("p", "The key gets a new access key ID and a new secret, and keeps its permissions."),
         grace,
       ];
+
   const submit = (values) =>
     admin("rotate-access-key", { name: key.name, grace_ms: Number(values.grace ?? 0) });
   const rotated = await dialog(`Rotate ${key.name}?`, content, { action: "Rotate", submit });
   if (!rotated) return;
-  // The list would end a session of this very key, before its new secret was seen.
+
+  // Show the new secret before reloading the list, which would end the session if it uses this key.
   if (rotated.secret_access_key) await pairDialog(rotated);
   for (const warning of rotated.warnings) toast(warning, "error");
   await reload();
@@ -122,7 +125,8 @@ async function change(listed, reload) {
   const load = () => admin("show-key", { name: listed.name });
   const editedPart = (report) => EDITED_FIELDS.map((field) => report[field]);
   const key = await load();
-  // An expiry in the past cannot be sent again.
+
+  // Leave out an unchanged expiry, because the node would reject one that is in the past.
   const expiry = (values) =>
     key.expires && Math.abs(expiryOf(values) - new Date(key.expires)) < 1000
       ? null
@@ -135,10 +139,12 @@ async function change(listed, reload) {
       expires_ms: expiry(values),
     });
   };
+
   const isSaved = await dialog(`Permissions of ${key.name}`, permissionFields(key), {
     action: "Save",
     submit,
   });
+
   if (!isSaved) return;
   toast("Saved");
   await reload();
@@ -154,6 +160,7 @@ async function revoke(key, reload) {
     submit,
   });
   if (!report) return;
+
   const accounts = report.revoked_accounts.join(", ");
   toast(`${key.name} was revoked${accounts && `, with the service accounts ${accounts}`}`);
   for (const warning of report.warnings) toast(`Warning: ${warning}`, "error");
@@ -173,6 +180,7 @@ function identity(key) {
     const earlier = (pair) => h("small.line", `${pair.access_key_id} until ${time(pair.expires)}`);
     return [h("code", key.access_key_id), key.previous.map(earlier)];
   }
+
   const conditions = [
     ...key.oidc_subjects.map((subject) => `sub=${subject}`),
     ...key.oidc_claims.map((claim) => `${claim.name}=${claim.pattern}`),
@@ -194,6 +202,7 @@ function row(key, buckets, reload) {
   ].filter(Boolean);
   const action = (text, run, kind = "small") =>
     button(text, () => run(key, reload), kind, { "aria-label": `${text} ${key.name}` });
+
   return [
     [h("strong", key.name), " ", key.state !== "active" && badge(key.state, "error")],
     identity(key),
@@ -220,12 +229,14 @@ export function keysPage() {
         "No access keys yet",
         "Give each application a key of its own, instead of the root credential.",
       );
+
     const buckets = await bucketRights(keys.flatMap((key) => [...key.read, ...key.write]).map(bucketOf));
     return table(
       ["Name", "Access key ID|wide", "Permissions", "Last used", "Expires|wide", "|number"],
       keys.map((key) => row(key, buckets, reload)),
     );
   });
+
   return [
     header("Keys", mayOperate() && button("Create key", () => create(reload), "primary")),
     h(".card", list),

@@ -71,14 +71,17 @@ const ACTIONS = [
 ];
 const SHARD_TONES = { available: "ok", down: "warn", damaged: "error", missing: "error" };
 
-/** Shows the current version of the key afresh. */
+/** Shows the current version of the key, and reloads the page if it is already shown. */
 function revisit({ bucket, key }) {
   const address = href("object", { bucket, key });
   if (location.hash === address) reloadPage();
   else location.hash = address;
 }
 
-/** A link that is signed with temporary credentials ends with them. */
+/**
+ * Returns the lifetimes to offer. A link that is signed with temporary credentials expires with
+ * them.
+ */
 function lifetimes() {
   if (!session.expires_ms) return LIFETIMES;
   const left = Math.floor((session.expires_ms - Date.now()) / 1000) - 300;
@@ -103,6 +106,7 @@ async function share({ bucket, key, versionId }) {
       "The URL at which recipients of the link can reach the S3 port.",
     ),
   ];
+
   const submit = async ({ seconds, endpoint }) => {
     await s3("HEAD", { bucket, key, versionId });
     const link = await shareLink({
@@ -116,6 +120,7 @@ async function share({ bucket, key, versionId }) {
     else localStorage.removeItem("endpoint");
     return link;
   };
+
   const link = await dialog("Share a link", fields, { action: "Create link", submit });
   if (link) await dialog("The link is ready", copyable("Link", link));
 }
@@ -132,6 +137,7 @@ async function remove(object) {
     { action: "Delete", danger: true, submit },
   );
   if (!isDeleted) return;
+
   toast("Deleted");
   if (object.versionId) revisit(object);
   else location.hash = href("objects", { bucket: object.bucket, prefix: folderOf(object.key) });
@@ -145,6 +151,7 @@ async function restore({ bucket, key, versionId }) {
     "A copy of this version becomes the current one, without its ACL and its retention. If versioning is suspended, the copy replaces the version with the ID null.";
   if (!(await dialog("Restore the version?", h("p", effect), { action: "Restore", submit })))
     return;
+
   toast("Restored");
   revisit({ bucket, key });
 }
@@ -168,6 +175,7 @@ function properties(headers) {
 async function tags(object, mayChange, reload) {
   const shown = await s3("GET", { ...object, tagging: "" });
   const all = shown.xml.find("TagSet").children.map((tag) => [tag.get("Key"), tag.get("Value")]);
+
   let editor;
   const fields = () => {
     editor = pairEditor("tag", all, TAGS_MAX);
@@ -179,6 +187,7 @@ async function tags(object, mayChange, reload) {
       .map(([key, value]) => xml("Tag", xml("Key", key), xml("Value", value)));
     return replaceSetting({ ...object, tagging: "" }, shown, xml("Tagging", xml("TagSet", set)));
   };
+
   return h(
     ".stack",
     all.length > 0 ? facts(all.map((pair) => pair.map(name))) : h("p.muted", "No tags."),
@@ -193,10 +202,12 @@ async function lock(object, may, reload) {
     (error) => error.code === "InvalidRequest",
   );
   if (!both) return h("p.muted", "The bucket has no Object Lock.");
+
   const [current, legalHold] = both;
   const mode = current?.get("Mode");
   const until = current?.get("RetainUntilDate");
   const isHeld = legalHold?.get("Status") === "ON";
+
   const fields = () => [
     field("Mode", select("mode", MODES, mode)),
     field(
@@ -207,6 +218,7 @@ async function lock(object, may, reload) {
       checkbox("bypass", "Bypass the current retention, to shorten or remove it"),
     notice("warn", "A compliance retention can only ever be extended."),
   ];
+
   const retain = async (values) => {
     requireUnchanged(String(current), String(await read("retention")));
     if (values.mode && !values.until) throw new Error("Give the time at which the retention ends.");
@@ -220,12 +232,14 @@ async function lock(object, may, reload) {
       values.bypass ? { "x-amz-bypass-governance-retention": "true" } : {},
     );
   };
+
   const hold = () =>
     s3(
       "PUT",
       { ...object, "legal-hold": "" },
       xml("LegalHold", xml("Status", isHeld ? "OFF" : "ON")),
     ).then(reload);
+
   return h(
     ".stack",
     facts([
@@ -271,6 +285,7 @@ async function versions({ bucket, key }, may, marker) {
     ...paging,
   });
   const own = page.all("Version", "DeleteMarker").filter((entry) => entry.decoded("Key") === key);
+
   const row = (entry) => {
     const object = { bucket, key, versionId: entry.get("VersionId") };
     const isMarker = entry.name === "DeleteMarker";
@@ -296,6 +311,7 @@ async function versions({ bucket, key }, may, marker) {
       ),
     ];
   };
+
   const next =
     page.get("IsTruncated") === "true" &&
     page.decoded("NextKeyMarker") === key &&
@@ -367,13 +383,14 @@ function objectActions(object, may) {
 /** The cards of a version whose response to HEAD had these headers. */
 function attributes(object, headers, may) {
   const tagging = object.versionId ? "ObjectVersionTagging" : "ObjectTagging";
-  // A lock must not land on a version that was written after the page had loaded.
+  // Pin the version, so that a lock cannot apply to one that was written after the page had loaded.
   const shownVersion = { ...object, versionId: headers.get("x-amz-version-id") ?? undefined };
   const editMetadata = async () => {
     if (!(await metadataDialog(object))) return;
     toast("Saved");
     reloadPage();
   };
+
   return h(
     ".grid.halves",
     card("Preview", preview(object, headers)),
@@ -402,10 +419,12 @@ export function objectPage({ bucket = "", key = "", versionId }) {
   const object = { bucket, key, versionId };
   const rights = rightsAt({ bucket, path: key, is_object: true }, ACTIONS);
   const actions = h(".actions");
+
   const details = async () => {
     if (!bucket || !key) return h(".card", empty("This address names no object"));
     const found = await orNull(s3("HEAD", object), (error) => error.status === 404);
     const { may } = await rights;
+
     const history =
       may("ListBucketVersions") &&
       card(
@@ -414,6 +433,7 @@ export function objectPage({ bucket = "", key = "", versionId }) {
       );
     if (!found)
       return h(".stack", notice("warn", "This object does not exist, or was deleted."), history);
+
     show(actions, objectActions(object, may));
     return h(
       ".stack",
@@ -432,6 +452,7 @@ export function objectPage({ bucket = "", key = "", versionId }) {
         ),
     );
   };
+
   return [
     breadcrumbs({ bucket }, folderOf(key), withRights("span.mark", rights, publicBadge)),
     header(name(key.slice(folderOf(key).length) || key), actions),

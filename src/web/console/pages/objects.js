@@ -30,7 +30,10 @@ import {
 import { chosenFiles, droppedFiles, upload } from "../dialogs/upload.js";
 
 const PAGE_ENTRIES = 100;
-/** S3 lists only by name, so any other order needs the whole folder. */
+/**
+ * The maximum number of entries to sort. S3 lists only by name, so any other order needs the whole
+ * folder.
+ */
 const SORTED_MAX = 10000;
 /** The node's limits on a zip file. */
 const ARCHIVE_OBJECTS_MAX = 50000;
@@ -82,6 +85,7 @@ async function downloadZip(bucket, folder, entries) {
     throw new Error(
       `A zip file holds up to ${number(ARCHIVE_OBJECTS_MAX)} objects, and fewer with long names. Use a tool such as rclone.`,
     );
+
   const keysOf = (isFolder) =>
     entries.filter((entry) => Boolean(entry.isFolder) === isFolder).map((entry) => entry.key);
   await downloadArchive({ bucket, prefix: folder, keys: keysOf(false), folders: keysOf(true) });
@@ -122,13 +126,15 @@ class Folder {
   #cursor;
   #loading = Promise.resolve();
 
-  /** `source` is the bucket to list, or a promise of the view. */
+  /** `source` is the name of the bucket to list, or a promise of the name of a view. */
   constructor({ prefix, deleted }, source) {
     this.source = source;
     this.query = { prefix, delimiter: "/", hasVersions: Boolean(deleted) };
   }
 
-  /** Lists on until there are more than `count` entries. Calls take turns. */
+  /**
+   * Continues the listing until there are more than `count` entries. Concurrent calls run in turn.
+   */
   load(count) {
     this.#loading = this.#loading.catch(() => {}).then(() => this.#load(count));
     return this.#loading;
@@ -137,7 +143,7 @@ class Folder {
   async #load(count) {
     const bucket = await this.source;
     const folder = folderOf(this.query.prefix);
-    // An empty object with the folder's name only keeps the folder alive.
+    // Hide the empty object with the folder's name, which only marks that the folder exists.
     const isShown = (object) => object.isLatest && (object.key !== folder || object.size > 0);
     while (!this.isComplete && this.entries.length <= count) {
       const page = await listPage({ ...this.query, bucket }, this.#cursor);
@@ -171,10 +177,11 @@ export class Browser {
     return this.open();
   }
 
-  /** Shows another page or order. The address follows, so that a reload comes back to it. */
+  /** Shows another page or sort order. Updates the URL too, so that a reload returns to it. */
   async open(changes) {
     const turn = ++this.#turn;
     const place = Object.assign(this.place, changes);
+
     try {
       const listed = await this.#list();
       const last = Math.max(1, Math.ceil(listed.length / PAGE_ENTRIES));
@@ -189,6 +196,7 @@ export class Browser {
         ENTRY_ACTIONS,
       );
       if (turn !== this.#turn || !this.element.isConnected) return;
+
       place.page = page;
       this.#listed = listed;
       this.#shown = shown.map((entry, index) => ({ ...entry, may: rights[index].may }));
@@ -208,17 +216,19 @@ export class Browser {
     return sort ? sorted(this.folder.entries, sort) : [...this.folder.entries];
   }
 
-  /** Leads a key that may not list this folder to those that it may use. */
+  /** Handles a denied listing, by pointing the user to the folders that the key may use. */
   async #denial(error) {
     const { bucket, prefix, at } = this.place;
     const { may, entrances } = await this.rights;
     const addressOf = (entrance) => href("objects", { bucket, prefix: entrance, at });
     const others = entrances.filter((entrance) => entrance !== prefix);
+
     if (!at && may("PutObject") && !may("ListBucket"))
       return empty("You may upload here, but not see the objects", "Drop files or folders here.");
     if (others.length === 0) return failure(error);
     if (others.length === 1 && prefix === "" && this.element.isConnected)
       location.replace(addressOf(others[0]));
+
     const row = (entrance) => [
       h("a.entry", { href: addressOf(entrance) }, icon("folder"), name(entrance)),
     ];
@@ -227,6 +237,7 @@ export class Browser {
 
   #draw() {
     if (this.#shown.length === 0) return refresh(this.element, this.#nothing());
+
     const { sort } = this.place;
     const heads = [
       { title: this.#checkbox("Select all on this page", this.#shown), kinds: "choice" },
@@ -235,6 +246,7 @@ export class Browser {
       this.#sortHead("modified", "wide"),
       "|number|wide",
     ];
+
     refresh(
       this.element,
       this.#selectionBar(),
@@ -288,7 +300,8 @@ export class Browser {
       const address = href(tab, { bucket, prefix: key, deleted, at });
       return [choice, h("a.entry", { href: address }, icon("folder"), label), "", "", ""];
     }
-    // The page of an object shows the present.
+
+    // Objects in a view have no link, because an object's page shows only the present.
     const link = at ? h("span.entry") : h("a.entry", { href: href("object", { bucket, key }) });
     return [
       choice,
@@ -310,6 +323,7 @@ export class Browser {
     const present = all.filter((entry) => !entry.isDeleted);
     if (all.length === 0)
       return h(".selection", h("small", "Select objects or folders to act on them."));
+
     const allow = (entries, ...actions) =>
       entries.length > 0 &&
       entries.every(
@@ -324,13 +338,16 @@ export class Browser {
       deleteDialog(bucket, all, allow(all, "DeleteObjectVersion"), await this.rights);
     const restorable = all.filter((entry) => at || entry.isDeleted || (deleted && entry.isFolder));
     const restore = async () => restoreDialog(bucket, restorable, at, await this.source);
-    // A rewind takes one prefix. It is not offered for a file, whose key can begin other keys.
+
+    // A rewind takes one prefix. It is not offered for a file, whose key may be a prefix of other
+    // keys.
     const canRewind = at && mayOperate() && all.length === 1 && all[0].isFolder;
     const rewind = () => rewindDialog({ bucket, prefix: all[0].key, at });
     const clear = () => {
       this.#selection.clear();
       this.#draw();
     };
+
     return h(
       ".selection",
       { role: "group", "aria-label": "Selection" },
@@ -353,6 +370,7 @@ export class Browser {
     const count = this.#listed.length;
     const hasNext = count > page * PAGE_ENTRIES;
     if (page === 1 && !hasNext) return null;
+
     const first = (page - 1) * PAGE_ENTRIES + 1;
     const total = this.folder.isComplete || sort ? ` of ${number(count)}` : "";
     const go = (text, to, isPossible) =>
@@ -376,6 +394,7 @@ function folderActions(place, folder, rights) {
   const { may } = rights;
   const source = sourceOf(place, rights);
   const { bucket, at } = place;
+
   const chooser = (text, kind, attributes) => {
     const onchange = () => {
       upload(bucket, folder, chosenFiles(control.files));
@@ -384,6 +403,7 @@ function folderActions(place, folder, rights) {
     const control = h("input", { type: "file", hidden: true, onchange, ...attributes });
     return [button(text, () => control.click(), kind), control];
   };
+
   const everything = [{ key: folder, isFolder: true }];
   const zip = () => downloadZip(source, folder, everything);
   const zipButton = may("ListBucket", "GetObject") && button("Download as zip", zip);
@@ -403,7 +423,7 @@ function folderActions(place, folder, rights) {
   ];
 }
 
-/** Leads to the view of a time that the user picks. */
+/** A form that opens the view of a time that the user picks. */
 export function timeControl({ at }, firstSecond, go) {
   const control = input("at", {
     type: "datetime-local",
@@ -443,6 +463,7 @@ function toolbar(place, rights) {
     placeholder: "Filter by prefix",
     "aria-label": "Filter by prefix",
   });
+
   const go = (parameters) => {
     location.hash = href("objects", { bucket, prefix, deleted, at, ...parameters });
   };
@@ -455,6 +476,7 @@ function toolbar(place, rights) {
     checked: Boolean(deleted),
     onchange: () => go({ deleted: deleted ? "" : "1" }),
   });
+
   return h(
     ".toolbar",
     breadcrumbs(place, folder),
@@ -480,6 +502,7 @@ export function objectsPage({ bucket = "", prefix = "", deleted, at, sort = "", 
     sort: Object.hasOwn(COLUMNS, sort.replace("-", "")) ? sort : "",
     page: Math.max(1, Math.trunc(page) || 1),
   };
+
   const rights = rightsAt({ bucket, path: folder }, FOLDER_ACTIONS);
   const browser = new Browser(place, rights);
   const onChange = () => {
@@ -488,6 +511,7 @@ export function objectsPage({ bucket = "", prefix = "", deleted, at, sort = "", 
   };
   addEventListener("objectschange", onChange);
   browser.open();
+
   const dropping = {
     ondragover: (event) => event.preventDefault(),
     ondrop: (event) => {
@@ -500,6 +524,7 @@ export function objectsPage({ bucket = "", prefix = "", deleted, at, sort = "", 
       );
     },
   };
+
   const hint = ({ may }) => !second && may("PutObject") && "Drop files or folders here to upload them.";
   return [
     bucketHeader(bucket, "objects", rights, (known) => folderActions(place, folder, known)),

@@ -53,7 +53,7 @@ const HISTORY_POLL_MS = 10000;
 export const reportOf = (status, member) =>
   member.number === status.number ? status : member.status;
 
-/** Sums the load of all cores, as the node does for its history. */
+/** Sums the load of all cores, as the node does for its samples. */
 function currentLoad(status) {
   const cores = status.members.flatMap((member) => reportOf(status, member)?.cores ?? []);
   const total = (field) => sum(cores, (core) => core[field]);
@@ -69,8 +69,8 @@ function currentLoad(status) {
 }
 
 /**
- * Follows the status. Returns an `element` that shows `render(status)`, and a function that does
- * `redraw` it. It never shows a status that it could not refresh.
+ * Polls the status. Returns an `element` that shows `render(status)`, and a function `redraw` that
+ * renders it again. If a refresh fails, the element shows the error instead of an outdated status.
  */
 export function live(render) {
   const element = h(".stack", loading());
@@ -93,7 +93,10 @@ function headline({ status, checks }) {
   return ERRORS[worst] ?? VERDICTS[status];
 }
 
-/** Lists checks. Many faulty drives must not push an error off the screen. */
+/**
+ * Lists checks. Only a few of each kind are expanded, so that many faulty drives cannot push an
+ * error off the screen.
+ */
 function checkLines(checks, selector) {
   const line = (check) => h(selector, prose(check.message));
   return [...Map.groupBy(checks, (check) => check.name).values()].map((sameKind) => {
@@ -149,6 +152,7 @@ function tiles({ data, members }) {
     h("section.card.tile", { "aria-label": label }, h("h2", label), h("strong", value), detail);
   const used = data.used_bytes / (data.used_bytes + data.free_bytes);
   const drives = members.flatMap((member) => member.drives);
+
   return h(
     ".grid.tiles",
     tile("Capacity", `${bytes(data.used_bytes)} used`, [
@@ -216,6 +220,7 @@ function driveClasses(classes) {
     "Small objects",
     "Tolerates the loss of|wide",
   ];
+
   return h(
     ".stack",
     table(heads, classes.map(row)),
@@ -252,6 +257,7 @@ function charts(samples) {
     ["Worst p99", "p99_us"],
   ];
   const requests = [["All nodes", "requests_per_second"]];
+
   return h(
     ".grid.charts",
     card(
@@ -271,7 +277,7 @@ async function loadHistory() {
   try {
     const { points, missing } = await admin("get-load-history");
     const now = Date.now();
-    // A point stands for the ten seconds before its age.
+    // A point covers the ten seconds before its age, so date it in the middle of them.
     const dated = (point) => ({ ...point, at: now - (point.age_seconds + 5) * 1000 });
     return { samples: points.map(dated), missing };
   } catch (error) {
@@ -295,6 +301,7 @@ export function overviewPage() {
       card("Cluster", identity(status)),
     ),
   ]);
+
   const followHistory = async () => {
     history = await loadHistory();
     redraw();

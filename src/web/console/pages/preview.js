@@ -1,5 +1,5 @@
-// Shows the content of an object. Text becomes a text node, and all else comes from a link on which
-// the node fixes the type, so no object runs in the console's origin.
+// Shows the content of an object. Text becomes a text node. Everything else is loaded from a link
+// whose content type the node fixes, so no object can run in the console's origin.
 
 import { previewLink, readStart } from "../lib/api.js";
 import { bytes } from "../lib/format.js";
@@ -46,6 +46,7 @@ async function text(object, size) {
   const start = await readStart(object, TEXT_BYTES_MAX);
   const isCut = size > start.length;
   if (start.includes(0)) return noPreview();
+
   let content;
   try {
     content = new TextDecoder("utf-8", { fatal: true }).decode(start, { stream: isCut });
@@ -62,6 +63,7 @@ async function media(object, type) {
   const src = await previewLink(object, type);
   const label = `Preview of ${object.key}`;
   const onerror = (event) => event.target.replaceWith(noPreview());
+
   const [kind] = type.split("/");
   if (kind === "image") return h("img", { src, alt: label, onerror });
   if (kind !== "application")
@@ -79,9 +81,10 @@ export function preview(object, headers) {
       element,
       lazy(() => (type ? media(object, type) : text(object, size))),
     );
+
   if (size === 0) return show(element, empty("The object is empty"));
   if (headers.has("x-object-content-encoding")) return show(element, noPreview());
-  // The viewer of a PDF can take the focus, even from a dialog.
+  // A PDF is loaded only on request, because its viewer can take the focus, even from a dialog.
   if (type === TYPES.pdf || (size > AUTOMATIC_BYTES_MAX && type?.startsWith("image/")))
     return show(element, button(`Load the preview (${bytes(size)})`, load));
   return load();

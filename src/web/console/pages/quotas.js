@@ -7,7 +7,10 @@ import { count } from "./rules.js";
 
 const GIB = 1 << 30;
 
-/** Shows the used part of the limit that is nearest. `usage` describes a bucket, a tenant or a folder. */
+/**
+ * Shows the usage of the limit that is closest to being reached. `usage` describes a bucket, a
+ * tenant or a folder.
+ */
 export function quotaUse(usage) {
   const limits = [
     [usage?.charged_bytes ?? usage?.bytes + usage?.upload_bytes, usage?.quota_bytes, bytes],

@@ -1,8 +1,8 @@
-// Point-in-time recovery: leads from a chart of a folder's changes to the second before the damage,
-// shows the folder as it was then, and offers the rewind.
+// The page for point-in-time recovery. It charts a folder's changes, helps the user find the second
+// before the damage, shows the folder as it was then, and offers a rewind.
 //
-// The view of a second has none of that second's changes, so the second of the first delete is the
-// one to go back to.
+// The view of a second does not include that second's changes, so the second of the first delete is
+// the one to go back to.
 
 import { admin } from "../lib/api.js";
 import { bucketHeader } from "./buckets.js";
@@ -45,14 +45,14 @@ import {
 
 const CALLERS_MAX = 20;
 
-/** Returns the first second in which these counts by second have destroyed an object, if any. */
+/** Returns the first second in which an object was destroyed, if any. `counts` are per second. */
 function firstDamage(counts) {
   const damage = counts.filter((count) => destroyed(count) > 0);
   if (damage.length === 0) return undefined;
   return damage.reduce((first, count) => Math.min(first, count.from_s), Infinity);
 }
 
-/** Sums counts by second for each caller. The most destructive caller comes first. */
+/** Sums per-second counts for each caller. The most destructive caller comes first. */
 function callersOf(counts) {
   const groups = Map.groupBy(counts, (count) => count.caller);
   const callers = [...groups].map(([caller, own]) => ({
@@ -132,14 +132,15 @@ class Timeline {
     this.#draw();
     if (this.#details.contains(document.activeElement)) this.#focusChart();
     show(this.#details, loading());
-    // The moment of the previous choice must not be taken for that of this one.
+    // Clear the previous moment, so that it is not mistaken for the result of this choice.
     this.onPick(undefined);
 
     try {
       const counts = await this.#count(turn, this.#details, span, 1);
       this.#callers = callersOf(counts);
 
-      // What an earlier rewind has replaced is rarely the damage that the user is looking for.
+      // Prefer changes by clients, because an earlier rewind is rarely the damage that the user is
+      // looking for.
       const byOthers = counts.filter((count) => !count.is_rewind);
       this.onPick(firstDamage(byOthers) ?? firstDamage(counts) ?? span.from);
     } catch (error) {
@@ -297,7 +298,7 @@ export function recoveryPage({ bucket = "", prefix = "", at }) {
 
   const render = async () => {
     const report = await admin("change-history", { bucket });
-    // The page sets the address, which by now may be that of another page.
+    // Rendering sets the URL, so do not render if the user has navigated to another page meanwhile.
     return location.hash === address && recovery(place, rights, report);
   };
   return [bucketHeader(bucket, "history", rights, () => []), lazy(render)];

@@ -7,7 +7,10 @@ import { progressOf, rulesOf, targetField, targetsOf } from "./targets.js";
 import { badge, checkbox, field, h, input, name, notice, prose } from "../lib/ui.js";
 
 const BUCKET_ARN = "arn:aws:s3:::";
-/** A rule whose name ends with this deletes versions. Unlike `DeleteReplication`, it survives the AWS SDKs. */
+/**
+ * A rule whose name ends with this suffix deletes versions. The AWS SDKs drop `DeleteReplication`,
+ * but keep the name.
+ */
 const DELETES_SUFFIX = "+delete-versions";
 
 const status = (isEnabled) => xml("Status", isEnabled ? "Enabled" : "Disabled");
@@ -20,7 +23,7 @@ function settingsOf(rule) {
     prefix: (rule.find("Filter", "And") ?? rule.find("Filter") ?? rule).get("Prefix") ?? "",
     target: rule.get("Destination", "Account"),
     replica: rule.get("Destination", "Bucket").slice(BUCKET_ARN.length),
-    // Only a rule of the older form, which has no filter, copies them by default.
+    // Only a rule of the older form, which has no filter, copies delete markers by default.
     copiesMarkers: markers ? markers === "Enabled" : !rule.find("Filter"),
     deletesVersions: rule.get("DeleteReplication", "Status") === "Enabled",
   };
@@ -28,7 +31,10 @@ function settingsOf(rule) {
 
 const targetOf = (role) => role.split(":role/").at(-1);
 
-/** Returns the rules, each with its own target, which may otherwise be the `Role` of all. */
+/**
+ * Returns the rules, each with an explicit target. A rule without one gets the configuration's
+ * `Role`.
+ */
 function rulesIn(configuration) {
   const target = targetOf(configuration.get("Role"));
   return configuration.all("Rule").map((rule) => {
@@ -82,6 +88,7 @@ async function form(rule, bucket) {
     const advice = `There is no S3 target yet. Add the other site with \`${command}\`.`;
     return { fields: notice("warn", prose(advice)) };
   }
+
   const shownId = old.id?.endsWith(DELETES_SUFFIX)
     ? old.id.slice(0, -DELETES_SUFFIX.length)
     : old.id;
@@ -106,6 +113,7 @@ async function form(rule, bucket) {
     ),
     h("small", "A rule copies the existing versions first. This bucket needs versioning."),
   ];
+
   const build = (values) => {
     const hasSuffix = values.deletes && (shownId !== old.id || !old.deletesVersions);
     const destination = rule?.find("Destination");
@@ -125,6 +133,7 @@ async function form(rule, bucket) {
       others(rule, ...EDITED),
     );
   };
+
   return { fields, build };
 }
 
@@ -148,6 +157,7 @@ async function arrears(rule, bucket) {
     return `The rule may be behind. Its state is unknown: ${error.message}`;
   }
   if (!report) return "The rule may be behind. Its state is unknown.";
+
   const { state, backlog, missed, replication } = report;
   const reasons = [
     state !== "active" && `it is ${state}`,
@@ -168,6 +178,7 @@ async function risks(rule, replacement, bucket) {
   const behind = old?.isEnabled && !continues && (await arrears(rule, bucket));
   const beginsToDelete =
     next?.isEnabled && next.deletesVersions && !(continues && old.deletesVersions);
+
   return [
     behind &&
       `${behind} What it has not copied may never reach ${old.target}/${old.replica}. ` +

@@ -20,7 +20,7 @@ import {
 
 const POLL_MS = 1000;
 
-/** Only a rewind that has left nothing behind is "done". */
+/** Returns a rewind's badge. It says "done" only if no key has failed or was skipped. */
 export function rewindState(rewind) {
   if (rewind.is_running) return badge("running", "accent");
   if (rewind.is_cancelled) return badge("cancelled", "warn");
@@ -136,7 +136,10 @@ function rewindCard(report, update) {
   return card("Latest rewind", body, mayOperate() && actionsOf(report, update));
 }
 
-/** An element that follows the rewinds of a bucket from a report on. Calls `onEnd` when one ends. */
+/**
+ * An element that polls the rewinds of a bucket, starting from `report`. Calls `onEnd` when one
+ * ends.
+ */
 export function rewindProgress(report, onEnd) {
   const element = h(".stack.rewind");
   const draw = (problem) => refresh(element, problem, report.rewind && rewindCard(report, update));

@@ -26,10 +26,13 @@ const TAGS_MAX = 10;
 
 export const count = (name, value, min = 1) => input(name, { type: "number", min, value });
 
-/** An element with a value of a form; nothing if that is empty. */
+/** Returns an XML element with a value from a form; nothing if the value is empty. */
 const optional = (element, value) => value !== "" && xml(element, value);
 
-/** Returns the children of an element apart from these, so that a form keeps what it does not know. */
+/**
+ * Returns an element's children except those with these names, so that a form preserves the
+ * elements that it does not edit.
+ */
 export const others = (element, ...names) =>
   element?.children.filter((child) => !names.includes(child.name)) ?? [];
 
@@ -54,13 +57,15 @@ export async function ruleList(kind, bucket, mayChange, reload) {
     const configuration = (await setting(request))?.xml;
     return { configuration, rules: configuration ? kind.rulesIn(configuration) : [] };
   };
-  // The rules are read again for each change, so that one made meanwhile is not lost.
+
+  // The rules are read again before each change, so that a concurrent change is not lost.
   const replace = async (old, ...added) => {
     const { configuration, rules } = await load();
     const index = old ? rules.findIndex((rule) => String(rule) === String(old)) : rules.length;
     if (index < 0) throw new Error("Somebody has changed this rule meanwhile. Reload the page.");
     await kind.save(request, rules.toSpliced(index, 1, ...added), configuration);
   };
+
   const risksOf = async (rule, replacement) =>
     (await kind.risks?.(rule, replacement, bucket)) ?? [];
   const change = async (title, content, options) => {
@@ -68,6 +73,7 @@ export async function ruleList(kind, bucket, mayChange, reload) {
     toast("Saved");
     await reload();
   };
+
   const editRule = async (rule, title) => {
     const { fields, build } = await kind.form(rule, bucket);
     const submit = async (values) => {
@@ -80,6 +86,7 @@ export async function ruleList(kind, bucket, mayChange, reload) {
     };
     await change(title, fields, build && { action: "Save", submit });
   };
+
   const removeRule = async (rule) => {
     const effect = h("p", kind.removal ?? "The rule no longer applies.");
     await change("Remove the rule?", [effect, warnings(await risksOf(rule))], {
@@ -88,12 +95,14 @@ export async function ruleList(kind, bucket, mayChange, reload) {
       submit: () => replace(rule),
     });
   };
+
   const actions = (rule) =>
     h(
       ".actions",
       button("Edit", () => editRule(rule, "Edit rule")),
       button("Remove", () => removeRule(rule), "danger"),
     );
+
   const { rules } = await load();
   const list = (reports) =>
     table(
@@ -101,6 +110,7 @@ export async function ruleList(kind, bucket, mayChange, reload) {
       rules.map((rule) => [...kind.describe(rule, reports), mayChange && actions(rule)]),
     );
   const element = h(".stack", rules.length > 0 ? list() : h("p.muted", kind.none));
+
   if (kind.reports && session.level && rules.length > 0) {
     poll(element, async () => {
       try {
@@ -114,6 +124,7 @@ export async function ruleList(kind, bucket, mayChange, reload) {
       }
     });
   }
+
   const add = button("Add rule", () => editRule(undefined, "Add rule"));
   return h(".stack", element, mayChange && h(".actions", add));
 }
@@ -130,6 +141,7 @@ function describeLifecycle(rule) {
     size("above", "ObjectSizeGreaterThan"),
     size("below", "ObjectSizeLessThan"),
   ];
+
   const after = (text, ...path) =>
     rule.get(...path) && `${text} after ${counted(Number(rule.get(...path)), "day")}`;
   const kept = rule.get("NoncurrentVersionExpiration", "NewerNoncurrentVersions");
@@ -142,6 +154,7 @@ function describeLifecycle(rule) {
     after(oldVersions, "NoncurrentVersionExpiration", "NoncurrentDays") ?? (kept && oldVersions),
     after("Abort uploads", "AbortIncompleteMultipartUpload", "DaysAfterInitiation"),
   ];
+
   return [
     [name(rule.get("ID") ?? ""), rule.get("Status") !== "Enabled" && [" ", badge("disabled")]],
     name(conditions.filter(Boolean).join(", ") || "all objects"),
@@ -196,6 +209,7 @@ function lifecycleForm(rule) {
     ),
     notice("warn", "A rule also applies to existing objects, and may delete them at once."),
   ];
+
   const build = (values) => {
     const built = lifecycleRule(values, tags.pairs());
     const deletions = unlimitedDeletions(parseXml(String(built)));
@@ -215,6 +229,7 @@ function unlimitedDeletions(rule) {
     Number(filter.get("ObjectSizeGreaterThan")) > 0 ||
     filter.all("Tag", "ObjectSizeLessThan").length > 0;
   if (isLimited || rule.get("Status") !== "Enabled") return [];
+
   const paths = [["Expiration", "Days"], ["Expiration", "Date"], ["NoncurrentVersionExpiration"]];
   return paths
     .map((path) => rule.find(...path))
@@ -230,6 +245,7 @@ function lifecycleRule(values, tags) {
     optional("ObjectSizeGreaterThan", values.larger),
     optional("ObjectSizeLessThan", values.smaller),
   ].filter(Boolean);
+
   return xml(
     "Rule",
     xml("ID", values.id),
@@ -250,7 +266,9 @@ function lifecycleRule(values, tags) {
   );
 }
 
-/** A rule of the older form has a prefix without a filter, and the forms cannot be mixed. */
+/**
+ * Wraps the prefix of a rule of the older form in a filter, because the two forms cannot be mixed.
+ */
 function withFilter(rule) {
   const wrap = (child) => (child.name === "Prefix" ? xml("Filter", child) : child);
   return parseXml(String(xml("Rule", rule.children.map(wrap))));
@@ -290,6 +308,7 @@ function corsForm(rule) {
     field("Exposed headers", list("exposed", "ExposeHeader", "ETag")),
     field("Browsers may cache the answer for seconds", count("age", rule?.get("MaxAgeSeconds"), 0)),
   ];
+
   const build = (values) =>
     xml(
       "CORSRule",

@@ -10,7 +10,9 @@ function showCard(app, title, ...content) {
   show(app, h("main.sign-in", h(".card", brand(), h("h1", title), content)));
 }
 
-/** Sends the browser to the provider. The flow stays in this tab, with the page to return to. */
+/**
+ * Sends the browser to the provider. This tab stores the flow's token and the page to return to.
+ */
 async function leaveForProvider() {
   const { url, flow } = await startSso();
   sessionStorage.setItem("sso", JSON.stringify({ flow, page: location.hash }));
@@ -20,7 +22,8 @@ async function leaveForProvider() {
 function ssoButton({ issuer, console_url: consoleUrl }) {
   if (!issuer) return null;
   const text = `Sign in with ${new URL(issuer).hostname}`;
-  // The provider returns to that address, and a tab's storage belongs to one origin.
+  // The sign-in must begin at `consoleUrl`, because the provider returns there, and a tab's storage
+  // belongs to one origin.
   const control =
     new URL(consoleUrl).origin === location.origin
       ? button(text, leaveForProvider, "primary")
@@ -46,6 +49,7 @@ export function signInPage(app, onDone, reason) {
         "This connection is not encrypted: anyone on its network can read the secret.",
       ),
   ];
+
   const submit = async (values) => {
     await signIn({
       access_key_id: values.access_key_id.trim(),
@@ -53,11 +57,13 @@ export function signInPage(app, onDone, reason) {
     });
     onDone();
   };
+
   const sso = h(".sso");
   ssoOffer().then(
     (offer) => show(sso, ssoButton(offer)),
     (error) => show(sso, notice("error", error.message)),
   );
+
   const keyForm = form(fields, h("button.primary", "Sign in"), submit);
   showCard(app, "Sign in", reason && notice("warn", prose(reason)), sso, keyForm);
   app.querySelector("input").focus();
@@ -77,16 +83,18 @@ function rolePage(app, onDone, { roles, choice }) {
 
 /**
  * Finishes a sign-in if the provider has just sent the browser back, and returns whether it has. A
- * response for which this tab has not asked is ignored, so a link cannot sign anybody in or show a
- * stranger's text.
+ * response that this tab did not request is ignored, so a link cannot sign anybody in or show an
+ * attacker's text.
  */
 export async function returnFromProvider(app, onDone) {
   const response = new URLSearchParams(location.search);
   if (!response.has("state") && !response.has("error")) return false;
+
   const begun = JSON.parse(sessionStorage.getItem("sso"));
   sessionStorage.removeItem("sso");
   history.replaceState(null, "", location.pathname + (begun?.page ?? ""));
   if (!begun) return false;
+
   try {
     if (response.has("error"))
       throw new Error(`The provider refused the sign-in (${response.get("error").slice(0, 40)}).`);

@@ -54,9 +54,11 @@ function problems({ replication, held, missed }) {
 function scanOf({ replication }) {
   const scan = replication?.scan;
   if (!scan) return null;
+
   const versions = `${number(scan.done_versions)} of ${counted(scan.total_versions, "version")}`;
   const size = `${bytes(scan.done_bytes)} of ${bytes(scan.total_bytes)}`;
   const eta = scan.eta_seconds === null ? "" : `, about ${duration(scan.eta_seconds)} left`;
+
   // The bar is full only when both counts are.
   const fraction = Math.min(
     scan.done_versions / scan.total_versions,
@@ -113,6 +115,7 @@ export function targetField(targets, chosen) {
     const hint = "The name of a target that an administrator has opened to this bucket.";
     return field("Target", input("target", { required: true, value: chosen }), hint);
   }
+
   const options = targets.map((target) => [target.name, `${target.name} (${target.address})`]);
   // A disabled rule can outlive its target.
   if (chosen && !targets.some((target) => target.name === chosen))
@@ -133,7 +136,9 @@ function row(rule) {
   ];
 }
 
-/** A card with each rule and the age of the oldest change that its target lacks; nothing if there is no rule. */
+/**
+ * A card with each rule and the age of its oldest undelivered change; nothing if there is no rule.
+ */
 export function rulesCard({ rules = [] }) {
   if (rules.length === 0) return null;
   const heads = [

@@ -1,4 +1,4 @@
-// The S3 requests of all nodes, as they end.
+// The S3 requests of all nodes, shown as they finish.
 
 import { admin } from "../lib/api.js";
 import { bytes, counted, micros, words } from "../lib/format.js";
@@ -84,6 +84,7 @@ class Trace {
     this.dropped += page.dropped;
     this.missing = page.missing;
     this.requests = [...page.requests.reverse(), ...this.requests].slice(0, ROWS_MAX);
+
     const names = this.requests.map((request) => request.bucket).filter(Boolean);
     if (Date.now() - this.#bucketsAt > 10000 || names.some((name) => !this.#buckets.has(name))) {
       this.#buckets = await bucketRights(names);
@@ -136,6 +137,7 @@ export function tracePage() {
   let trace = new Trace({});
   let isPaused = false;
   const list = h(".stack");
+
   poll(
     list,
     async () => {
@@ -146,6 +148,7 @@ export function tracePage() {
     },
     POLL_MS,
   );
+
   const pause = button("Pause", () => {
     isPaused = !isPaused;
     pause.textContent = isPaused ? "Resume" : "Pause";
@@ -155,6 +158,7 @@ export function tracePage() {
     trace = new Trace(Object.fromEntries(new FormData(event.target)));
     refresh(list, trace.view());
   };
+
   const filters = h(
     "form.filters",
     { onsubmit },

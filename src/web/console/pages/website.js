@@ -31,6 +31,7 @@ function build({ index, error, redirect }, current) {
       rules,
     );
   }
+
   if (rules) throw new Error("The website has routing rules. Turn it off first to remove them.");
   const [, protocol, host] = redirect.match(/^(?:(https?):\/\/)?(.*?)\/?$/);
   return xml(
@@ -62,6 +63,7 @@ export async function website({ bucket, may, isPublic }, reload) {
   const request = { bucket, website: "" };
   const shown = await setting(request);
   const current = shown?.xml;
+
   const fields = () => [
     field(
       "Index document",
@@ -76,6 +78,7 @@ export async function website({ bucket, may, isPublic }, reload) {
   ];
   const save = (values) => replaceSetting(request, shown, build(values, current));
   const explain = () => h("p", "The website's settings and routing rules are deleted.");
+
   return h(
     ".stack",
     current ? describe(bucket, current, isPublic) : h("p.muted", "The bucket is not a website."),
