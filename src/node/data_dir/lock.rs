@@ -28,7 +28,7 @@ impl Drop for FileLock {
         // descriptor until it calls exec, and would hold the lock until then.
         if let Err(error) = self.0.unlock() {
             tracing::warn!(
-                "cannot release the lock of a directory ({error}); it ends with this process"
+                "cannot release the lock on a directory ({error}); it is released when this process exits"
             );
         }
     }

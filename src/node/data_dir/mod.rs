@@ -177,7 +177,7 @@ impl DataDir {
             other => return other.map(drop),
         };
         Err(Error::damaged(format!(
-            "{damage}, so the following command needs a --drive for each separate drive"
+            "{damage}, so give a --drive for each separate drive when you run this command"
         )))
     }
 
@@ -215,8 +215,8 @@ pub fn refuse_drive(path: &Path) -> Result<()> {
     }
 
     Err(Error::refused(format!(
-        "cannot use {} as the data directory, because it is a drive: give it only with --drive, \
-         and give --data-dir a directory of its own, which may be empty",
+        "cannot use {} as the data directory, because it is a drive: give this path only with \
+         --drive, and give --data-dir a separate directory, which may be empty",
         path.display()
     )))
 }

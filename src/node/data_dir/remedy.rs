@@ -51,7 +51,7 @@ impl Remedy {
             Remedy::RecoverOneOfTwo => {
                 "stop the other member, which has no quorum alone, and run `hamster recover --force`"
             }
-            Remedy::Readmit => "run `hamster join --readmit` with a join token of another member",
+            Remedy::Readmit => "run `hamster join --readmit` with a join token from another member",
             Remedy::Unknown => RESTORE_ADVICE,
         }
     }

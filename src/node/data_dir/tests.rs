@@ -77,7 +77,7 @@ fn the_drives_are_never_guessed_if_there_is_data() {
     let two = fs::read(first.path().join("drives")).unwrap();
     let mut changed = two.clone();
     *changed.last_mut().unwrap() ^= 1;
-    let lost: &[&str] = &["drives", "needs a --drive"];
+    let lost: &[&str] = &["drives", "give a --drive"];
     let cases: &[(&str, &[Entry<'_>], Stores)] = &[
         ("D2: no `drives` and no data", &[], Ok(3)),
         ("and an empty log", &[("raft/", b"")], Ok(3)),

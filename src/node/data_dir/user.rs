@@ -68,7 +68,7 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     Err(Error::refused(format!(
         "cannot run as root, because {} belongs to the user {uid}, who could not open the files \
          that root would create: run as that user (`systemctl start hamster` or `runuser -u USER \
-         --`), or give the node to root with `chown -R 0 {}`, and likewise each drive",
+         --`), or give the node to root with `chown -R 0 {}` and the same command for each drive",
         path.display(),
         data_dir.display()
     )))
@@ -134,8 +134,8 @@ fn note_new_directory_of_root(data_dir: &Path) {
     };
     if !parent.is_root() {
         note(format_args!(
-            "{directory} will belong to root; if the user {uid} is to run the node, run `chown -R \
-             {uid} {directory}` afterwards",
+            "{directory} will belong to root; if the node should run as the user {uid}, run `chown \
+             -R {uid} {directory}` afterwards",
             directory = data_dir.display(),
             uid = parent.uid
         ));

@@ -146,7 +146,7 @@ fn run_if_lossless(recovery: Recovery<'_>, reason: &Reason) -> Result<()> {
 
     let summary = recovery.run(Confirmation::Unnecessary)?;
     let extent = if summary.position().is_unconfirmed() {
-        "every write since the unconfirmed recovery"
+        "every write made since the unconfirmed recovery"
     } else {
         "every acknowledged write"
     };

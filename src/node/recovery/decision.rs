@@ -86,14 +86,14 @@ pub enum Reason {
     #[error("the data directory is older than the metadata on the drive {}", .0.display())]
     OlderThanDrive(PathBuf),
     #[error(
-        "the disks hold two timelines, each with log entries that the other lacks (see the drive \
-         {})",
+        "the disks hold two timelines, each with log entries that are missing from the other (see \
+         the drive {})",
         .0.display()
     )]
     DivergedFromDrive(PathBuf),
     #[error(
-        "the disks hold two timelines: the drive {} last ran on one that a recovery gave up, and was \
-         absent when that recovery was confirmed",
+        "the disks hold two timelines: the drive {} was last used on a timeline that a recovery \
+         abandoned, and the drive was absent when that recovery was confirmed",
         .0.display()
     )]
     AbsentAtConfirmation(PathBuf),
@@ -130,12 +130,13 @@ impl Cure {
             )),
             Cure::ChooseTimelineOfCluster => Error::refused(format!(
                 "{problem}. Nothing was changed. Check that the right disks are mounted. If the other \
-                 members serve the right data, run `hamster join --readmit`. Otherwise stop them, and \
-                 compare the timelines with `hamster recover`"
+                 members serve the right data, run `hamster join --readmit` on this node. Otherwise \
+                 stop the other members, and compare the timelines with `hamster recover`"
             )),
             Cure::UnmountOrRecover => Error::refused(format!(
                 "{problem}. Nothing was changed. Unmount the drive, or run `hamster recover --force` with \
-                 the same --data-dir and --drive flags, which keeps its shards until you confirm again"
+                 the same --data-dir and --drive flags. The node then keeps the drive's shards until \
+                 you confirm the recovery again"
             )),
             Cure::Recover => Error::lost(format!("cannot open the metadata: {problem}")),
             Cure::ReadmitOrRecover => Remedy::Unknown.advise(Error::damaged(problem.to_string())),

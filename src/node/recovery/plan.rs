@@ -187,7 +187,7 @@ impl BackupFile {
 
         let backup = read::backup(&rows)
             .map_err(failed)?
-            .ok_or_else(|| self.unusable(&"it does not name its cluster"))?;
+            .ok_or_else(|| self.unusable(&"it does not record which cluster it belongs to"))?;
         Ok((backup, Summary::of(&rows)?))
     }
 
@@ -396,8 +396,8 @@ impl<'a> Recovery<'a> {
     fn needs_backup(&self, cause: &str) -> Error {
         Error::refused(format!(
             "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
-             `hamster join --readmit`. Otherwise mount all of the node's drives and give them with --drive, use \
-             another member, or give a backup with --from",
+             `hamster join --readmit`. Otherwise mount all of the node's drives and give each with \
+             --drive, or recover on another member, or give a backup with --from",
             self.data.path().display()
         ))
     }
@@ -420,8 +420,8 @@ impl<'a> Recovery<'a> {
                 .map(|member| member.record.name.as_str())
                 .collect();
             return Err(Error::refused(format!(
-                "this node is not in the backup (members: {}); pass the --data-dir, a --drive or \
-                 the --node name of one of them",
+                "this node is not in the backup (members: {}): identify one of these members with \
+                 its --data-dir, one of its drives (--drive) or its name (--node)",
                 names.join(", ")
             )));
         };
@@ -445,8 +445,8 @@ impl<'a> Recovery<'a> {
         let own = members.find(|member| member.number == self.node.number());
         own.cloned().ok_or_else(|| {
             Error::refused(
-                "this node was removed, or its metadata is older than its join: recover on another \
-                 member, or give a backup with --from",
+                "this node was removed from the cluster, or the metadata is from before it joined: \
+                 recover on another member, or give a backup with --from",
             )
         })
     }

@@ -164,8 +164,8 @@ fn check_drive(
         return Ok(());
     }
     Err(
-        "it holds metadata that this node lacks, so it is left untouched. Restart the node, \
-         which then compares the two timelines"
+        "it holds metadata that is missing from this node's log, so it is left untouched. Restart \
+         the node, which then compares the two timelines"
             .to_owned(),
     )
 }

@@ -329,7 +329,7 @@ def test_a_running_node_leaves_a_late_drive_with_newer_metadata_alone(lab):
     with unmounted(*node.drives):
         node.spawn()
         until(lambda: node.run_command("tune")[0] == 0, what="the start without drives")
-    until(lambda: "metadata that this node lacks" in node.drive(node.drives[0])["cause"], what="the refusal")
+    until(lambda: "missing from this node's log" in node.drive(node.drives[0])["cause"], what="the refusal")
     node.stop()
 
     assert "two timelines" in refusal(node)

@@ -46,7 +46,7 @@ impl fmt::Display for IgnoredFlag {
             ),
             IgnoredFlag::ReplacesDrive(number) => write!(
                 out,
-                "--replaces-drive {number} has found no replacement, so the next new --drive will \
+                "--replaces-drive {number} found no new drive, so the next new --drive will \
                  replace that drive: leave out the flag, or run `hamster drive replace`"
             ),
         }

@@ -552,7 +552,8 @@ impl DataDir {
                 return Err(Error::Lost {
                     problem: format!(
                         "{} is an older copy of the data directory that used the drive {}, and \
-                         would delete the newer objects: start with the current data directory, or ",
+                         starting from it would delete the newer objects: start with the current \
+                         data directory, or ",
                         self.path.display(),
                         entry.path
                     ),

@@ -334,7 +334,7 @@ pub fn compare_stores(original: &Path, copy: &Path) -> std::io::Result<()> {
 
             let metadata = entry.metadata()?;
             if metadata.is_file() && copied_bytes != Some(metadata.len()) {
-                let problem = format!("{} is missing or has another length", copied.display());
+                let problem = format!("{} is missing or has a different length", copied.display());
                 return Err(std::io::Error::other(problem));
             }
         }

@@ -458,8 +458,8 @@ impl Matcher<'_> {
             }
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
             (_, Some(index)) if self.is_removed(index) => format!(
-                "drive {} was removed from there. Leave out its flag, or run `hamster drive add \
-                 {path}` if this is a new disk",
+                "drive {} was removed from there. Leave out this --drive flag, or run `hamster \
+                 drive add {path}` if this is a new disk",
                 self.drives()[index].number
             ),
             (_, Some(index)) if self.is_live(index) && self.drives()[index].is_unclaimed() => {
@@ -483,15 +483,15 @@ impl Matcher<'_> {
             (_, Some(index)) if self.awaits_replacement(index) && self.new_path_count > 0 => {
                 format!(
                     "its directory is empty or absent, and another --drive may be its replacement. \
-                 Leave out its flag, or run `hamster drive replace {} {path}` if the new disk is \
-                 here",
+                     Leave out --drive {path}, or run `hamster drive replace {} {path}` if the new \
+                     disk is mounted there",
                     self.drives()[index].number
                 )
             }
             (_, Some(index)) if self.drives()[index].is_retired => {
                 format!(
                     "its directory is empty or absent, and another drive replaces it. Leave out \
-                     its flag, or run `hamster drive add {path}` if this is a new disk"
+                     this --drive flag, or run `hamster drive add {path}` if this is a new disk"
                 )
             }
             (_, Some(index)) => format!(
@@ -501,8 +501,8 @@ impl Matcher<'_> {
             ),
             (_, None) if self.matching.record.vacated.contains(path) => {
                 format!(
-                    "its drive has moved to another path. Change the flag, or run `hamster drive \
-                     add {path}` if this is a new disk"
+                    "its drive has moved to another path. Give the new path with --drive, or run \
+                     `hamster drive add {path}` if this is a new disk"
                 )
             }
             (_, None) => format!(
@@ -601,8 +601,8 @@ impl Matcher<'_> {
 /// Returns the reason why a directory that holds a removed drive is not used.
 pub fn removed_cause(number: u32) -> String {
     format!(
-        "it holds drive {number}, which was removed or never used. Leave out its flag, or empty \
-         the directory to use it as a new drive"
+        "it holds drive {number}, which was removed or never used. Leave out this --drive flag, or \
+         empty the directory to use it as a new drive"
     )
 }
 
