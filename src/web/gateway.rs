@@ -224,8 +224,8 @@ impl Backend {
         match &self.verifier {
             Some(verifier) if !self.has_wrong_credential.load(Ordering::Relaxed) => Ok(verifier),
             _ => Err(ApiError::unavailable(
-                "this node lacks the cluster's root credential, and cannot verify keys: use a \
-                 node that serves S3",
+                "this node does not have the cluster's root credential, so it cannot verify keys: \
+                 use a node that serves S3",
             )),
         }
     }

@@ -112,7 +112,7 @@ fn check(statement: &Statement) -> Result<(), String> {
 fn check_deny(statement: &Statement) -> Result<(), String> {
     if let Some(action) = denied_part_of_listing(statement) {
         return Err(format!(
-            "the policy denies {action}, which Hamster allows with s3:ListBucket: deny that too"
+            "the policy denies {action}, which Hamster allows with s3:ListBucket: deny s3:ListBucket too"
         ));
     }
 

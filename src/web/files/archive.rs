@@ -168,7 +168,7 @@ type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 pub(crate) async fn admit(app: &App, caller: &Caller) -> ApiResult<Permits> {
     let busy = || {
         ApiError::unavailable(
-            "too many zip files are being downloaded: try again when one has ended",
+            "too many zip files are being downloaded: try again when one has finished",
         )
     };
 

@@ -145,7 +145,7 @@ pub(crate) async fn read_json<T: DeserializeOwned>(body: Body) -> ApiResult<T> {
     // The parser's message could quote a secret.
     serde_json::from_slice(&read_body(body).await?).map_err(|_| {
         ApiError::invalid(
-            "its JSON lacks a field, or has one of a wrong type: see /api/openapi.json",
+            "its JSON is missing a field, or has a field of the wrong type: see /api/openapi.json",
         )
     })
 }

@@ -76,7 +76,7 @@ impl RightsRequest {
     fn validate(&self) -> ApiResult<Vec<Action>> {
         if self.places.len() * self.actions.len().max(1) > CHECKS_MAX {
             return Err(ApiError::invalid(format!(
-                "its places times its actions exceed {CHECKS_MAX}"
+                "the number of places multiplied by the number of actions exceeds {CHECKS_MAX}"
             )));
         }
         if self

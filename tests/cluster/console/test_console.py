@@ -596,7 +596,7 @@ def test_a_new_secret_outlasts_the_session_of_its_own_key(fresh):
     key = new_key(fresh.node, "--admin")
     console = fresh.sign_in(key)
     console.go("keys")
-    console.submit(f"Rotate {key.key_name}", "Rotate", {"present secret": "0"})
+    console.submit(f"Rotate {key.key_name}", "Rotate", {"current secret": "0"})
     console.page.evaluate("() => location.hash = '#/overview'")
     console.sees("Your session has ended")
     expect(console.dialog.get_by_label("Secret").first).not_to_have_value("")

@@ -152,7 +152,7 @@ def test_an_edit_keeps_the_rest_of_the_replication_and_deletions_need_consent(fr
     card = open_card(fresh, node, bucket, "Replication")
     row = card.get_by_role("row").filter(has_text="other")
     fresh.submit("Edit", "Save", {"Delete versions": True}, row, closes=False)
-    fresh.sees(f"deleted for good at c/{bucket}", question(fresh))
+    fresh.sees(f"permanently deleted at c/{bucket}", question(fresh))
     fresh.look("replication-deletions")
     assert configuration(node, bucket) == {"Role": role, "Rules": rules}
     fresh.button("Save anyway").click()

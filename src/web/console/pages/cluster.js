@@ -461,7 +461,7 @@ export function clusterPage() {
         ),
         h(
           "small",
-          "A square is a drive, and fills up with it. A bar is a core, as high as its load.",
+          "Each square shows how full a drive is. Each bar shows the load of a core.",
         ),
         card("Jobs", jobs(status)),
       ),

@@ -27,7 +27,7 @@ const GRACE_PERIODS = [
   [HOUR_MS, "For one hour"],
   [24 * HOUR_MS, "For one day"],
   [7 * 24 * HOUR_MS, "For seven days"],
-  [0, "No: it stops at once"],
+  [0, "No: it stops immediately"],
 ];
 
 const permissionFields = (key = { read: [], write: [] }) => [
@@ -97,12 +97,12 @@ async function create(reload) {
 
 async function rotate(key, reload) {
   const grace = field(
-    "Should the present secret go on working?",
+    "Should the current secret keep working?",
     select("grace", GRACE_PERIODS),
     "Its shared links and sessions end with it.",
   );
   const content = key.oidc_issuer
-    ? h("p", "All sessions of the role end at once. Its people can sign in again.")
+    ? h("p", "All sessions of the role end immediately. Its users can sign in again.")
     : [
         h("p", "The key gets a new access key ID and a new secret, and keeps its permissions."),
         grace,

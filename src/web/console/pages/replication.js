@@ -184,7 +184,7 @@ async function risks(rule, replacement, bucket) {
       `${behind} What it has not copied may never reach ${old.target}/${old.replica}. ` +
         "A later rule copies missing versions, but does not catch up on deletions.",
     beginsToDelete &&
-      `Each version that a client deletes here will be deleted for good at ${next.target}/${next.replica}, ` +
+      `Each version that a client deletes here will be permanently deleted at ${next.target}/${next.replica}, ` +
         "and legal holds there can be released. The replica then no longer protects you from mistakes or ransomware.",
   ].filter(Boolean);
 }
@@ -193,7 +193,7 @@ const REPLICATION = {
   parameter: "replication",
   columns: ["Rule", "Applies to"],
   none: "No rules: nothing is copied to another site.",
-  removal: "Copying stops at once. The replica keeps what it has.",
+  removal: "Copying stops immediately. The replica keeps what it has.",
   rulesIn,
   save,
   describe,

@@ -122,7 +122,7 @@ function rewindCard(report, update) {
       h(
         ".progress",
         meter(done / expected, "Progress of the rewind"),
-        h("small", `${number(done)} of ${number(expected)} done. It goes on if you close this page.`),
+        h("small", `${number(done)} of ${number(expected)} done. It continues if you close this page.`),
       ),
     h(
       "p",

@@ -207,7 +207,7 @@ function lifecycleForm(rule) {
       "everything",
       "Without a prefix, tag or size, let the rule delete in the whole bucket",
     ),
-    notice("warn", "A rule also applies to existing objects, and may delete them at once."),
+    notice("warn", "A rule also applies to existing objects, and may delete them immediately."),
   ];
 
   const build = (values) => {

@@ -76,7 +76,7 @@ pub(super) async fn assume(
     let role = match &roles[..] {
         [] => {
             return Err(ApiError::denied(format!(
-                "no role accepts {} (subject {}): ask an administrator of Hamster for one",
+                "no role accepts {} (subject {}): ask a Hamster administrator to give you a role",
                 quoted(person.claims.person().name(person.claims.subject())),
                 quoted(person.claims.subject())
             )));
