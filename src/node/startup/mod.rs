@@ -34,7 +34,7 @@ use crate::cluster::LocalNode;
 use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::peer_pool::Handover;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
-use crate::data_dir::drives::{DriveSource, HistoryKeeper};
+use crate::data_dir::drives::{DriveSource, FaultCountsKeeper};
 use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
@@ -444,7 +444,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         source,
     } = drives::open(&data, &plan, cores, &kv.snapshot(), &drive_check)?;
     drives.set_index_allowance(memory.index_allowance);
-    let _history = HistoryKeeper::start(data.path(), drives.clone())?;
+    let _fault_counts = FaultCountsKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
     let (signing, legacy_signing) = signing_records(&plan).unzip();

@@ -10,7 +10,7 @@
 
 mod adopt;
 pub mod device;
-mod history;
+mod fault_counts;
 mod ignored;
 mod matcher;
 mod probe;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 pub(super) use adopt::marker_owners;
 pub use adopt::{lock_all, number_at, numbers, of_node, owner};
-pub use history::HistoryKeeper;
+pub use fault_counts::FaultCountsKeeper;
 pub use ignored::IgnoredFlag;
 pub use matcher::Origin;
 use matcher::{

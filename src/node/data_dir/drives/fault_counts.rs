@@ -12,8 +12,8 @@ use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
-const INCARNATION_LOG_FILE: &str = "drive-history";
-const HISTORY_RECORD: RecordType = RecordType {
+const FAULT_COUNTS_FILE: &str = "drive-history";
+const FAULT_COUNTS_RECORD: RecordType = RecordType {
     tag: *b"drvh",
     version: 1,
 };
@@ -24,52 +24,54 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The contents of the file. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-struct HistoryRecord {
+struct FaultCountsRecord {
     /// The counts, keyed by the drive's number.
     #[prost(btree_map = "uint32, message", tag = "1")]
     drives: BTreeMap<u32, FaultCounts>,
 }
 
-impl HistoryRecord {
-    fn of(drives: &NodeDrives) -> HistoryRecord {
-        let histories = drives
+impl FaultCountsRecord {
+    fn of(drives: &NodeDrives) -> FaultCountsRecord {
+        let counts = drives
             .all()
             .map(|drive| (drive.id.number().into(), drive.disk.fault_counts()));
-        HistoryRecord {
-            drives: histories.collect(),
+        FaultCountsRecord {
+            drives: counts.collect(),
         }
     }
 
-    fn read(file: &Path) -> Result<HistoryRecord> {
+    fn read(file: &Path) -> Result<FaultCountsRecord> {
         if !file.exists() {
-            return Ok(HistoryRecord::default());
+            return Ok(FaultCountsRecord::default());
         }
-        record::decode(HISTORY_RECORD, &files::read(file, Secrecy::Public)?, file)
+        record::decode(
+            FAULT_COUNTS_RECORD,
+            &files::read(file, Secrecy::Public)?,
+            file,
+        )
     }
 }
 
 /// A handle to the thread that saves the counts. Dropping it saves the counts a final time.
-pub struct HistoryKeeper {
+pub struct FaultCountsKeeper {
     stop: flume::Sender<()>,
     stopped: flume::Receiver<()>,
 }
 
-impl HistoryKeeper {
+impl FaultCountsKeeper {
     /// Loads the saved counts into the drives, and starts the thread that saves them.
     ///
     /// # Errors
     /// Fails if the thread cannot be started. An unreadable file is only logged, because the node works without it.
-    pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<HistoryKeeper> {
-        let file = data_dir.join(INCARNATION_LOG_FILE);
-        let saved = HistoryRecord::read(&file).unwrap_or_else(|error| {
+    pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<FaultCountsKeeper> {
+        let file = data_dir.join(FAULT_COUNTS_FILE);
+        let saved = FaultCountsRecord::read(&file).unwrap_or_else(|error| {
             tracing::warn!("cannot load the drives' fault counts, so they restart at 0: {error}");
-            HistoryRecord::default()
+            FaultCountsRecord::default()
         });
         for drive in drives.all() {
-            if let Some(history) = saved.drives.get(&drive.id.number().into()) {
-                drive
-                    .disk
-                    .update_fault_counts(|current| *current = *history);
+            if let Some(counts) = saved.drives.get(&drive.id.number().into()) {
+                drive.disk.update_fault_counts(|current| *current = *counts);
             }
         }
 
@@ -85,11 +87,11 @@ impl HistoryKeeper {
             ))
         })?;
 
-        Ok(HistoryKeeper { stop, stopped })
+        Ok(FaultCountsKeeper { stop, stopped })
     }
 }
 
-impl Drop for HistoryKeeper {
+impl Drop for FaultCountsKeeper {
     fn drop(&mut self) {
         if self.stop.send(()).is_ok()
             && self.stopped.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout)
@@ -100,14 +102,15 @@ impl Drop for HistoryKeeper {
 }
 
 fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()>) {
-    let mut saved = HistoryRecord::of(drives);
+    let mut saved = FaultCountsRecord::of(drives);
     let mut was_failing = false;
 
     loop {
         let is_last = stopping.recv_timeout(SAVE_INTERVAL) != Err(flume::RecvTimeoutError::Timeout);
-        let current = HistoryRecord::of(drives);
+        let current = FaultCountsRecord::of(drives);
         if current != saved {
-            let result = files::replace_secret(&file, &record::encode(HISTORY_RECORD, &current));
+            let result =
+                files::replace_secret(&file, &record::encode(FAULT_COUNTS_RECORD, &current));
             match &result {
                 Ok(()) => saved = current,
                 Err(_) if was_failing => {}
