@@ -3,7 +3,7 @@
 //!
 //! The copy is read only if the original is lost or damaged. After a crash between the two writes, the copy holds the
 //! previous state. That is safe, because both files would hold that state after a slightly earlier crash. Each startup
-//! calls [`mend`], which also updates the copy after an earlier version has written only the original.
+//! calls [`repair`], which also updates the copy after an earlier version has written only the original.
 
 use std::path::{Path, PathBuf};
 
@@ -39,7 +39,7 @@ pub fn write<M: prost::Message>(kind: RecordType, path: &Path, message: &M) -> R
 
 /// Rewrites each of the two files that does not hold `message`. A failure is only logged, because the other file is
 /// still usable.
-pub fn mend<M: prost::Message + Default + PartialEq>(kind: RecordType, path: &Path, message: &M) {
+pub fn repair<M: prost::Message + Default + PartialEq>(kind: RecordType, path: &Path, message: &M) {
     for file in [path, &copy_of(path)] {
         match read_one::<M>(kind, file, Secrecy::Public) {
             Ok(Some(stored)) if stored == *message => continue,

@@ -115,7 +115,7 @@ pub fn load_and_repair(data: &DataDir) -> Result<Identity> {
         tracing::warn!("{warning}");
     }
     if stored.updated.is_none() {
-        mirrored::mend(NODE_RECORD, &stored.directory.join(NODE), &identity.record);
+        mirrored::repair(NODE_RECORD, &stored.directory.join(NODE), &identity.record);
     }
     Ok(identity)
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use raft::offline::PossibleLoss;
 
-use super::decision::{Contents, Cure, Decision, Facts, Reason, decide};
+use super::decision::{Contents, Decision, Facts, NextStep, Reason, decide};
 use super::phase::Phase;
 use super::{Confirmation, Recovery, RecoveryOptions, sources};
 use crate::checks;
@@ -129,11 +129,11 @@ fn run_if_lossless(recovery: Recovery<'_>, reason: &Reason) -> Result<()> {
     match recovery.possible_data_loss(may_trust_own_log) {
         None => {}
         Some(loss @ PossibleLoss::DivergentTimelines) => {
-            return Err(Cure::ChooseTimeline.refusal(&format_args!("{reason}, and {loss}")));
+            return Err(NextStep::ChooseTimeline.refusal(&format_args!("{reason}, and {loss}")));
         }
-        Some(PossibleLoss::OtherMembers) => return Err(Cure::ReadmitOrRecover.refusal(reason)),
+        Some(PossibleLoss::OtherMembers) => return Err(NextStep::ReadmitOrRecover.refusal(reason)),
         Some(PossibleLoss::NoManifest) if recovery.claimed_drives().is_empty() => {
-            return Err(Cure::Recover.refusal(reason));
+            return Err(NextStep::Recover.refusal(reason));
         }
         Some(loss) => {
             return Err(Error::refused(format!(

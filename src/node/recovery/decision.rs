@@ -67,7 +67,7 @@ pub enum Decision {
     /// Rebuild the metadata from the node's own data directory and drives.
     Restore(Reason),
     /// Change nothing, and tell the operator what to do.
-    Refuse(Reason, Cure),
+    Refuse(Reason, NextStep),
 }
 
 /// Why a node cannot start with its data directory as it is.
@@ -101,7 +101,7 @@ pub enum Reason {
 
 /// What the operator must do when the node refuses to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cure {
+pub enum NextStep {
     /// Run the interrupted `hamster recover` again.
     RepeatRecovery,
     /// Compare the timelines with `hamster recover`, and keep one.
@@ -116,30 +116,32 @@ pub enum Cure {
     ReadmitOrRecover,
 }
 
-impl Cure {
+impl NextStep {
     /// Returns an error that describes the `problem` and tells the operator to take this step.
     pub fn refusal(self, problem: &dyn std::fmt::Display) -> Error {
         match self {
-            Cure::RepeatRecovery => Error::refused(format!(
+            NextStep::RepeatRecovery => Error::refused(format!(
                 "{problem}: run `hamster recover --force` with the same flags as before"
             )),
-            Cure::ChooseTimeline => Error::refused(format!(
+            NextStep::ChooseTimeline => Error::refused(format!(
                 "{problem}. Nothing was changed. Check that the right disks are mounted. To compare \
                  the timelines and choose one, run `hamster recover` with the same --data-dir and \
                  --drive flags"
             )),
-            Cure::ChooseTimelineOfCluster => Error::refused(format!(
+            NextStep::ChooseTimelineOfCluster => Error::refused(format!(
                 "{problem}. Nothing was changed. Check that the right disks are mounted. If the other \
                  members serve the right data, run `hamster join --readmit` on this node. Otherwise \
                  stop the other members, and compare the timelines with `hamster recover`"
             )),
-            Cure::UnmountOrRecover => Error::refused(format!(
+            NextStep::UnmountOrRecover => Error::refused(format!(
                 "{problem}. Nothing was changed. Unmount the drive, or run `hamster recover --force` with \
                  the same --data-dir and --drive flags. The node then keeps the drive's shards until \
                  you confirm the recovery again"
             )),
-            Cure::Recover => Error::lost(format!("cannot open the metadata: {problem}")),
-            Cure::ReadmitOrRecover => Remedy::Unknown.advise(Error::damaged(problem.to_string())),
+            NextStep::Recover => Error::lost(format!("cannot open the metadata: {problem}")),
+            NextStep::ReadmitOrRecover => {
+                Remedy::Unknown.advise(Error::damaged(problem.to_string()))
+            }
         }
     }
 }
@@ -154,7 +156,7 @@ pub fn decide(facts: Facts<'_>) -> Decision {
         Contents::NoNode => return Decision::Start,
         Contents::InterruptedRestore => return Decision::Restore(Reason::InterruptedRestore),
         Contents::InterruptedRecovery => {
-            return Decision::Refuse(Reason::InterruptedRecovery, Cure::RepeatRecovery);
+            return Decision::Refuse(Reason::InterruptedRecovery, NextStep::RepeatRecovery);
         }
         Contents::Intact(own) => return compare_with_drives(own, &facts),
         Contents::DamagedLog(cause) => Reason::DamagedLog(cause.clone()),
@@ -166,9 +168,9 @@ pub fn decide(facts: Facts<'_>) -> Decision {
     }
     match (survey.manifest(), &damage) {
         (Some(manifest), _) if manifest.is_only_voter => Decision::Restore(damage),
-        (Some(_), _) => Decision::Refuse(damage, Cure::ReadmitOrRecover),
+        (Some(_), _) => Decision::Refuse(damage, NextStep::ReadmitOrRecover),
         (None, Reason::DamagedLog(_)) => Decision::Restore(damage),
-        (None, _) => Decision::Refuse(damage, Cure::Recover),
+        (None, _) => Decision::Refuse(damage, NextStep::Recover),
     }
 }
 
@@ -205,17 +207,20 @@ fn compare_with_drives(own: &LogTip, facts: &Facts<'_>) -> Decision {
         } else {
             Reason::DivergedFromDrive(path)
         };
-        return Decision::Refuse(reason, Cure::ChooseTimelineOfCluster);
+        return Decision::Refuse(reason, NextStep::ChooseTimelineOfCluster);
     }
     if newer.iter().all(|tip| own.has_abandoned(tip)) {
-        return Decision::Refuse(Reason::AbsentAtConfirmation(path), Cure::UnmountOrRecover);
+        return Decision::Refuse(
+            Reason::AbsentAtConfirmation(path),
+            NextStep::UnmountOrRecover,
+        );
     }
     if survey
         .manifest()
         .is_some_and(|manifest| !manifest.is_only_voter)
     {
         // The data directory is from before the cluster grew.
-        return Decision::Refuse(Reason::OlderThanDrive(path), Cure::ReadmitOrRecover);
+        return Decision::Refuse(Reason::OlderThanDrive(path), NextStep::ReadmitOrRecover);
     }
 
     // A restore is safe only if one tip on the drives covers both the node's log and every other tip.
@@ -224,7 +229,7 @@ fn compare_with_drives(own: &LogTip, facts: &Facts<'_>) -> Decision {
     if newer.iter().any(supersedes_all) {
         Decision::Restore(Reason::OlderThanDrive(path))
     } else {
-        Decision::Refuse(Reason::DivergedFromDrive(path), Cure::ChooseTimeline)
+        Decision::Refuse(Reason::DivergedFromDrive(path), NextStep::ChooseTimeline)
     }
 }
 
@@ -339,7 +344,7 @@ mod tests {
                 Decision::Start => "start".to_owned(),
                 Decision::Resync(_) => "resync".to_owned(),
                 Decision::Restore(_) => "restore".to_owned(),
-                Decision::Refuse(_, cure) => format!("{cure:?}"),
+                Decision::Refuse(_, next_step) => format!("{next_step:?}"),
             };
             assert_eq!(decided, expected, "{row}");
         }

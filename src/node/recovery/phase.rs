@@ -27,7 +27,7 @@ const RESYNCING: &str = "resync";
 const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
 /// The contents of [`RESYNC_REQUESTED`] for [`IncarnationLogFate::Keep`].
-const KEEPS_HISTORY: &[u8] = b"keep the history\n";
+const KEEPS_INCARNATION_LOG: &[u8] = b"keep the history\n";
 /// The contents of [`RECOVERING`] for [`Phase::Restoring`].
 const AUTOMATIC: &[u8] = b"automatic\n";
 
@@ -71,11 +71,11 @@ impl Phase {
         let request = data_dir.join(RESYNC_REQUESTED);
         if request.exists() {
             // Only an empty marker means `Discard`, so that a damaged marker is not taken for an operator's consent.
-            let history = match read_marker(&request)? {
+            let fate = match read_marker(&request)? {
                 Some(contents) if contents.is_empty() => IncarnationLogFate::Discard,
                 _ => IncarnationLogFate::Keep,
             };
-            return Ok(Phase::ResyncRequested(history));
+            return Ok(Phase::ResyncRequested(fate));
         }
 
         if data_dir.join(RESYNCING).exists() {
@@ -93,7 +93,7 @@ impl Phase {
         if let Some(name) = marker {
             let path = data_dir.join(name);
             let contents = match self {
-                Phase::ResyncRequested(IncarnationLogFate::Keep) => KEEPS_HISTORY,
+                Phase::ResyncRequested(IncarnationLogFate::Keep) => KEEPS_INCARNATION_LOG,
                 Phase::Restoring => AUTOMATIC,
                 _ => b"",
             };

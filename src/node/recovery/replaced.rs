@@ -18,7 +18,7 @@ use raft::offline::{HISTORY_FILE, INCARNATION_LOG_FILE, TimelineHistory};
 
 use super::store::{offline_work, save_history};
 
-use super::decision::{Cure, Reason};
+use super::decision::{NextStep, Reason};
 use super::phase::{IncarnationLogFate, Phase};
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR};
@@ -61,7 +61,7 @@ impl DataDir {
     pub fn prepare_start(&self) -> Result<Phase> {
         match Phase::read(self.path())? {
             Phase::Recovering | Phase::Restoring => {
-                Err(Cure::RepeatRecovery.refusal(&Reason::InterruptedRecovery))
+                Err(NextStep::RepeatRecovery.refusal(&Reason::InterruptedRecovery))
             }
             Phase::ResyncRequested(incarnations) => {
                 self.move_to_replaced(METADATA_DIR)?;
@@ -115,13 +115,13 @@ impl DataDir {
     /// the current one was created after the move, and is deleted instead.
     pub fn move_to_replaced(&self, name: &str) -> Result<()> {
         let current = self.path().join(name);
-        let aside = self.path().join(REPLACED_DIR).join(name);
-        if aside.exists() || !current.exists() {
+        let moved = self.path().join(REPLACED_DIR).join(name);
+        if moved.exists() || !current.exists() {
             return files::remove(&current);
         }
 
         files::make_private_dir(&self.path().join(REPLACED_DIR))?;
-        files::rename(&current, &aside)
+        files::rename(&current, &moved)
     }
 
     /// Moves the log and the store to `replaced/` for a recovery. If one is missing, an empty placeholder goes there,
@@ -154,20 +154,20 @@ impl DataDir {
     /// Returns the log's or the store's directory as it was before an unfinished recovery or resynchronisation. If
     /// none is unfinished, returns the current directory.
     pub fn before_replacement(&self, name: &str) -> Result<PathBuf> {
-        let aside = self.path().join(REPLACED_DIR).join(name);
-        if Phase::read(self.path())?.is_recovery() && aside.exists() {
-            return Ok(aside);
+        let moved = self.path().join(REPLACED_DIR).join(name);
+        if Phase::read(self.path())?.is_recovery() && moved.exists() {
+            return Ok(moved);
         }
         self.before_resync(name)
     }
 
     /// Like [`DataDir::before_replacement`], but considers only a resynchronisation.
     fn before_resync(&self, name: &str) -> Result<PathBuf> {
-        let aside = self.path().join(REPLACED_DIR).join(name);
+        let moved = self.path().join(REPLACED_DIR).join(name);
         let phase = Phase::read(self.path())?;
         let resyncs = matches!(phase, Phase::ResyncRequested(_) | Phase::Resyncing);
-        if resyncs && aside.exists() {
-            Ok(aside)
+        if resyncs && moved.exists() {
+            Ok(moved)
         } else {
             Ok(self.path().join(name))
         }

@@ -14,7 +14,7 @@ use raft::state::kv::{DiskKv, Kv, StoreMemory, legacy};
 use raft::state::read;
 use raft::{GenerationGuard, OnFatal};
 
-use super::decision::{Contents, Cure, Decision, Facts, accepts, decide};
+use super::decision::{Contents, Decision, Facts, NextStep, accepts, decide};
 use super::phase::{IncarnationLogFate, Phase};
 use super::replaced::{REPLACED_DIR, request_resync};
 use super::{automatic, sources};
@@ -88,9 +88,9 @@ pub fn open(
 
         match decide(facts) {
             Decision::Start => return finish(data, &record, found),
-            Decision::Refuse(reason, cure) => return Err(cure.refusal(&reason)),
+            Decision::Refuse(reason, next_step) => return Err(next_step.refusal(&reason)),
             Decision::Resync(reason) | Decision::Restore(reason) if has_repaired => {
-                return Err(Cure::Recover.refusal(&reason));
+                return Err(NextStep::Recover.refusal(&reason));
             }
             Decision::Resync(reason) => {
                 tracing::error!(

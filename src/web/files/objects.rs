@@ -207,9 +207,9 @@ pub(crate) async fn send(
         .into_parts();
 
     let mut headers = forwarded_headers(&head.headers, &RESPONSE_HEADERS);
-    for (name, disguise) in OBJECT_HEADERS {
+    for (name, alias) in OBJECT_HEADERS {
         if let Some(value) = head.headers.get(name) {
-            headers.insert(disguise, value.clone());
+            headers.insert(alias, value.clone());
         }
     }
     make_inert(&mut headers);
@@ -250,8 +250,8 @@ pub(crate) async fn exchange(
 
     let headers = request.headers_mut();
     headers.extend(forwarded_headers(&original.headers, &REQUEST_HEADERS));
-    for (name, disguise) in OBJECT_HEADERS {
-        if let Some(value) = original.headers.get(disguise) {
+    for (name, alias) in OBJECT_HEADERS {
+        if let Some(value) = original.headers.get(alias) {
             headers.insert(name, value.clone());
         }
     }

@@ -164,10 +164,10 @@ pub(crate) fn bearer(request: &Parts) -> Option<&str> {
 pub(crate) fn check_secret(
     login: Login,
 ) -> impl Fn(&mut Verifier) -> S3Result<Verified> + Send + Sync + 'static {
-    let secret = Secret::new(login.pair.secret_access_key.as_str());
+    let secret = Secret::new(login.credentials.secret_access_key.as_str());
     move |verifier| {
         verifier.verify_secret(
-            &login.pair.access_key_id,
+            &login.credentials.access_key_id,
             &secret,
             login.token(),
             unix_ms() / 1000,

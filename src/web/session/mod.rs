@@ -46,7 +46,7 @@ pub(super) type TokenHash = [u8; 32];
 /// The credentials with which a session signs its requests.
 #[derive(Clone)]
 pub(super) struct Login {
-    pub(super) pair: Credentials,
+    pub(super) credentials: Credentials,
     /// Set for single sign-on.
     pub(super) temporary: Option<Temporary>,
 }
@@ -68,7 +68,7 @@ impl Login {
     }
 
     pub(super) fn signer(&self, region: &str) -> Signer {
-        Signer::new(&self.pair, self.token(), region)
+        Signer::new(&self.credentials, self.token(), region)
     }
 }
 
@@ -110,7 +110,7 @@ impl Sessions {
         for session in &self.0 {
             *counts.entry(&session.account).or_default() += 1;
         }
-        let loser = if counts.get(account.as_str()) >= Some(&KEY_SESSIONS_MAX) {
+        let evicted_account = if counts.get(account.as_str()) >= Some(&KEY_SESSIONS_MAX) {
             Some(account.as_str())
         } else if self.0.len() >= SESSIONS_MAX {
             let accounts = self.0.iter().rev().map(|session| session.account.as_str());
@@ -121,7 +121,7 @@ impl Sessions {
         let oldest = self
             .0
             .iter()
-            .position(|session| Some(session.account.as_str()) == loser);
+            .position(|session| Some(session.account.as_str()) == evicted_account);
         if let Some(oldest) = oldest {
             self.0.remove(oldest);
         }
@@ -305,7 +305,7 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
         secret_access_key,
     } = read_sign_in(&request, body).await?;
     let login = Login {
-        pair: Credentials {
+        credentials: Credentials {
             access_key_id,
             secret_access_key: secret_access_key.into(),
         },
@@ -340,7 +340,7 @@ mod tests {
 
     fn open(sessions: &mut Sessions, account: &str) -> String {
         let login = Login {
-            pair: random(),
+            credentials: random(),
             temporary: None,
         };
         sessions.open(login, account.to_owned())

@@ -318,7 +318,7 @@ impl DataDir {
     pub fn open_drives(&self, options: DriveOptions<'_>) -> Result<Drives> {
         let stored = self.read_drives()?;
         if let Some(record) = &stored {
-            mirrored::mend(DRIVES_RECORD, &self.path.join(DRIVES_FILE), record);
+            mirrored::repair(DRIVES_RECORD, &self.path.join(DRIVES_FILE), record);
         }
         let old_record = stored.unwrap_or_default();
 

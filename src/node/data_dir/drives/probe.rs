@@ -176,7 +176,7 @@ pub fn examine(
     check(marker.number)?;
 
     let opened = open(path)?;
-    mirrored::mend(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
+    mirrored::repair(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
     Ok(Found::Own(marker, opened))
 }
 

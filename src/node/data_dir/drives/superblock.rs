@@ -55,7 +55,7 @@ pub fn read_or_create(drive: &Path, nonce: u64, expectation: Expectation) -> Res
     let is_valid =
         |found: &Superblock| found.nonce == nonce && (1..=CORES_MAX.into()).contains(&found.stores);
     if let Some(superblock) = stored.filter(is_valid) {
-        mirrored::mend(RECORD, &path, &superblock);
+        mirrored::repair(RECORD, &path, &superblock);
         return Ok(superblock.stores);
     }
 

@@ -35,7 +35,7 @@ const CLIENTS = {
 };
 
 /** Shows the secret of a key that was just created or rotated. */
-export function pairDialog(key) {
+export function credentialsDialog(key) {
   const endpoint = input("endpoint", { type: "url", value: s3Endpoint() });
   const client = select(
     "client",

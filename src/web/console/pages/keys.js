@@ -3,7 +3,7 @@
 import { admin, allPages, mayOperate, requireUnchanged } from "../lib/api.js";
 import { localTime, time, words } from "../lib/format.js";
 import { bucketRights } from "../lib/rights.js";
-import { pairDialog } from "../dialogs/snippets.js";
+import { credentialsDialog } from "../dialogs/snippets.js";
 import {
   badge,
   button,
@@ -92,7 +92,7 @@ async function create(reload) {
   if (!key) return;
 
   reload();
-  await pairDialog(key);
+  await credentialsDialog(key);
 }
 
 async function rotate(key, reload) {
@@ -114,7 +114,7 @@ async function rotate(key, reload) {
   if (!rotated) return;
 
   // Show the new secret before reloading the list, which would end the session if it uses this key.
-  if (rotated.secret_access_key) await pairDialog(rotated);
+  if (rotated.secret_access_key) await credentialsDialog(rotated);
   for (const warning of rotated.warnings) toast(warning, "error");
   await reload();
 }

@@ -115,7 +115,7 @@ pub(super) async fn assume(
 
     let identity = signer.principal.identity();
     Ok(Assumed::Role(Login {
-        pair: Credentials {
+        credentials: Credentials {
             access_key_id: token.access_key_id,
             secret_access_key: String::from_utf8_lossy(signer.secret.expose())
                 .into_owned()
