@@ -501,7 +501,7 @@ impl Matcher<'_> {
             ),
             (_, None) if self.matching.record.vacated.contains(path) => {
                 format!(
-                    "its drive has moved to another path. Give the new path with --drive, or run \
+                    "its drive has moved to another path. Change this --drive to the new path, or run \
                      `hamster drive add {path}` if this is a new disk"
                 )
             }
