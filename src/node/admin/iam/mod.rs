@@ -1,10 +1,11 @@
-//! The operations behind the IAM API, whose requests [`server`] passes on.
+//! The operations behind the IAM API. [`server`] forwards that API's requests to them.
 //!
-//! A user is one key record, with its access keys and its inline policies. So each operation is one command, which
-//! names the record that it expects. If another command has changed the record first, the operation starts again, and
-//! both take effect. No operation here makes an administrator, or changes a key that the IAM API has not created.
+//! A user is a single key record, which contains the user's access keys and inline policies. Each operation is
+//! therefore a single compare-and-swap command. If another command changed the record first, the operation retries, so
+//! that both changes take effect. No operation here creates an administrator, or changes a key that the IAM API did not
+//! create.
 //!
-//! The messages are AWS's where AWS has one, because clients show and match them.
+//! Error messages use AWS's wording where AWS has one, because clients display and match them.
 
 mod policies;
 pub(crate) mod server;
@@ -31,6 +32,7 @@ const PATH_BYTES_MAX: usize = 512;
 pub(super) async fn create_user(admin: &Admin, request: IamUserRequest) -> RpcResult<IamCreated> {
     let IamUserRequest { name, path } = request;
     check_name_and_path(&name, &path)?;
+
     keys::catch_up(admin).await?;
     if admin.metadata.generation() < IAM_GENERATION {
         return Err(ErrorCode::FailedPrecondition
@@ -89,6 +91,7 @@ pub(super) async fn delete_user(admin: &Admin, request: KeyName) -> RpcResult<Em
 /// Gives a user another access key, and returns its secret.
 pub(super) async fn create_access_key(admin: &Admin, request: KeyName) -> RpcResult<IamCreated> {
     keys::catch_up(admin).await?;
+
     let generated = credentials::random();
     let pair = KeyPair {
         created_ms: unix_ms(),
@@ -114,7 +117,7 @@ pub(super) async fn create_access_key(admin: &Admin, request: KeyName) -> RpcRes
     })
 }
 
-/// Activates, deactivates or deletes an access key. Its sessions work only while it does.
+/// Activates, deactivates or deletes an access key. The access key's sessions work only while it is active.
 pub(super) async fn change_access_key(
     admin: &Admin,
     request: IamAccessKeyRequest,
@@ -167,8 +170,8 @@ pub(super) async fn change_policy(admin: &Admin, request: IamPolicyRequest) -> R
     Ok(Empty {})
 }
 
-/// Applies `change` to the current record of a user, and returns the user's name as it is stored. The operation's time
-/// limit ends the attempts.
+/// Applies `change` to the current record of a user, and returns the user's name as it is stored. Retries after a
+/// conflict until the operation times out.
 async fn edit(
     admin: &Admin,
     name: &str,
@@ -188,7 +191,8 @@ async fn edit(
     }
 }
 
-/// Replaces the record `old` with `new`. Returns false if the stored record was another, which this node then knows.
+/// Replaces the record `old` with `new`. If the stored record is not `old`, returns false after this node has caught up
+/// with the stored record.
 async fn try_commit(
     admin: &Admin,
     name: &str,
@@ -234,7 +238,7 @@ fn check_name_and_path(name: &str, path: &str) -> RpcResult<()> {
     Ok(())
 }
 
-/// Fails if an access key would not work although it is active.
+/// Fails if an access key would not work even after its activation.
 fn check_can_activate(admin: &Admin, key: &KeyRecord, pair: &KeyPair) -> RpcResult<()> {
     if key.is_disabled {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -244,7 +248,7 @@ fn check_can_activate(admin: &Admin, key: &KeyRecord, pair: &KeyPair) -> RpcResu
         )));
     }
 
-    // No node is ready while an active access key cannot be decrypted.
+    // Nodes are not ready while any active access key cannot be decrypted, so such a key must stay inactive.
     if admin
         .secrets
         .roots

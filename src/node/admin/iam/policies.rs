@@ -14,7 +14,7 @@ fn malformed(why: impl std::fmt::Display) -> RpcError {
     ErrorCode::InvalidPolicy.with(format!("The policy is not valid: {why}."))
 }
 
-/// Checks one new policy by itself.
+/// Validates one new policy in isolation.
 pub(super) fn check(name: &str, document: &str) -> RpcResult<()> {
     let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_valid_byte) {
@@ -24,8 +24,8 @@ pub(super) fn check(name: &str, document: &str) -> RpcResult<()> {
     }
     Policy::parse(document, Holder::Key).map_err(malformed)?;
 
-    // The joined policy has the latest version, in which `${` begins a variable. The parser refuses that text in an
-    // older version, but does not see it if it is written with escapes.
+    // The joined policy has the latest policy version, in which `${` begins a variable. The parser rejects `${` in an
+    // older version, but misses it if it is written with JSON escapes. So parse the normalised text as well.
     let parsed: Value = serde_json::from_str(document).map_err(malformed)?;
     Policy::parse(&parsed.to_string(), Holder::Key).map_err(malformed)?;
 
@@ -68,7 +68,8 @@ pub(super) fn join(documents: &BTreeMap<String, String>) -> RpcResult<String> {
     Ok(json!({"Version": "2012-10-17", "Statement": joined}).to_string())
 }
 
-/// Fails unless the policies of a user, each of which is valid, are together within the limits of one policy.
+/// Fails unless a user's policies together stay within the limits of a single policy. Each policy must already be
+/// valid.
 pub(super) fn check_total(
     user: &str,
     documents: &BTreeMap<String, String>,
@@ -92,7 +93,7 @@ pub(super) fn check_total(
     }
 }
 
-/// Returns the statements of a valid policy, which may give one without a list.
+/// Returns the statements of a valid policy. `Statement` may be a list or a single statement.
 fn statements(policy: &Value) -> &[Value] {
     match &policy["Statement"] {
         Value::Array(list) => list,

@@ -97,7 +97,7 @@ fn created(report: IamCreated) -> Option<Created> {
     })
 }
 
-/// Gives an error the code on which IAM's clients branch.
+/// Converts an error to the IAM error code that clients expect.
 fn refusal(error: RpcError) -> S3Error {
     let code = match error.code() {
         ErrorCode::NotFound => Code::NoSuchEntity,

@@ -23,7 +23,7 @@ pub struct IamAccessKeyRequest {
     pub user: String,
     /// The id of one of the user's access keys.
     pub access_key_id: String,
-    /// Whether the access key is to work; absent to delete it.
+    /// Whether the access key becomes active; absent to delete it.
     pub is_active: Option<bool>,
 }
 
@@ -39,7 +39,7 @@ pub struct IamPolicyRequest {
     pub document: Option<String>,
 }
 
-/// A new IAM user, or a new access key of one.
+/// A new IAM user, or a new access key of an IAM user.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(!default)]

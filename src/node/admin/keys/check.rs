@@ -51,6 +51,7 @@ fn check_size(request: &CheckRequest) -> RpcResult<()> {
             request.resource.len()
         )));
     }
+
     let bytes: usize = request.context.iter().map(String::len).sum();
     if request.context.len() > CONTEXT_KEYS_MAX || bytes > CONTEXT_BYTES_MAX {
         return Err(invalid(format!(
@@ -81,6 +82,7 @@ fn parse_context(pairs: &[String]) -> RpcResult<GivenContext> {
     for pair in pairs {
         given.push(parse_pair(pair)?);
     }
+
     for (key, value) in [
         (Key::CurrentTime, iso8601_string(unix_ms())),
         (Key::EpochTime, (unix_ms() / 1000).to_string()),
@@ -89,6 +91,7 @@ fn parse_context(pairs: &[String]) -> RpcResult<GivenContext> {
             given.push((key, value));
         }
     }
+
     Ok(GivenContext {
         values: given,
         is_incomplete: Cell::new(false),
@@ -107,6 +110,7 @@ pub(in crate::admin) async fn check(
         ))
     })?;
     let context = parse_context(&request.context)?;
+
     admin.metadata.read_barrier().await?;
     let principal = match request.name.as_str() {
         ANONYMOUS_NAME => Principal::Anonymous,
@@ -121,6 +125,7 @@ pub(in crate::admin) async fn check(
                     lacks_context: false,
                 });
             }
+
             // An IAM user's policies can be checked before it has an access key.
             let pair = key.current_pairs().next();
             let access_key_id = pair.map_or("", |pair| &pair.access_key_id);
@@ -136,6 +141,7 @@ pub(in crate::admin) async fn check(
             Principal::Key(Rc::new(identity))
         }
     };
+
     let path = request
         .resource
         .strip_prefix(S3_ARN)
@@ -151,6 +157,7 @@ pub(in crate::admin) async fn check(
     } else {
         access::arn(name, key)
     };
+
     let record = admin.metadata.local_bucket(name).await?;
     let policy = record.as_ref().and_then(|record| {
         Some(Policy::stored(
@@ -158,6 +165,7 @@ pub(in crate::admin) async fn check(
             Holder::Bucket(name),
         ))
     });
+
     let version = match key {
         Some(key) if record.is_some() => {
             admin
@@ -171,6 +179,7 @@ pub(in crate::admin) async fn check(
         Some(version) if !version.is_delete_marker() => Object::Found(version),
         _ => Object::Missing,
     };
+
     let bucket = record.as_deref().map(|record| Bucket {
         record,
         policy: policy.as_ref(),
@@ -184,6 +193,7 @@ pub(in crate::admin) async fn check(
         context: &context,
     }
     .decide();
+
     let assumes_itself = action == Action::ASSUME_ROLE
         && decision.reason == Reason::NoAllow
         && key_of_arn(&resource).is_some_and(|name| Some(name) == principal.name());

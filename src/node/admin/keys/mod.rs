@@ -35,7 +35,7 @@ use crate::jobs::blocking;
 use crate::limits::ISSUER_FETCH_TIMEOUT;
 use crate::text::quoted;
 
-/// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
+/// A node refuses to set deadlines if its clock is off by more than this many milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
 /// The maximum number of claim rules of a role. Each is compared with a token's claims.
 const CLAIM_RULES_MAX: usize = 64;
@@ -86,7 +86,7 @@ fn find_key(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
     })
 }
 
-/// Returns the time for a deadline, in milliseconds since 1970, unless this node's clock is wrong.
+/// Returns the current time in milliseconds since 1970, for use in a deadline. Fails if this node's clock is wrong.
 fn trusted_time(admin: &Admin) -> RpcResult<u64> {
     match admin.group.stats().clock_skew_ms.unsigned_abs() {
         ..=SKEW_MAX_MS => Ok(unix_ms()),
@@ -98,7 +98,7 @@ fn trusted_time(admin: &Admin) -> RpcResult<u64> {
     }
 }
 
-/// Waits until this node knows every key change that has been acknowledged.
+/// Waits until this node has applied every acknowledged change to the keys.
 pub(super) async fn catch_up(admin: &Admin) -> RpcResult<()> {
     admin.wait_for_start().await?;
     Ok(admin.metadata.read_barrier().await?)
@@ -111,10 +111,12 @@ fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         return KeyState::Expired;
     }
+
     // A node without a root credential cannot tell whether the secret can be decrypted.
     if admin.secrets.roots.credentials.is_none() {
         return KeyState::Active;
     }
+
     let roots = admin.secrets.roots.table();
     let is_readable = |pair| roots.root_keys().decrypt_pair(pair).is_some();
     if key.current_pairs().all(is_readable) {
@@ -124,7 +126,7 @@ fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
     }
 }
 
-/// Describes an earlier pair, unless its grace period has ended.
+/// Describes a key's earlier credentials; `None` if their grace period has ended.
 fn previous_credentials(pair: &KeyPair) -> Option<PreviousCredentials> {
     let until_ms = pair.until_ms.filter(|ms| *ms > unix_ms())?;
     Some(PreviousCredentials {
@@ -188,7 +190,8 @@ fn iam_report(key: &KeyRecord) -> Option<IamReport> {
     })
 }
 
-/// Returns the refusal to edit an IAM user. Its manager, such as Terraform, would not see the change, or would undo it.
+/// Returns the error for an attempt to edit an IAM user. The tool that manages the user, such as Terraform, would not
+/// see the change, or would undo it.
 fn managed_by_iam(key: &KeyRecord) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
         "cannot change the key {0}, because the IAM API manages it: change its policies and replace its access keys there, \
@@ -206,7 +209,8 @@ fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) 
     report
 }
 
-/// Creates or replaces a key. Its service accounts are disabled and enabled with it, and expire no later.
+/// Creates or replaces a key. The key's service accounts are disabled and enabled together with it, and expire no later
+/// than the key.
 pub(super) async fn commit(
     admin: &Admin,
     old: Option<&KeyRecord>,
@@ -235,7 +239,7 @@ pub(super) async fn change_key(
     commit_change(admin, name, old, new.as_ref(), revoked).await
 }
 
-/// Like [`change_key`], with the fingerprints that the cluster is to remember.
+/// Like [`change_key`], but the caller supplies the fingerprints of the credentials to remember as revoked.
 pub(super) async fn commit_change(
     admin: &Admin,
     name: &str,
@@ -243,7 +247,7 @@ pub(super) async fn commit_change(
     new: Option<&KeyRecord>,
     revoked: Vec<raft::state::record::RevokedPair>,
 ) -> RpcResult<()> {
-    // No node is ready while a key that is in use cannot be decrypted.
+    // Nodes are not ready while any key in use cannot be decrypted, so such a key must not return to use.
     let is_unusable = |key| key_state(admin, key) == KeyState::Unusable;
     if new.is_some_and(is_unusable) && old.is_some_and(|old| !is_unusable(old)) {
         let remedy = match new.and_then(|new| new.iam.as_ref()) {
@@ -256,7 +260,7 @@ pub(super) async fn commit_change(
         )));
     }
 
-    // The IAM API ignores the case of a name.
+    // The IAM API ignores the case of names, so a name that differs from an IAM user's only in case is taken too.
     if old.is_none()
         && new.is_some()
         && let Ok((user, _)) = iam_users::find(admin.metadata.keys(), name)
@@ -309,12 +313,14 @@ pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult
              the command at a node that serves S3",
         )
     })?;
+
     let roots = admin.secrets.roots.table();
     if roots.get(&pair.access_key_id).is_some() {
         return Err(invalid(
             "this access key id belongs to the root credential: change the root credential first",
         ));
     }
+
     let encrypted_secret = writer.encrypt(
         &pair.access_key_id,
         &Secret::new(pair.secret_access_key.as_str()),
@@ -328,7 +334,7 @@ pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult
     })
 }
 
-/// Validates the given parts of a request, and puts them into a key.
+/// Validates the fields that are present in a request, and stores them in `key`.
 pub(super) async fn apply_request(
     admin: &Admin,
     request: KeyRequest,
@@ -347,14 +353,17 @@ pub(super) async fn apply_request(
                 "cannot limit a key to a prefix before all nodes are upgraded: finish the upgrade, or use --policy",
             ));
         }
+
         let before = key.clone();
         permissions.store_in(key);
         if *key != before {
             minio::check_independent(admin, key)?;
-            // Otherwise the next `mc admin policy create` would bring the earlier permissions back.
+            // Detach the key from `mc admin`, whose next `policy create` would otherwise restore the earlier
+            // permissions.
             key.minio = None;
         }
     }
+
     if let Some(ms) = request.expires_ms {
         if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
             return Err(invalid(
@@ -363,6 +372,7 @@ pub(super) async fn apply_request(
         }
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
     }
+
     if let Some(is_disabled) = request.is_disabled {
         minio::lockout::set(key, is_disabled.then_some(Lockout::Operator));
     }
@@ -373,10 +383,10 @@ pub(super) async fn apply_request(
 }
 
 impl Permissions {
-    /// Checks what does not depend on the cluster.
+    /// Performs the checks that do not depend on the cluster.
     ///
     /// # Errors
-    /// What is wrong, with the next step.
+    /// Returns a message that says what is wrong and how to fix it.
     pub fn check(&self) -> Result<(), String> {
         if let Some(entry) = self.entries().find(|entry| !is_valid_entry(entry)) {
             return Err(format!(
@@ -384,12 +394,14 @@ impl Permissions {
                 quoted(entry)
             ));
         }
+
         let mut key = KeyRecord::default();
         self.clone().store_in(&mut key);
         for text in self.policy.iter().chain(&shorthand_policy(&key)) {
             Policy::parse(text, Holder::Key)
                 .map_err(|why| format!("the policy is not valid: {why}"))?;
         }
+
         // Policies do not apply to admin operations, so these combinations would not do what they suggest.
         if self.is_read_only_admin && (self.is_admin || self.policy.is_some()) {
             return Err(
@@ -413,7 +425,8 @@ impl Permissions {
     }
 }
 
-/// Whether `--read` and `--write` take this value. A prefix has nothing that a policy would read as a wildcard or a variable.
+/// Whether this is a valid value for `--read` and `--write`. A prefix must not contain characters that a policy would
+/// read as a wildcard or a variable.
 fn is_valid_entry(entry: &str) -> bool {
     let (bucket, prefix) = bucket_and_prefix(entry);
     let is_special = |letter: char| letter.is_control() || "*?$".contains(letter);
@@ -449,6 +462,7 @@ async fn with_issuer_keys(admin: &Admin, trust: WebIdentity) -> RpcResult<WebIde
             "a role can have up to {CLAIM_RULES_MAX} of --oidc-claim, and each needs a name"
         )));
     }
+
     let is_static = !trust.jwks.is_empty();
     let issuer = trust.issuer.clone();
     let ca = trust.ca.clone();
@@ -465,6 +479,7 @@ async fn with_issuer_keys(admin: &Admin, trust: WebIdentity) -> RpcResult<WebIde
             ))
         })?
     };
+
     Ok(WebIdentity {
         jwks,
         is_static,
@@ -494,10 +509,10 @@ fn check_name(name: &str) -> RpcResult<()> {
 }
 
 impl KeyRequest {
-    /// Checks the name, the permissions and the credentials, as far as that needs no cluster.
+    /// Checks the name, the permissions and the credentials, as far as is possible without a cluster.
     ///
     /// # Errors
-    /// What is wrong, with the next step. The text has no secret.
+    /// Returns a message that says what is wrong and how to fix it. The message contains no secret.
     pub fn check(&self) -> Result<(), String> {
         check_name(&self.name).map_err(|error| error.message)?;
         if let Some(pair) = &self.pair {
@@ -507,8 +522,8 @@ impl KeyRequest {
     }
 }
 
-/// Returns the name of the key for an account of MinIO, which is the same in every run. That of a service account begins
-/// with its parent's, so that `key list` shows all keys of a person together.
+/// Returns the key name for a MinIO account. The name is deterministic. A service account's name begins with its
+/// parent's name, so that `key list` shows all keys of a person together.
 pub fn key_name_for_minio(id: &str, parent: Option<&str>) -> String {
     let digest = hex::encode(&Sha256::digest(id)[..6]);
     let candidates = match parent.map(|parent| key_name_for_minio(parent, None)) {
@@ -537,6 +552,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
             "cannot import credentials for a role: a role has no access key id or secret",
         ));
     }
+
     let may_revive = request.revive;
     let mut key = KeyRecord {
         name,
@@ -544,6 +560,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
         ..KeyRecord::default()
     };
     apply_request(admin, request, &mut key).await?;
+
     catch_up(admin).await?;
     if !may_revive && let Some(pair) = &imported {
         revoked::refuse(admin, pair, "with --revive").await?;
@@ -553,6 +570,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     key.pairs.push(encrypt_pair(admin, &pair).await?);
     let missing = missing_buckets(admin, &key).await?;
     commit(admin, None, &key).await?;
+
     let generated_secret = match imported {
         Some(_) => None,
         None => Some(pair.secret_access_key.to_string()),
@@ -572,9 +590,12 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
              or `create`",
         ));
     }
+
     let mut key = KeyRecord::clone(&old);
     apply_request(admin, request, &mut key).await?;
-    // A session does not record why it was admitted, so it would get the rights that are now meant for others.
+
+    // If the role's trust narrows, end all its sessions. A session does not record why it was admitted, so it would
+    // otherwise get rights that are now meant for other identities.
     let ends_sessions = match (&old.web_identity, &key.web_identity) {
         (Some(before), Some(after)) => !trusts_all_of(after, before),
         _ => false,
@@ -582,8 +603,10 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     if ends_sessions {
         key.pairs = vec![encrypt_pair(admin, &credentials::random()).await?];
     }
+
     let missing = missing_buckets(admin, &key).await?;
     commit(admin, Some(&old), &key).await?;
+
     let mut report = report_with_warnings(admin, &key, None);
     report.warnings.extend(missing);
     if key.is_disabled {
@@ -609,6 +632,7 @@ fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
                 .subjects
                 .iter()
                 .all(|subject| after.subjects.contains(subject)));
+
     let keeps_claim = |name: &str| {
         let mut rules = before
             .claims
@@ -617,8 +641,11 @@ fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
             .peekable();
         rules.peek().is_some() && rules.all(|rule| after.claims.contains(rule))
     };
-    // Keys that are fetched change without an update. An operator who removes a given one may know that it has leaked.
+
+    // Fetched issuer keys change without an update, so only static keys are compared. An operator who removes a static
+    // key may know that it has leaked.
     let keeps_keys = !after.is_static || web_identity::has_all_keys(&after.jwks, &before.jwks);
+
     after.issuer == before.issuer
         && after.audience == before.audience
         && after.ca == before.ca
@@ -642,13 +669,14 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
             old.name
         )));
     }
+
     let mut key = KeyRecord {
         pairs: vec![encrypt_pair(admin, &pair).await?],
         ..KeyRecord::clone(&old)
     };
     if request.grace_ms > 0 {
-        // Earlier pairs keep their grace too, so that a rotation whose reply was lost can be
-        // repeated.
+        // Credentials from earlier rotations also keep their grace period, so that a rotation can be repeated if its
+        // reply was lost.
         let now_ms = trusted_time(admin)?;
         let end_ms = now_ms
             .saturating_add(request.grace_ms)
@@ -663,6 +691,7 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
             }
         }
     }
+
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
             "the key has reached the limit of {KEY_PAIRS_MAX} working secrets: wait until a grace \
@@ -684,13 +713,14 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
     let name = &request.name;
     let key = find_key(admin, name)?;
 
-    // The `apply --prune` of version 0.4 takes an IAM user for a key that nobody has declared.
+    // In version 0.4, `apply --prune` mistakes an IAM user for an undeclared key, and would revoke it.
     if key.iam.is_some() && !request.allows_iam_user {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "cannot revoke the key {name}, because the IAM API manages it: delete the user there, or run `hamster key \
              revoke {name}` with the version of the nodes"
         )));
     }
+
     let warning = changes_remain(&key);
 
     let mut revocation = Revocation::new(admin, key, &request);
@@ -711,8 +741,8 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
     Ok(report)
 }
 
-/// Returns the warning that ends the cure of an admin key. Its thief can hide behind any key or IAM user that the
-/// operator knows, and only the audit log shows that.
+/// Returns the warning to show after an admin key has been disabled, rotated or revoked. A thief of the key can keep
+/// access through any key or IAM user, even one that the operator recognises, and only the audit log reveals that.
 fn changes_remain(key: &KeyRecord) -> Option<String> {
     key.is_admin.then(|| {
         format!(

@@ -1,4 +1,5 @@
-//! Gives a key what `hamster apply` declares. Only a node can tell whether a secret differs.
+//! Makes a key match its declaration for `hamster apply`. This runs on a node, because only a node can tell whether a
+//! secret differs.
 
 use engine::io::unix_ms;
 use raft::state::record::KeyRecord;
@@ -21,8 +22,8 @@ use crate::config::credentials::Credentials;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeclaredKey {
-    /// The key. Its absent parts stay as they are. A new key needs credentials, and other credentials end the present
-    /// ones.
+    /// The key. Absent fields stay unchanged. A new key needs credentials. For an existing key, different credentials
+    /// replace the current ones.
     pub key: KeyRequest,
     /// Only reports the differences.
     pub dry_run: bool,
@@ -35,6 +36,7 @@ pub(in crate::admin) async fn reconcile(
     let mut request = declared.key;
     check_name(&request.name)?;
     catch_up(admin).await?;
+
     let stored = admin.metadata.keys().named(&request.name);
     let old = stored.as_deref().cloned().unwrap_or_else(|| KeyRecord {
         name: request.name.clone(),
@@ -56,7 +58,8 @@ pub(in crate::admin) async fn reconcile(
             "a new key needs credentials: give its access key id and its secret",
         ));
     }
-    // An expiry that has passed is refused only if it is new.
+
+    // Reject an expiry time in the past only if it differs from the stored one.
     if request.expires_ms == old.expires_ms {
         request.expires_ms = None;
     }
@@ -77,7 +80,7 @@ pub(in crate::admin) async fn reconcile(
     if let Some(mut credentials) = credentials {
         refuse_revoked(&credentials).await?;
 
-        // The present secret may have leaked, so it is replaced even if the key cannot get its new id.
+        // If another key has the declared id, keep the current id but still replace the secret, which may have leaked.
         let owner = admin.metadata.keys().with_id(&credentials.access_key_id);
         if let Some(present) = old.pairs.first()
             && let Some(owner) = owner.filter(|owner| owner.name != key.name)
@@ -95,6 +98,7 @@ pub(in crate::admin) async fn reconcile(
     if key != old && !declared.dry_run {
         commit(admin, stored.as_deref(), &key).await?;
     }
+
     match id_owner {
         Some(owner) => Err(ErrorCode::FailedPrecondition.with(format!(
             "the key {} has this access key id, so the key {} takes the declared secret with its present id: choose \

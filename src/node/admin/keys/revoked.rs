@@ -1,8 +1,9 @@
-//! Keeps revoked credentials from coming back by accident, as when an init container runs again.
+//! Prevents revoked credentials from being restored by accident, for example when an init container runs again.
 //!
-//! The command that revokes a key or replaces its credentials also stores their fingerprint. Every operation that takes
-//! credentials from its caller refuses those with a stored fingerprint, unless the caller asks to revive them. A
-//! fingerprint does not depend on the root credential, so it outlasts a change of that credential.
+//! The command that revokes a key or replaces its credentials also stores a fingerprint of the old credentials. Every
+//! operation that accepts credentials from its caller rejects those with a stored fingerprint, unless the caller asks
+//! to revive them. A fingerprint does not depend on the root credential, so it survives a change of the root
+//! credential.
 
 use std::time::Duration;
 
@@ -20,16 +21,16 @@ use crate::config::stretch::{Cost, stretch};
 use crate::error::Error;
 use crate::jobs::blocking;
 
-/// The cost of hashing a secret, which takes a few milliseconds. It is frozen. It is lower than the root secret's,
-/// because every revocation pays it, and because these secrets no longer work.
+/// The cost of hashing a secret, which takes a few milliseconds. The value is frozen. It is lower than the cost for the
+/// root secret, because every revocation pays it, and because these secrets no longer work.
 const COST: Cost = Cost {
     memory_kib: 4 << 10,
     passes: 3,
 };
 const HASH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the fingerprints of the credentials that end if the key `name` becomes `new`, or (`None`) is revoked. This
-/// cannot fail, so that nothing prevents a revocation.
+/// Returns the fingerprints of the credentials that stop working if the key `name` is replaced by `new`, or is revoked
+/// if `new` is `None`. This function cannot fail, so that nothing prevents a revocation.
 pub(super) async fn ended_by(
     admin: &Admin,
     name: &str,
@@ -42,12 +43,13 @@ pub(super) async fn ended_by(
         return Vec::new();
     }
 
-    // No script chooses the access key id of a self-made account, and a user must not push out the other fingerprints.
+    // Skip the service accounts that users create for themselves. No script chooses their access key ids, and a user
+    // must not be able to evict other fingerprints.
     if old.minio.as_ref().is_some_and(|it| it.is_self_made) {
         return Vec::new();
     }
 
-    // A pair counts from the start of its grace period, because no command marks the end.
+    // Credentials count as revoked from the start of their grace period, because no command marks its end.
     let ended_pairs = match new {
         None => &old.pairs[..],
         // The IAM API generates all credentials itself, so no script can bring them back.
@@ -72,7 +74,8 @@ pub(super) async fn ended_by(
             }
         }
 
-        // A fingerprint without a secret matches every secret of its id, so that id must be out of use.
+        // A fingerprint without a secret hash matches every secret of its id, so store it only if the id is no longer
+        // in use.
         let keeps_id = new.is_some_and(|new| new.pairs[0].access_key_id == *id);
         if secret_hash.is_some() || !keeps_id {
             fingerprints.push(RevokedPair {
@@ -107,8 +110,8 @@ pub(super) async fn spare(
     }
 }
 
-/// Fails if the credentials were revoked or replaced. `revival` ends the advice "bring them back ...". The caller has
-/// passed a read barrier.
+/// Fails if the credentials were revoked or replaced. `revival` completes the advice "bring them back ..." in the error
+/// message. The caller must have passed a read barrier.
 pub(in crate::admin) async fn refuse(
     admin: &Admin,
     credentials: &Credentials,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::secret::{SecretText, is_for_logs, omit_from_logs};
 
 /// The request of [`CreateKey`](crate::admin::api::CreateKey) and
-/// [`UpdateKey`](crate::admin::api::UpdateKey). An update keeps the parts that are absent.
+/// [`UpdateKey`](crate::admin::api::UpdateKey). An update leaves absent fields unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeyRequest {
@@ -32,8 +32,8 @@ pub struct KeyRequest {
     pub revive: bool,
 }
 
-/// Writes a role's trust. Keys and certificates would not fit in a line of the audit log, so the form for the logs only
-/// says whether they were given.
+/// Serialises a role's trust. Keys and certificates would not fit in a line of the audit log, so the form for the logs
+/// only says whether they were given.
 fn serialize_trust<S: Serializer>(trust: &Option<WebIdentity>, out: S) -> Result<S::Ok, S::Error> {
     let Some(trust) = trust else {
         return out.serialize_none();
@@ -70,7 +70,7 @@ pub struct Permissions {
     pub is_read_only_admin: bool,
 }
 
-/// An access key id and its secret, which neither `Debug` nor the audit log shows.
+/// An access key id and its secret. Neither `Debug` nor the audit log shows the secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Pair")]
@@ -96,11 +96,12 @@ pub struct KeyName {
 pub struct RevokeRequest {
     /// The key's name.
     pub name: String,
-    /// The credentials of the key that is about to take this one's place. If they are this key's, they are not
-    /// remembered as revoked.
+    /// The credentials of the key that is about to replace this key. If they are also this key's credentials, they are
+    /// not remembered as revoked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub successor: Option<KeyCredentials>,
-    /// Keeps the service accounts that the key has created for other users or for root. So does a `successor`.
+    /// Keeps the service accounts that the key created for other users or for root. Giving a `successor` has the same
+    /// effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_created_accounts: bool,
     /// Revokes the key even if it is an IAM user.
@@ -109,7 +110,7 @@ pub struct RevokeRequest {
     /// Removes the key as `mc admin` does: its credentials can be added again, unless an operator has disabled it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_removal: bool,
-    /// The caller repeats the request for as long as the response has `is_paused`.
+    /// Whether the caller will repeat the request for as long as the response has `is_paused`.
     #[serde(skip_serializing_if = "omit_from_logs")]
     pub may_pause: bool,
 }
@@ -123,11 +124,12 @@ pub struct RevokeReport {
     pub name: String,
     /// The keys of the service accounts that were revoked with it.
     pub revoked_accounts: Vec<String>,
-    /// The keys of the service accounts that it has created, and that were kept.
+    /// The keys of the service accounts that this key created, and that were kept.
     pub remaining_accounts: Vec<String>,
     /// What else a thief of the key may have left behind, one sentence each.
     pub warnings: Vec<String>,
-    /// The key and some of its accounts still exist, so the request must be repeated.
+    /// Whether the revocation is incomplete. If so, the key and some of its accounts still exist, and the request must
+    /// be repeated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
 }
@@ -159,11 +161,11 @@ pub struct RotateRequest {
 pub struct KeyReport {
     /// The key's name.
     pub name: String,
-    /// The key's ARN, by which policies and STS requests name it.
+    /// The key's ARN, by which policies and STS requests refer to it.
     pub arn: String,
     /// The key's access key id; absent for a role and for an IAM user.
     pub access_key_id: Option<String>,
-    /// The key's secret, only in the response that has generated it.
+    /// The key's secret. It is present only in the response to the request that generated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_access_key: Option<String>,
     /// `active`, `disabled`, `expired`, or `unusable` if the node cannot decrypt the key's secret.
@@ -192,7 +194,7 @@ pub struct KeyReport {
     pub oidc_subjects: Vec<String>,
     /// Whether the key is a read-only administrator.
     pub read_only_admin: bool,
-    /// The likely mistakes in the key's permissions, one sentence each. A list of keys omits those about a policy's
+    /// Likely mistakes in the key's permissions, one sentence each. `ListKeys` omits the warnings about a policy's
     /// text.
     pub warnings: Vec<String>,
     /// The claims that a role requires.
@@ -209,7 +211,7 @@ pub struct KeyReport {
     /// Set for a user of the IAM API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iam: Option<IamReport>,
-    /// For a service account from `mc admin`, the name of the key that has created it, or else has set its secret.
+    /// For a service account from `mc admin`, the name of the key that created it or set its secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub creator: Option<String>,
 }
@@ -262,7 +264,7 @@ impl KeyReport {
         }
     }
 
-    /// Names the interface that manages the key, unless that is `hamster key` or `hamster apply`.
+    /// Returns the name of the interface that manages the key; `None` if that is `hamster key` or `hamster apply`.
     pub fn manager(&self) -> Option<&'static str> {
         if self.iam.is_some() {
             Some("the IAM API")
@@ -295,7 +297,7 @@ impl fmt::Debug for KeyReport {
 #[serde(default)]
 #[schemars(!default)]
 pub struct KeyPage {
-    /// The next keys by name; none after the last.
+    /// The next keys in order of name; empty after the last page.
     pub keys: Vec<KeyReport>,
 }
 
@@ -320,8 +322,8 @@ pub struct CheckRequest {
 pub struct CheckReport {
     /// Whether the request would be allowed.
     pub allowed: bool,
-    /// The statement or rule that decides.
+    /// The statement or rule that decided the result.
     pub reason: String,
-    /// A condition has asked for a key that the request did not give.
+    /// Whether a condition referred to a condition key that the request did not give.
     pub lacks_context: bool,
 }

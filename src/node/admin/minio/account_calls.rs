@@ -1,7 +1,7 @@
 //! Answers the requests of `mc admin user svcacct` and `mc admin accesskey`.
 //!
-//! These are the only requests that a user can make. It gets the same answer for another user's name or account as for
-//! one that does not exist.
+//! These are the only requests that a user who is not an administrator can make. Such a user gets the same answer for
+//! another user's name or account as for one that does not exist.
 
 use std::sync::Arc;
 
@@ -61,7 +61,8 @@ pub(super) async fn add(session: &Session<'_>) -> RpcResult<Response> {
     let mut account: NewAccount = session.decrypted().await?;
     let user = target_user(session, account.target_user.take().unwrap_or_default())?;
 
-    // An id that a user chooses could be one that an administrator needs later, and its refusal would reveal a key.
+    // A user must not choose the id. An administrator might need that id later, and the rejection of a taken id would
+    // reveal that a key exists.
     let is_self_made = session.owner().is_some();
     if is_self_made
         && account
@@ -146,7 +147,8 @@ pub(super) async fn remove(session: &Session<'_>) -> RpcResult<Response> {
         revocation::check_removal(session.admin, &account)?;
     }
 
-    // The account may have been an administrator once, and a user must not end the accounts of others through it.
+    // The account may once have been an administrator and created accounts for others. A user must not be able to
+    // revoke those accounts by removing this one.
     let request = RevokeRequest {
         keeps_created_accounts: is_owner,
         is_removal: true,
@@ -162,7 +164,7 @@ pub(super) async fn info(session: &Session<'_>) -> RpcResult<Response> {
     session.encrypted(&info).await
 }
 
-/// Serves `mc admin accesskey info`. Temporary credentials are not stored, so it knows only service accounts.
+/// Serves `mc admin accesskey info`. Only service accounts can be found, because temporary credentials are not stored.
 pub(super) async fn access_key_info(session: &Session<'_>) -> RpcResult<Response> {
     let account = match named_account(session) {
         Err(error) if error.code() == ErrorCode::NoSuchServiceAccount => {
@@ -183,13 +185,13 @@ pub(super) async fn list(session: &Session<'_>) -> RpcResult<Response> {
     session.encrypted(&json!({"accounts": accounts})).await
 }
 
-/// Serves `mc admin accesskey list`, which asks for several users at once.
+/// Serves `mc admin accesskey list`, which asks for several users in one request.
 pub(super) async fn list_by_user(session: &Session<'_>) -> RpcResult<Response> {
     let admin = session.admin;
     let mut users = session.parameters("users")?;
     if session.parameter("all")? == "true" {
         if session.owner().is_some() {
-            // After exactly this message, mc asks for the caller's own accounts.
+            // When mc receives exactly this message, it falls back to asking for the caller's own accounts.
             return Err(ErrorCode::Denied.with("Access Denied."));
         }
         users = all_users(admin);
@@ -219,7 +221,7 @@ pub(super) async fn list_by_user(session: &Session<'_>) -> RpcResult<Response> {
     session.encrypted(&Value::Object(listing)).await
 }
 
-/// Returns the access key id of the user that a request is about. An empty one stands for the caller.
+/// Returns the access key id of the user that a request is about. An empty `given` means the caller.
 fn target_user(session: &Session<'_>, given: String) -> RpcResult<String> {
     let own_id = &session.request.access_key_id;
     if given.is_empty() {
@@ -272,7 +274,7 @@ fn parent_id(admin: &Admin, account: &KeyRecord) -> String {
     current.or_else(recorded).unwrap_or_default()
 }
 
-/// MinIO gives the start of 1970 for no expiry, and mc needs a value.
+/// Formats an expiry time. mc needs a value, so "no expiry" is the start of 1970, as in MinIO.
 fn expiration(expires_ms: Option<u64>) -> String {
     iso8601_string(expires_ms.unwrap_or(0))
 }
@@ -290,7 +292,7 @@ fn summaries(admin: &Admin, user: &str) -> RpcResult<Vec<Value>> {
 
 fn summary(admin: &Admin, key: &KeyRecord) -> Value {
     let account = key.minio.clone().unwrap_or_default();
-    // As at MinIO, the status is the account's own.
+    // As in MinIO, the status is the account's own, and ignores whether its user is disabled.
     let status = match lockout::of(key) {
         None | Some(Lockout::WithUser) => "on",
         Some(_) => "off",

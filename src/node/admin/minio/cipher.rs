@@ -1,8 +1,9 @@
-//! The encryption of some bodies of MinIO's admin API, whose password is the caller's secret.
+//! Encrypts and decrypts the bodies that MinIO's admin API protects. The password is the caller's secret.
 //!
-//! A body is a salt, the number of a scheme, a nonce, and fragments that each end with a tag (the format of the Go library
-//! secure-io/sio-go). A fragment's nonce ends with its position, from 1. Its associated data is a byte that marks the last
-//! fragment, and the tag of an empty fragment 0.
+//! The format is that of the Go library secure-io/sio-go. A body consists of a salt, a scheme number, a nonce, and
+//! fragments that each end with an authentication tag. A fragment's nonce ends with the fragment's position, counted
+//! from 1. A fragment's associated data is a byte that marks the last fragment, followed by the tag of an empty
+//! fragment at position 0.
 
 use std::num::NonZeroU32;
 
@@ -16,7 +17,7 @@ const NONCE_BYTES: usize = 8;
 const HEADER_BYTES: usize = SALT_BYTES + 1 + NONCE_BYTES;
 const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
-/// The plain text of each fragment but the last, in bytes.
+/// The size of the plain text of every fragment except the last, in bytes.
 const FRAGMENT_BYTES: usize = 16 << 10;
 
 const ARGON2_AES: u8 = 0;
@@ -37,6 +38,7 @@ impl Stream {
     fn new(password: &[u8], header: &[u8; HEADER_BYTES]) -> Option<Stream> {
         let salt = &header[..SALT_BYTES];
         let scheme = header[SALT_BYTES];
+
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         match scheme {
             ARGON2_AES | ARGON2_CHACHA => {
@@ -53,6 +55,7 @@ impl Stream {
             }
             _ => return None,
         }
+
         let algorithm = if scheme == ARGON2_CHACHA {
             &CHACHA20_POLY1305
         } else {
@@ -82,15 +85,18 @@ impl Stream {
     }
 }
 
-/// Returns the plain text; `None` if the body is damaged or has another password. It takes 64 MiB and about 0.1 s of CPU time.
+/// Returns the plain text; `None` if the body is damaged or was encrypted with another password. Decryption takes 64
+/// MiB of memory and about 0.1 s of CPU time.
 pub(super) fn decrypt(password: &[u8], body: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let (header, rest) = body.split_first_chunk()?;
     if rest.is_empty() {
         return None;
     }
+
     let stream = Stream::new(password, header)?;
     let fragments = rest.chunks(FRAGMENT_BYTES + TAG_BYTES);
     let count = fragments.len();
+
     let mut text = Zeroizing::new(Vec::with_capacity(rest.len()));
     for (position, fragment) in (1..).zip(fragments) {
         let mut buffer = Zeroizing::new(fragment.to_vec());
@@ -106,13 +112,14 @@ pub(super) fn decrypt(password: &[u8], body: &[u8]) -> Option<Zeroizing<Vec<u8>>
     Some(text)
 }
 
-/// Encrypts a text that is not empty. It uses PBKDF2, which needs no memory: the signature of the request is a cheaper test
-/// of a guessed secret than either scheme.
+/// Encrypts a text, which must not be empty. It uses PBKDF2, which needs no memory. Argon2 would add no security,
+/// because the request's signature is already a cheaper way to test a guessed secret than either scheme.
 pub(super) fn encrypt(password: &[u8], text: &[u8]) -> Option<Vec<u8>> {
     let mut header = [0; HEADER_BYTES];
     engine::io::fill_random(&mut header);
     header[SALT_BYTES] = PBKDF2_AES;
     let stream = Stream::new(password, &header)?;
+
     let fragments = text.chunks(FRAGMENT_BYTES);
     let count = fragments.len();
     let mut body = header.to_vec();

@@ -1,8 +1,9 @@
-//! Records which keys may know the secret of a service account, so that the account ends with any of them.
+//! Records which keys may know the secret of a service account, so that revoking any of those keys also revokes the
+//! account.
 //!
-//! An account inherits these keys from the caller that creates it or sets its secret. So no account can take itself or
-//! another out of a revocation: a new secret that it sets passes its own keys on, and the removal of an account between
-//! the two breaks no link.
+//! An account inherits this list of keys from the caller that creates the account or sets its secret. No account can
+//! therefore shield itself or another account from a revocation. An account that sets a new secret passes its own list
+//! on, and removing an intermediate account does not break the chain.
 
 use raft::state::generation::SELF_SERVICE_GENERATION;
 use raft::state::record::{KeyRecord, KeyReference};
@@ -11,7 +12,7 @@ use super::{caller_key, refused};
 use crate::admin::{Admin, lost_authority};
 use crate::cluster::RpcResult;
 
-/// The maximum length of each of the two lists of an account.
+/// The maximum length of each of an account's two lists, `creators` and `secret_setters`.
 const KEYS_MAX: usize = 16;
 
 pub(super) fn reference(key: &KeyRecord) -> KeyReference {
@@ -21,7 +22,8 @@ pub(super) fn reference(key: &KeyRecord) -> KeyReference {
     }
 }
 
-/// Returns the keys, other than its user, that have created an account or set its secret, directly or through others.
+/// Returns the keys, other than the account's user, that created an account or set its secret, directly or through
+/// other accounts.
 pub(super) fn of(key: &KeyRecord) -> impl Iterator<Item = &KeyReference> {
     let account = key.minio.iter();
     account.flat_map(|it| it.creators.iter().chain(&it.secret_setters))
@@ -36,7 +38,8 @@ pub(super) fn user(key: &KeyRecord) -> Option<KeyReference> {
     })
 }
 
-/// Returns the key as it is to be stored. If it is a service account with new credentials, it names the caller.
+/// Returns the key in the form in which it is stored. A service account with new credentials gets the caller recorded
+/// as its creator, or as the setter of its secret.
 pub(in crate::admin) fn recorded(
     admin: &Admin,
     old: Option<&KeyRecord>,
@@ -55,7 +58,7 @@ pub(in crate::admin) fn recorded(
     }
 
     let mut candidates = keys_behind_caller(admin)?;
-    // An earlier secret works during its grace period.
+    // An earlier secret still works during its grace period, so keep the keys that set it.
     if new.pairs.len() > 1 {
         candidates.append(&mut account.secret_setters);
     }
@@ -83,7 +86,8 @@ pub(in crate::admin) fn recorded(
     Ok(key)
 }
 
-/// Fails if a key would turn an account that ends with another key into an independent one.
+/// Fails if the caller is a key, and `old` is an account that is revoked together with another key. Such a caller must
+/// not make the account independent.
 fn check_release(admin: &Admin, old: &KeyRecord) -> RpcResult<()> {
     match of(old).find(|creator| exists(admin, creator)) {
         Some(creator) if caller_key(admin).is_some() => Err(refused(format!(
@@ -95,8 +99,8 @@ fn check_release(admin: &Admin, old: &KeyRecord) -> RpcResult<()> {
     }
 }
 
-/// Returns the caller's key, and then the keys with which that one would be revoked. The root credential, and a command
-/// on a node, have none.
+/// Returns the caller's key, followed by the keys whose revocation would also revoke the caller's key. The list is
+/// empty for the root credential, and for a command run on a node.
 fn keys_behind_caller(admin: &Admin) -> RpcResult<Vec<KeyReference>> {
     let Some(authorise) = &admin.authorise else {
         return Ok(Vec::new());

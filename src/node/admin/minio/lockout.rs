@@ -1,5 +1,5 @@
-//! Decides who may enable a key again. A key remembers the strongest [`Lockout`] that was asked for, and only a caller
-//! who could have asked for that one can end it. Does no I/O.
+//! Decides who may enable a disabled key again. A key remembers the strongest [`Lockout`] that was requested for it,
+//! and only a caller who could have requested that lockout can lift it. This module does no I/O.
 
 use raft::state::record::{KeyRecord, Lockout, MinioAccount};
 
@@ -13,7 +13,7 @@ pub(super) fn of(key: &KeyRecord) -> Option<Lockout> {
         .then(|| recorded.unwrap_or(Lockout::Operator))
 }
 
-/// Disables a key for this reason, or enables it, whatever its present lockout is.
+/// Disables a key with the given lockout, or enables it for `None`, regardless of its current lockout.
 pub(in crate::admin) fn set(key: &mut KeyRecord, lockout: Option<Lockout>) {
     key.is_disabled = lockout.is_some();
     if let Some(account) = &mut key.minio {
@@ -21,7 +21,7 @@ pub(in crate::admin) fn set(key: &mut KeyRecord, lockout: Option<Lockout>) {
     }
 }
 
-/// Disables a key, which keeps a stronger lockout.
+/// Disables a key. If the key already has a stronger lockout than the caller's, that lockout is kept.
 pub(super) fn disable(key: &mut KeyRecord, caller: Lockout) {
     let strongest = of(key).map_or(caller, |present| present.min(caller));
     set(key, Some(strongest));

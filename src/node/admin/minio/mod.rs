@@ -1,8 +1,9 @@
 //! The operations behind `mc admin`, whose requests [`server`] decodes.
 //!
-//! A user or a service account is a key that remembers the source of its permissions ([`MinioAccount`]). `mc admin` may
-//! disable and revoke any key that it sees, but it enables a key, and changes its secret or its rights, only if the key
-//! has that record. A change of a policy or of a user can concern many keys, which [`update`] brings up to date.
+//! A user or a service account is a key with a [`MinioAccount`], which records where its permissions come from. `mc
+//! admin` may disable and revoke any key that it sees. It may enable a key, or change the key's secret or rights, only
+//! if the key has that record. A change to a policy or a user can affect many keys, and [`update`] brings those keys up
+//! to date.
 
 mod account_calls;
 mod cipher;
@@ -50,9 +51,10 @@ fn refused(why: String) -> RpcError {
     ErrorCode::FailedPrecondition.with(why)
 }
 
-/// Fails if the credentials that the key `name` is to get were revoked or replaced.
+/// Fails if the new credentials for the key `name` were revoked or replaced earlier.
 async fn refuse_revoked(admin: &Admin, name: &str, credentials: &Credentials) -> RpcResult<()> {
-    // `mc admin` has no flag for a revival, and would not manage a key that the import creates.
+    // Reviving takes two steps, because `mc admin` has no flag for it, and would not manage a key that `key import`
+    // creates.
     let revival = format!(
         "in two steps: repeat this command with a temporary secret, and then give the old one to `hamster key import \
          {name} --access-key-id {} --revive`",
@@ -68,7 +70,7 @@ fn no_such_policy(name: &str) -> RpcError {
     ))
 }
 
-/// Waits until this node knows every acknowledged change, and checks the setting.
+/// Waits until this node has applied every acknowledged change, and fails if MinIO compatibility is off.
 async fn begin(admin: &Admin) -> RpcResult<()> {
     keys::catch_up(admin).await?;
     if admin.metadata.settings().is_minio_compatible {
@@ -112,7 +114,7 @@ fn caller_key(admin: &Admin) -> Option<Arc<KeyRecord>> {
     admin.metadata.keys().named(&authority.keys.last()?.name)
 }
 
-/// Returns the name of the key that has created a service account, or else has set its secret.
+/// Returns the name of the key that created a service account, or else of the key that set its secret.
 pub(super) fn creator_key(key: &KeyRecord) -> Option<&str> {
     creators::of(key).next().map(|it| it.name.as_str())
 }
@@ -154,7 +156,8 @@ pub(super) fn check_within_user(admin: &Admin, old: &KeyRecord, new: &KeyRecord)
     Ok(())
 }
 
-/// Returns a warning for each service account that has not followed its user's later expiry, or its end of a lockout.
+/// Returns a warning for each service account that kept its own state or expiry when its user was enabled, or its
+/// user's expiry changed.
 pub(super) fn accounts_left_behind(admin: &Admin, old: &KeyRecord, new: &KeyRecord) -> Vec<String> {
     let is_extended = old.expires_ms.is_some() && old.expires_ms != new.expires_ms;
     let is_enabled = old.is_disabled && !new.is_disabled;
@@ -172,7 +175,8 @@ pub(super) fn accounts_left_behind(admin: &Admin, old: &KeyRecord, new: &KeyReco
     accounts.iter().map(warning).collect()
 }
 
-/// Fails if permissions from `hamster key` would let a service account have rights that its user lacks, or outlive it.
+/// Fails if permissions set with `hamster key` would let a service account outlive its user, or have rights that its
+/// user does not have.
 pub(super) fn check_independent(admin: &Admin, key: &KeyRecord) -> RpcResult<()> {
     let name = &key.name;
     if let Some(user) = parent_key(key) {
@@ -191,7 +195,7 @@ pub(super) fn check_independent(admin: &Admin, key: &KeyRecord) -> RpcResult<()>
     Ok(())
 }
 
-/// Returns the name that policies know a user by.
+/// Returns the name by which policies refer to a user.
 fn user_name(user: &KeyRecord) -> &str {
     match &user.minio {
         Some(account) => &account.user,
@@ -210,7 +214,7 @@ fn policies_of(user: &KeyRecord) -> &[String] {
     user.minio.as_ref().map_or(&[], |account| &account.policies)
 }
 
-/// Finds the user whose current access key id this is.
+/// Finds a user by its current access key id.
 fn find_user(admin: &Admin, id: &str) -> RpcResult<Arc<KeyRecord>> {
     let key = admin.metadata.keys().with_id(id);
     let user = key.filter(|key| is_user(key) && key.pairs[0].access_key_id == id);
@@ -222,7 +226,7 @@ fn find_user(admin: &Admin, id: &str) -> RpcResult<Arc<KeyRecord>> {
     })
 }
 
-/// Whether a key has permissions of a kind that no translation gives.
+/// Whether a key has permissions that translating a MinIO policy never produces.
 fn has_flags(key: &KeyRecord) -> bool {
     key.is_read_only_admin || !key.read.is_empty() || !key.write.is_empty()
 }
@@ -242,7 +246,7 @@ fn has_secret(admin: &Admin, key: &KeyRecord, credentials: &Credentials) -> bool
     secret.is_some_and(|secret| secret.expose() == credentials.secret_access_key.as_bytes())
 }
 
-/// Fails if a user is the caller's own key, or the user of that key. MinIO refuses that too.
+/// Fails if `user` is the caller's own key, or the user to which the caller's key belongs. MinIO refuses that too.
 fn check_not_caller(admin: &Admin, caller: Option<&KeyRecord>, user: &KeyRecord) -> RpcResult<()> {
     let callers_user = caller.and_then(|caller| user_of(admin, caller));
     if caller
@@ -282,14 +286,14 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
         ..KeyRecord::default()
     });
 
-    // An init container repeats this at each start, which must not end a lockout.
+    // An init container repeats this request at every startup, so the request must not enable a disabled key.
     if request.is_disabled {
         lockout::disable(&mut new, Lockout::Administrator);
     } else if new.is_disabled {
         tracing::warn!(key = new.name, "`mc admin user add` leaves a key disabled");
     }
 
-    // New credentials would end the user's sessions.
+    // Keep the credentials if the secret is unchanged, because new credentials would end the user's sessions.
     let sets_secret = old
         .as_ref()
         .is_none_or(|old| !has_secret(admin, old, &pair));
@@ -307,7 +311,7 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
     }
     store_user(admin, old.as_deref(), new).await?;
 
-    // mc shows nothing of the response.
+    // Log the warning, because mc does not show the response.
     if sets_secret
         && let Some(old) = old
         && let Some(warning) = revocation::remaining_accounts(admin, &old)
@@ -346,6 +350,7 @@ fn checked_document(text: &str) -> RpcResult<Option<String>> {
 
 pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) -> RpcResult<Empty> {
     begin(admin).await?;
+
     let name = request.name;
     if !(1..=POLICY_NAME_BYTES_MAX).contains(&name.len())
         || name.contains(|letter: char| letter == ',' || letter.is_control())
@@ -355,11 +360,13 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
             quoted(&name)
         )));
     }
+
     let has_policy = |user: &KeyRecord| policies_of(user).contains(&name);
     let mut stored = admin
         .metadata
         .read_latest(|rows| read::minio_policies(rows))
         .await?;
+
     let mut document = None;
     let is_change = if let Some(text) = &request.document {
         let new = checked_document(text)?.ok_or_else(|| invalid("the policy is empty"))?;
@@ -379,9 +386,11 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
         }
         is_removed
     };
+
     if is_change {
-        // Nothing is stored unless every user can take its new rights.
+        // Store nothing unless the new rights of every affected user can be translated.
         check_users(admin, &accounts::with_built_in(stored), has_policy).await?;
+
         let change = ChangeMinioPolicy {
             name: name.clone(),
             document,
@@ -396,6 +405,7 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
             other => return Err(unexpected(&other)),
         }
     }
+
     update_keys(admin, Sources::new(is_change), has_policy).await?;
     Ok(Empty {})
 }
@@ -414,6 +424,7 @@ pub(super) async fn attach(
     {
         return Err(no_such_policy(name));
     }
+
     let before = BTreeSet::from_iter(policies_of(&user).iter().cloned());
     let mut after = before.clone();
     after.retain(|name| !request.detach_others && !request.detach.contains(name));
@@ -447,8 +458,8 @@ pub(super) async fn attach(
     })
 }
 
-/// Whether a key is as `hamster key import-minio` makes it for a user with the policies of `attached`. An init
-/// container that attaches them again may then go on managing the key.
+/// Whether `key` is exactly what `hamster key import-minio` creates for a user with the policies of `attached`. If so,
+/// an init container that attaches those policies again may continue to manage the key.
 fn is_imported_as(key: &KeyRecord, attached: &KeyRecord) -> bool {
     key.name == key_name_for_minio(user_name(key), None)
         && !policies_of(attached).is_empty()

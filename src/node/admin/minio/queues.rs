@@ -1,7 +1,7 @@
 //! Carries the requests of `mc admin` to core 0.
 //!
-//! Decrypting a body takes 0.1 s. So users have a queue of their own, which does not delay administrators, and one user
-//! can take only a few of its places.
+//! Decrypting a body takes 0.1 s. Users therefore have their own queue, so that they cannot delay administrators, and
+//! each user may occupy only a few places in that queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use super::update::keep_keys_updated;
 use crate::admin::Admin;
 use crate::admin::gateway::Queue;
 
-/// The maximum number of requests of one user that wait or run.
+/// The maximum number of queued or running requests per user.
 const PLACES_PER_USER: usize = 4;
 
-/// A reference to a user's entry of [`Places`]. A request holds it until core 0 is done, even if its client has left.
+/// A reference to a user's entry in [`Places`]. The reference count gives the number of places that the user occupies.
+/// A request holds its place until core 0 has finished it, even if the client has disconnected.
 type Place = Arc<()>;
 
 /// Counts the requests of each user, by the name of its key.

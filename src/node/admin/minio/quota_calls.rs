@@ -1,4 +1,5 @@
-//! Answers the requests of `mc quota`, which knows only a bucket's limit in bytes. Its other limits stay as they are.
+//! Answers the requests of `mc quota`, which knows only a bucket's limit in bytes. The bucket's other limits stay
+//! unchanged.
 
 use s3::minio::admin::Response;
 use serde::Deserialize;
@@ -9,7 +10,7 @@ use crate::admin::api::{ChangeQuota, QuotaRequest, UsageReport};
 use crate::admin::keys::invalid;
 use crate::cluster::{ErrorCode, RpcResult};
 
-/// The only kind of quota: it refuses writes.
+/// The only supported kind of quota, which rejects writes beyond the limit.
 const HARD: &str = "hard";
 
 /// An unknown field is an error, because it might be another limit.
@@ -65,7 +66,7 @@ pub(super) async fn info(session: &Session<'_>) -> RpcResult<Response> {
 
 /// Returns the usage of the request's bucket; `None` if it does not exist.
 async fn usage(session: &Session<'_>) -> RpcResult<Option<UsageReport>> {
-    // mc passes on a slash at the end of its argument.
+    // mc does not strip a trailing slash from its argument.
     let request = QuotaRequest {
         bucket: session
             .parameter("bucket")?

@@ -1,8 +1,8 @@
-//! Ends the service accounts that depend on a key that is being revoked: its own, those that it has created for others,
-//! and in turn those that any of these has created.
+//! Revokes the service accounts that depend on a key that is being revoked. These are the key's own accounts, the
+//! accounts that it created for others, and recursively the accounts that any of those created.
 //!
-//! The key is disabled first, so that it creates no more. It is deleted last, so that repeating an interrupted command
-//! still finds the accounts.
+//! The key is disabled first, so that it cannot create more accounts. It is deleted last, so that repeating an
+//! interrupted command still finds the accounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use crate::text::listed;
 
 /// The maximum number of service accounts that a message names.
 const NAMED_MAX: usize = 20;
-/// If more accounts than this end with a key, their credentials are not remembered. Each fingerprint costs a run of
-/// Argon2, and displaces an older one.
+/// If more accounts than this are revoked with a key, their credentials are not remembered as revoked. Each fingerprint
+/// costs a run of Argon2, and evicts an older fingerprint.
 const REMEMBERED_MAX: usize = 32;
 /// A resumable revocation pauses after this time, which is well within the time limit of the operation.
 const PAUSE_AFTER: Duration = Duration::from_secs(7);
 
 /// The revocation of one key.
 pub(in crate::admin) struct Revocation {
-    /// Checks the caller until the first command has taken effect.
+    /// The context for the commands. It checks the caller only until the first command has taken effect.
     pub(in crate::admin) admin: Admin,
     /// Whether the credentials stay revoked.
     pub(in crate::admin) is_permanent: bool,
     key: Arc<KeyRecord>,
-    /// Whether the accounts that the key has created for others stay.
+    /// Whether to keep the accounts that the key created for others.
     keeps_created: bool,
-    /// The accounts that have ended, by name.
+    /// The accounts that have been revoked so far, by name.
     ended: BTreeMap<String, Arc<KeyRecord>>,
 }
 
@@ -45,7 +45,8 @@ impl Revocation {
         key: Arc<KeyRecord>,
         request: &RevokeRequest,
     ) -> Revocation {
-        // Otherwise `mc admin` could end an operator's lockout by removing the key and adding it again.
+        // The removal of a locked-out key is permanent. Otherwise `mc admin` could lift an operator's lockout by
+        // removing the key and adding it again.
         let is_locked_out =
             is_locked_out(&key) || user_of(admin, &key).is_some_and(|user| is_locked_out(&user));
 
@@ -59,8 +60,8 @@ impl Revocation {
         }
     }
 
-    /// Ends the accounts. The caller then deletes the key, and calls [`Revocation::finish`]. Returns a report instead
-    /// if the revocation has paused.
+    /// Revokes the dependent accounts. If this returns `None`, the caller deletes the key and then calls
+    /// [`Revocation::finish`]. It returns a report if the revocation has paused.
     pub(in crate::admin) async fn begin(
         &mut self,
         may_pause: bool,
@@ -77,7 +78,7 @@ impl Revocation {
         }))
     }
 
-    /// Ends the accounts that were created during the revocation, and reports.
+    /// Revokes any accounts that were created during the revocation, and returns the report.
     pub(in crate::admin) async fn finish(mut self) -> RpcResult<RevokeReport> {
         self.stop_checking_caller();
         if self.key.is_admin || self.key.minio.is_some() {
@@ -86,7 +87,8 @@ impl Revocation {
 
         let revoked = BTreeSet::from_iter(self.revoked());
         let mut remaining = self.admin.metadata.keys().all();
-        // A thief may have revoked the stolen key itself, kept its accounts, and created another key of that name.
+        // Also match the creator by name. A thief may have revoked the stolen key, kept its accounts, and created
+        // another key with the same name.
         let is_suspect =
             |creator: &KeyReference| revoked.contains(creator) || creator.name == self.key.name;
         remaining.retain(|key| creators::of(key).any(is_suspect));
@@ -99,8 +101,8 @@ impl Revocation {
         })
     }
 
-    /// A command that has taken effect may have locked out the caller. The audit log refuses no revocation, so the
-    /// remaining commands can keep the caller's name.
+    /// Stops checking the caller, because a command that has taken effect may have locked the caller out. The audit
+    /// log's limit never rejects a revocation, so the remaining commands can still be recorded under the caller's name.
     fn stop_checking_caller(&mut self) {
         self.admin.authorise = None;
     }
@@ -135,9 +137,10 @@ impl Revocation {
         }
     }
 
-    /// Returns false if it has paused, which it does [`PAUSE_AFTER`] after `began`, and only after some progress.
+    /// Revokes the dependent accounts, and returns false if it pauses first. It pauses once [`PAUSE_AFTER`] has passed
+    /// since `began`, provided that it has revoked at least one account.
     async fn end_accounts(&mut self, began: Option<Instant>) -> RpcResult<bool> {
-        // This shows the accounts that the key has created just before it was disabled.
+        // Catch up, to see the accounts that the key created just before it was disabled.
         if self.admin.authorise.is_none() {
             keys::catch_up(&self.admin).await?;
         }
@@ -151,15 +154,17 @@ impl Revocation {
             let remembers_all =
                 self.is_permanent && self.ended.len() + accounts.len() <= REMEMBERED_MAX;
 
-            // An account ends before its creator, through which a repeated command finds it. Those that are locked out
-            // can wait.
+            // Revoke an account before its creator, because a repeated command finds the account through its creator.
+            // Batches are taken from the end of the list. Accounts that are locked out can wait, so they go to the
+            // front.
             accounts.sort_by_key(|account| !is_locked_out(account));
             while !accounts.is_empty() {
                 if !self.ended.is_empty() && began.is_some_and(|it| it.elapsed() > PAUSE_AFTER) {
                     return Ok(false);
                 }
 
-                // The caller may be one of the accounts, so it is checked for one command only.
+                // The caller may be one of the accounts. While the caller is still being checked, commit only one
+                // command.
                 let count = match self.admin.authorise {
                     Some(_) => 1,
                     None => COMMITS_AT_ONCE,
@@ -187,7 +192,7 @@ impl Revocation {
 
         for deleted in all_at_once(deletions).await {
             match deleted {
-                // Another command was faster.
+                // Another command has already deleted the account.
                 Err(error) if error.code() == ErrorCode::NotFound => {}
                 Err(error) => return Err(error),
                 Ok(()) => self.stop_checking_caller(),
@@ -213,7 +218,7 @@ fn is_locked_out(key: &KeyRecord) -> bool {
     lockout::of(key) == Some(Lockout::Operator)
 }
 
-/// Returns the accounts that end with these keys, each after a key on which it depends.
+/// Returns the accounts that are revoked together with these keys. Each account comes after a key on which it depends.
 fn dependents(
     admin: &Admin,
     mut pending: Vec<KeyReference>,
@@ -243,7 +248,8 @@ fn dependents(
     found
 }
 
-/// Fails if the removal of a key would end accounts other than its own. mc could neither keep nor name them.
+/// Fails if removing a key would revoke accounts other than its own, because mc can neither keep nor list those
+/// accounts.
 pub(super) fn check_removal(admin: &Admin, key: &KeyRecord) -> RpcResult<()> {
     let mut accounts = dependents(admin, vec![creators::reference(key)], false);
     accounts.retain(|account| !belongs_to(account, key));
@@ -260,8 +266,9 @@ pub(super) fn check_removal(admin: &Admin, key: &KeyRecord) -> RpcResult<()> {
     )))
 }
 
-/// Names the service accounts of a key, and those that it has created, which are not disabled; `None` if there are
-/// none. Whoever had the key's secret may have theirs. The caller has passed a read barrier.
+/// Returns a warning that lists the enabled service accounts that belong to a key or were created by it; `None` if
+/// there are none. Anyone who had the key's secret may have their secrets too. The caller must have passed a read
+/// barrier.
 pub(in crate::admin) fn remaining_accounts(admin: &Admin, key: &KeyRecord) -> Option<String> {
     let mut accounts = admin.metadata.keys().all();
     accounts.retain(|it| !it.is_disabled && (belongs_to(it, key) || is_created_by(it, key)));

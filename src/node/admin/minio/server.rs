@@ -86,7 +86,7 @@ pub(super) async fn run(admin: &Admin, request: &Request, started: Instant) -> R
     }
 }
 
-/// Describes only this node, which has just reached a quorum. Scripts use the command to wait for the server.
+/// Describes only this node, which has just reached a quorum. Scripts run `mc admin info` to wait for the server.
 fn info(admin: &Admin, started: Instant) -> Value {
     let name = &admin.record.node_name;
     let server = json!({
@@ -154,6 +154,7 @@ async fn add_user(session: &Session<'_>) -> RpcResult<Response> {
             "a new user cannot have a policy: attach it afterwards",
         ));
     }
+
     session
         .call::<PutMinioUser>(MinioUserRequest {
             pair: KeyCredentials {
@@ -182,7 +183,7 @@ async fn remove_user(session: &Session<'_>) -> RpcResult<Response> {
     };
     let report = session.call::<RevokeKey>(request).await?;
 
-    // mc shows nothing of the response.
+    // Log the revoked accounts, because mc does not show the response.
     if !report.revoked_accounts.is_empty() {
         let accounts = listed(&report.revoked_accounts);
         tracing::info!(
@@ -227,6 +228,7 @@ async fn policy_info(session: &Session<'_>) -> RpcResult<Response> {
     let document = policies
         .remove(&name)
         .ok_or_else(|| no_such_policy(&name))?;
+
     if session.parameter("v")? == "2" {
         return Ok(plain(&json!({"PolicyName": name, "Policy": document})));
     }
@@ -238,6 +240,7 @@ async fn attach(session: &Session<'_>) -> RpcResult<Response> {
     if !association.group.is_empty() {
         return Err(no_groups());
     }
+
     let mut request = MinioAttachRequest {
         user: association.user,
         ..MinioAttachRequest::default()
@@ -247,15 +250,17 @@ async fn attach(session: &Session<'_>) -> RpcResult<Response> {
     } else {
         request.detach = association.policies;
     }
+
     let report = session.call::<AttachMinioPolicies>(request).await?;
     if report.attached.is_empty() && report.detached.is_empty() {
-        // mc takes this code for a success, and scripts for older versions look for this text.
+        // mc treats this code as a success, and scripts for older versions look for this text.
         return Ok(failure(
             400,
             "XMinioAdminPolicyChangeAlreadyApplied",
             "The specified policy change is already in effect.",
         ));
     }
+
     let changes = json!({
         "policiesAttached": report.attached,
         "policiesDetached": report.detached,
@@ -269,11 +274,13 @@ async fn set_policies(session: &Session<'_>) -> RpcResult<Response> {
     if session.parameter("isGroup")? == "true" {
         return Err(no_groups());
     }
+
     let list = session.parameter("policyName")?;
     let names = list
         .split(',')
         .map(str::trim)
         .filter(|name| !name.is_empty());
+
     session
         .call::<AttachMinioPolicies>(MinioAttachRequest {
             user: session.parameter("userOrGroup")?,

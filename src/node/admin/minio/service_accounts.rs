@@ -1,8 +1,8 @@
 //! Creates and edits service accounts, for administrators and for the users whose policies allow it.
 //!
-//! Such a user may be hostile. It can edit only the accounts that it has made itself, and the number and the size of
-//! those are limited. Requests are authorised as the account and as its user (`s3::iam::access`), so no edit gives a
-//! self-made account a right that its user lacks.
+//! Such a user may be hostile. A user can edit only its *self-made* accounts, which it created itself, and their number
+//! and size are limited. S3 requests are authorised both as the account and as its user (`s3::iam::access`), so no edit
+//! can give a self-made account a right that its user does not have.
 
 use std::sync::Arc;
 
@@ -26,17 +26,19 @@ use crate::text::quoted;
 
 /// The maximum number of service accounts that a user can make for itself.
 const SELF_MADE_MAX: usize = 20;
-/// Users can make no accounts while the cluster has this many keys, so that the rest stay free for administrators.
+/// Users cannot create accounts once the cluster has this many keys, so that the remaining keys stay available to
+/// administrators.
 const SELF_SERVICE_KEYS_MAX: usize = KEYS_MAX / 4 * 3;
-/// The limits of the policy of a self-made account. Each change of its user translates it again.
+/// The limits on the policy of a self-made account. The policy is translated again after every change of the account's
+/// user.
 const SELF_MADE_POLICY_BYTES_MAX: usize = 4 << 10;
 const SELF_MADE_CONDITIONS_MAX: usize = 16;
-/// The maximum lengths of an account's name and description, in bytes. MinIO has the same.
+/// The maximum lengths of an account's name and description, in bytes. MinIO has the same limits.
 const LABEL_BYTES_MAX: usize = 32;
 const DESCRIPTION_BYTES_MAX: usize = 256;
 
-/// Finds the service account whose current access key id this is. If `owner` names a user's key, the accounts of other
-/// users seem not to exist.
+/// Finds a service account by its current access key id. If `owner` is the name of a user's key, the accounts of other
+/// users are reported as not existing.
 pub(super) fn find(admin: &Admin, id: &str, owner: Option<&str>) -> RpcResult<Arc<KeyRecord>> {
     let is_visible = |key: &Arc<KeyRecord>| match owner {
         Some(owner) => user_of(admin, key).is_some_and(|user| user.name == owner),
@@ -107,7 +109,8 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
     let mut key = KeyRecord::clone(&old);
     let mut account = key.minio.take().unwrap_or_default();
 
-    // A bucket's policy may grant such an account what its user may not do.
+    // A user may not edit an account that an administrator created, because a bucket's policy may grant that account
+    // rights that its user does not have.
     let is_owner = change.owner.is_some();
     if is_owner {
         check_self_made(&old)?;
@@ -155,7 +158,7 @@ pub(in crate::admin) async fn edit(admin: &Admin, change: MinioAccountChange) ->
     store(admin, Some(old), key, user).await
 }
 
-/// Fails unless the user of an account has made it.
+/// Fails unless the account was created by its own user.
 pub(super) fn check_self_made(key: &KeyRecord) -> RpcResult<()> {
     if super::is_self_made(key) {
         return Ok(());
@@ -177,17 +180,20 @@ async fn store(
     let name = key.name.clone();
     let user_name = user.as_ref().map(|user| user.name.clone());
 
-    // An account whose policy cannot be translated any more can still be disabled.
+    // Skip the translation if the policy is unchanged, so that an account whose policy no longer translates can still
+    // be disabled.
     let draft = Draft::new(admin, old, key, user);
     if keeps_limit {
         draft.commit(admin).await?;
         return Ok(Empty {});
     }
+
     let policies = read_policies(admin).await?;
     let draft = draft.translated(admin, Sources::Changed).await?;
     draft.commit(admin).await?;
 
-    // A named policy may have changed without changing the user's key.
+    // A named policy may have changed in the meantime without changing the user's key, which the commit would not have
+    // detected.
     let follow_policies = async {
         keys::catch_up(admin).await?;
         if read_policies(admin).await? == policies {
@@ -198,7 +204,7 @@ async fn store(
         })
         .await
     };
-    // The account works by now, so its caller must learn the secret.
+    // Only log a failure. The account already works, so the caller must receive its secret.
     if let Err(error) = follow_policies.await {
         tracing::warn!(
             key = name,
@@ -206,10 +212,11 @@ async fn store(
             "a service account may have missed a change of a policy: repeat the latest `mc admin policy create`"
         );
     }
+
     Ok(Empty {})
 }
 
-/// Fails unless the user can get another account.
+/// Fails unless another account may be added to the user.
 fn check_room(admin: &Admin, user: &KeyRecord, is_self_made: bool) -> RpcResult<()> {
     let has_rights = user.is_admin || !user.policy.is_empty() || has_flags(user);
     if user.minio.is_none() && has_rights {
@@ -252,7 +259,8 @@ fn describe(
         let Some(text) = given else {
             continue;
         };
-        // An administrator's terminal shows the text.
+
+        // Reject control characters, because the text is shown in an administrator's terminal.
         if text.len() > bytes_max
             || text.contains(|letter: char| letter.is_control() && letter != '\n')
         {
@@ -260,6 +268,7 @@ fn describe(
                 "the {field} is not valid: use up to {bytes_max} bytes, without a control character"
             )));
         }
+
         *stored = text;
     }
     Ok(())

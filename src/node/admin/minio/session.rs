@@ -41,7 +41,7 @@ pub(super) fn failure(status: u16, code: &str, message: &str) -> Response {
     }
 }
 
-/// One request, with the check of its caller.
+/// One request, together with the client that checks its caller.
 pub(super) struct Session<'a> {
     pub(super) admin: &'a Admin,
     pub(super) request: &'a Request,
@@ -49,7 +49,7 @@ pub(super) struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    /// Fails if the caller has lost the right to make the request while it waited.
+    /// Fails if the caller lost the right to make the request while the request was queued.
     pub(super) fn new(admin: &'a Admin, request: &'a Request) -> RpcResult<Session<'a>> {
         let Request {
             call,
@@ -109,7 +109,7 @@ impl<'a> Session<'a> {
         let body = self.request.body.clone();
         let text = self.with_cipher(cipher::decrypt, body).await?;
 
-        // The parser's message could quote a secret.
+        // Discard the parser's message, because it could quote a secret.
         serde_json::from_slice(&text)
             .map_err(|_| invalid("the body lacks a field, or has one of a wrong type"))
     }
@@ -120,7 +120,7 @@ impl<'a> Session<'a> {
         Ok(Response { status: 200, body })
     }
 
-    /// Runs a function of [`cipher`] off the cores.
+    /// Runs a function of [`cipher`] on a blocking thread, so that it does not stall a core.
     async fn with_cipher<T: Send + 'static>(
         &self,
         function: fn(&[u8], &[u8]) -> Option<T>,

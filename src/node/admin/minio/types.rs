@@ -31,12 +31,12 @@ pub struct MinioServiceAccountRequest {
     pub name: Option<String>,
     /// The account's description.
     pub description: Option<String>,
-    /// The user asks for the account itself, so the limits for users apply.
+    /// Whether the user is creating the account for itself, so that the limits for users apply.
     pub is_self_made: bool,
 }
 
-/// The request of [`EditMinioServiceAccount`](crate::admin::api::EditMinioServiceAccount). The parts that are absent
-/// stay as they are.
+/// The request of [`EditMinioServiceAccount`](crate::admin::api::EditMinioServiceAccount). Absent fields stay
+/// unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MinioAccountChange {
@@ -44,7 +44,7 @@ pub struct MinioAccountChange {
     pub pair: KeyCredentials,
     /// A policy that limits the account's rights, in MinIO's JSON; `{}` for none.
     pub policy: Option<String>,
-    /// When the account expires, milliseconds since 1970; 0 for no earlier than its user.
+    /// When the account expires, milliseconds since 1970; 0 to expire only with its user.
     pub expires_ms: Option<u64>,
     /// Whether the account is refused until it is enabled.
     pub is_disabled: Option<bool>,
@@ -52,7 +52,7 @@ pub struct MinioAccountChange {
     pub name: Option<String>,
     /// The account's description.
     pub description: Option<String>,
-    /// The name of the key of the user who asks, which must have made the account; absent for an administrator.
+    /// The key name of the requesting user, who must have created the account; absent for an administrator.
     pub owner: Option<String>,
 }
 
@@ -86,7 +86,7 @@ pub struct MinioAttachRequest {
     pub attach: Vec<String>,
     /// The names of the policies that the user loses.
     pub detach: Vec<String>,
-    /// The user loses all policies but those of `attach`.
+    /// Whether to detach all policies except those in `attach`.
     pub detach_others: bool,
 }
 

@@ -1,11 +1,11 @@
 //! Keeps the keys of `mc admin` in step with the named policies, and each service account in step with its user.
 //!
-//! - A service account is stored only if its user is unchanged since the account was derived from it. So an account
-//!   that is created or edited during a change of its user either has the new limits, or exists before that change
-//!   commits.
+//! - A service account is stored only if its user has not changed since the account was derived from the user. An
+//!   account that is created or edited during a change of its user therefore either has the new limits, or already
+//!   exists when that change commits.
 //! - After a change of a user, its accounts are updated until none is outdated. Nothing that an account contains can
 //!   prevent the change of its user.
-//! - If an operation is interrupted, repeating it completes it. So does the leader, within [`CHECK_INTERVAL`].
+//! - If an operation is interrupted, repeating it completes it. The leader also completes it within [`CHECK_INTERVAL`].
 //! - A key whose policies have not changed keeps its rights, even if this version cannot translate them.
 
 use std::collections::BTreeSet;
@@ -39,12 +39,12 @@ const BATCH_KEYS: usize = 20;
 pub(super) const COMMITS_AT_ONCE: usize = 32;
 /// The pause between two searches for outdated keys.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The policy of a service account whose rights cannot be stated.
+/// The policy of a service account whose rights cannot be translated.
 const NO_RIGHTS: &str =
     r#"{"Statement":[{"Effect":"Deny","Action":["s3:*","sts:AssumeRole"],"Resource":"*"}]}"#;
 
-/// Whether the running operation has changed the policies from which keys have their rights. A key from an earlier
-/// version does not record them, and so cannot tell.
+/// Whether the running operation has changed the policies from which keys derive their rights. A key stored by an
+/// earlier version has no hash of those policies, so the change cannot be detected from the key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sources {
     Changed,
@@ -67,14 +67,15 @@ pub(super) struct Draft {
     pub(super) new: KeyRecord,
     /// The user of a service account; `None` for an account of root, and for a user.
     user: Option<Arc<KeyRecord>>,
-    /// How its rights differ from those at MinIO.
+    /// How the key's rights differ from those that it would have in MinIO.
     differences: Vec<String>,
-    /// Why its new rights cannot be stated in a policy. A user then keeps its rights, and an account has none.
+    /// Why the key's new rights cannot be translated into a policy. In that case a user keeps its previous rights, and
+    /// a service account has no rights.
     refusal: Option<RpcError>,
 }
 
 impl Draft {
-    /// `user` is that of a service account, whose state and expiry then limit the account's.
+    /// Creates a draft. For a service account, `user` is its user, whose state and expiry limit those of the account.
     pub(super) fn new(
         admin: &Admin,
         old: Option<Arc<KeyRecord>>,
@@ -95,7 +96,7 @@ impl Draft {
         }
     }
 
-    /// Gives the key its permissions, or fails if they cannot be stated.
+    /// Translates the key's policies into its permissions, or fails if they cannot be translated.
     pub(super) async fn translated(self, admin: &Admin, sources: Sources) -> RpcResult<Draft> {
         let policies = read_policies(admin).await?;
         let mut drafts = translate(admin, vec![self], &policies, sources).await?;
@@ -130,10 +131,12 @@ impl Draft {
         if let Err(error) =
             keys::change_key(&guarded, key, self.old.as_deref(), Some(&self.new)).await
         {
-            // After this error the command may have taken effect.
+            // After `Unavailable`, the command may still have taken effect.
             if error.code() == ErrorCode::Unavailable {
                 return Err(error);
             }
+
+            // Distinguish a conflict from other errors by checking whether the key and its user are unchanged.
             keys::catch_up(admin).await?;
             let mut sources = self.old.iter().chain(&self.user);
             let is_current =
@@ -213,7 +216,7 @@ pub(in crate::admin) fn untranslated(key: &KeyRecord) -> Option<String> {
     ))
 }
 
-/// Leaves out what the nodes of an earlier version cannot store.
+/// Removes the fields that nodes of an earlier version cannot store.
 pub(super) fn fit_generation(admin: &Admin, key: &mut KeyRecord) {
     if admin.metadata.generation() < SELF_SERVICE_GENERATION {
         key.minio = key.minio.as_ref().map(MinioAccount::before_self_service);
@@ -242,9 +245,9 @@ fn while_unchanged(admin: &Admin, key: Arc<KeyRecord>) -> Admin {
     }
 }
 
-/// Returns an `admin` that completes a recorded change in the name of the cluster. That change may have locked out its
-/// caller, and can concern more keys than the caller's share of the audit log has room for. Only an
-/// administrator's change makes the keys of others outdated.
+/// Returns an `admin` that completes an already recorded change in the name of the cluster. The caller cannot be used
+/// for this: the change may have locked the caller out, and can affect more keys than the caller's share of the audit
+/// log allows. Only an administrator's change can make other users' keys outdated.
 fn completing(admin: &Admin) -> Admin {
     Admin {
         authorise: None,
@@ -254,8 +257,8 @@ fn completing(admin: &Admin) -> Admin {
     }
 }
 
-/// Runs the futures at the same time, and returns their results in any order. Unlike tasks, they end with the
-/// operation.
+/// Runs the futures concurrently, and returns their results in any order. Unlike spawned tasks, the futures are
+/// cancelled together with the operation.
 pub(super) async fn all_at_once<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut running = Vec::from_iter(futures.map(Box::pin));
     let mut results = Vec::new();
@@ -278,7 +281,7 @@ pub(super) async fn all_at_once<F: Future>(futures: impl Iterator<Item = F>) -> 
     results
 }
 
-/// Gives each draft its permissions. That can take long, so it runs off the cores.
+/// Translates the permissions of each draft. Translation can be slow, so it runs on a blocking thread.
 async fn translate(
     admin: &Admin,
     mut drafts: Vec<Draft>,
@@ -317,7 +320,8 @@ fn user_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> Vec<
     users.iter().map(draft).collect()
 }
 
-/// An account of root is selected by its own key, and any other by its user's.
+/// Returns drafts of the selected service accounts. `is_selected` is applied to an account's user, or to the account
+/// itself if it belongs to root.
 fn account_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> Vec<Draft> {
     let mut drafts = Vec::new();
     for key in admin.metadata.keys().all() {
@@ -332,7 +336,7 @@ fn account_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> V
     drafts
 }
 
-/// Stores the drafts that are changes, except those whose key or user has changed meanwhile.
+/// Stores the drafts that differ from their stored keys. Skips a draft whose key or user has changed in the meantime.
 async fn try_commit_all(admin: &Admin, mut drafts: Vec<Draft>) -> RpcResult<()> {
     drafts.retain(Draft::is_change);
     for batch in drafts.chunks(COMMITS_AT_ONCE) {
@@ -343,7 +347,7 @@ async fn try_commit_all(admin: &Admin, mut drafts: Vec<Draft>) -> RpcResult<()> 
     Ok(())
 }
 
-/// Stores the drafts that `find_drafts` returns, until none of them is a change.
+/// Repeatedly stores the drafts that `find_drafts` returns, until none of them differs from its stored key.
 async fn settle(
     admin: &Admin,
     mut find_drafts: impl AsyncFnMut() -> RpcResult<Vec<Draft>>,
@@ -358,14 +362,14 @@ async fn settle(
             return Ok(());
         }
 
-        // The next round looks again at a key that another command has changed.
+        // A key that another command changes concurrently is retried in the next round.
         try_commit_all(admin, drafts).await?;
     }
     Err(ErrorCode::Unavailable
         .with("the keys keep changing, so some may have outdated rights: try again"))
 }
 
-/// Fails unless each of the selected users can take the rights that these policies give it.
+/// Fails unless these policies can be translated for each of the selected users.
 pub(super) async fn check_users(
     admin: &Admin,
     policies: &Policies,
@@ -397,8 +401,8 @@ pub(super) async fn update_keys(
     };
     settle(admin, find_users).await?;
 
-    // Hostile users can make their own accounts slow to translate. Those can wait, because their requests are also
-    // authorised as their users.
+    // Update self-made accounts last, because hostile users can make them slow to translate. The delay is safe, because
+    // the requests of such accounts are also authorised as their users.
     for are_self_made in [false, true] {
         let find_accounts = async || {
             let mut drafts = account_drafts(admin, &is_selected);
@@ -411,7 +415,7 @@ pub(super) async fn update_keys(
     refusal.map_or(Ok(()), Err)
 }
 
-/// Applies the lockout and the expiry that a user is about to get to its service accounts, so that an interrupted
+/// Applies a user's new lockout and expiry to its service accounts before the user is stored, so that an interrupted
 /// command leaves no account that outlives its user.
 pub(in crate::admin) async fn restrict_accounts(admin: &Admin, user: &KeyRecord) -> RpcResult<()> {
     let caller = super::caller_key(admin);
@@ -443,7 +447,7 @@ pub(in crate::admin) async fn update_accounts(
     let admin = &completing(admin);
     let is_selected = |user: &KeyRecord| user.name == new.name;
 
-    // A lockout needs no translation, so it does not wait for one.
+    // Apply the state and the expiry first, so that a lockout does not wait for a translation.
     settle(admin, async || Ok(account_drafts(admin, &is_selected))).await?;
     if old.minio.is_some() && new.minio.is_none() {
         update_keys(admin, Sources::Changed, is_selected).await?;
@@ -451,7 +455,7 @@ pub(in crate::admin) async fn update_accounts(
     Ok(())
 }
 
-/// Updates the keys that no running operation will, for as long as the core runs.
+/// Updates the outdated keys that no running operation will update, for as long as the core runs.
 pub(super) async fn keep_keys_updated(admin: &Admin) {
     update_after_start(admin).await;
 
@@ -467,7 +471,7 @@ pub(super) async fn keep_keys_updated(admin: &Admin) {
     }
 }
 
-/// Updates all keys once. That replaces the translations of an earlier version as soon as all nodes are upgraded.
+/// Updates all keys once, as soon as all nodes are upgraded. This replaces the translations made by an earlier version.
 async fn update_after_start(admin: &Admin) {
     loop {
         let has_started = admin.wait_for_start().await.is_ok();
@@ -488,8 +492,9 @@ async fn update_after_start(admin: &Admin) {
     }
 }
 
-/// Updates the keys that have not followed a change of their user or their policies, as when the node that made the
-/// change has died. `checked` is the version of the keys and the policies at the last search, which need not be repeated.
+/// Updates the keys that missed a change of their user or their policies, for example because the node that made the
+/// change crashed. `checked` holds the version of the keys and the policies at the last search. The search is skipped
+/// if neither has changed.
 async fn complete_interrupted_changes(
     admin: &Admin,
     checked: &mut Option<(u64, Policies)>,
@@ -529,7 +534,8 @@ async fn complete_interrupted_changes(
     Ok(())
 }
 
-/// Whether a key has the rights of earlier policies, or outlives its user. A user is its own `user`.
+/// Whether a key still has the rights of earlier policies, or outlives its user. If `key` is a user, `user` is that
+/// same key.
 fn is_outdated(key: &KeyRecord, user: &KeyRecord, policies: &Policies) -> bool {
     let Some(account) = &key.minio else {
         return false;

@@ -1,5 +1,6 @@
-//! Compares, intersects and describes the permissions of keys, so that `hamster apply` can take rights away before it
-//! gives others. Like the comparison of [`policy`], this one errs only towards fewer rights.
+//! Compares, intersects and describes the permissions of keys, so that `hamster apply` can remove rights before it
+//! grants others. Like the comparison in [`policy`], this comparison is conservative: it errs only towards fewer
+//! rights.
 
 pub mod policy;
 
@@ -20,7 +21,8 @@ pub fn is_within(inner: &Permissions, outer: &Permissions) -> bool {
         && (!is_administrator(inner) || is_administrator(outer))
         && (!inner.is_read_only_admin || outer.is_read_only_admin || is_administrator(outer));
 
-    // The statements of a prefix have conditions, so the lists are easier to compare than their statements.
+    // Compare the `read` and `write` lists directly where possible. The statements for a prefix have conditions, which
+    // makes them harder to compare.
     let keeps_lists =
         covers_list(&outer.read, &inner.read) && covers_list(&outer.write, &inner.write);
     let inner_statements = if keeps_lists {
@@ -32,7 +34,7 @@ pub fn is_within(inner: &Permissions, outer: &Permissions) -> bool {
     keeps_admin_rights && inner_statements.is_within(&outer_policy.and(&implied_policy(outer)))
 }
 
-/// Returns valid permissions that are within both of these.
+/// Returns valid permissions that are within both `first` and `second`.
 pub fn intersection(first: &Permissions, second: &Permissions) -> Permissions {
     let nothing = Permissions {
         policy: Some(Statements::everything(false).text()),
@@ -42,7 +44,8 @@ pub fn intersection(first: &Permissions, second: &Permissions) -> Permissions {
         return nothing;
     };
 
-    // Each policy meets all that the other key has. The lists meet each other below.
+    // Intersect each key's own policy with everything that the other key allows. The `read` and `write` lists are
+    // intersected with each other below.
     let all_of_second = second_policy.clone().and(&implied_policy(second));
     let statements = first_policy.intersection(&all_of_second, Holder::Key);
     let statements = statements
@@ -65,7 +68,7 @@ pub fn intersection(first: &Permissions, second: &Permissions) -> Permissions {
         both.is_admin = is_administrator(first) && is_administrator(second);
     }
 
-    // The statements of two policies can exceed the size of one.
+    // The combined statements of two policies can exceed the size limit of a policy.
     if both.check().is_ok() { both } else { nothing }
 }
 
@@ -79,7 +82,7 @@ pub fn bucket_patterns(permissions: &Permissions) -> Vec<String> {
     }
 }
 
-/// Whether the permissions may lead to those of other keys.
+/// Whether the permissions may allow assuming a role, and so gaining the permissions of other keys.
 pub fn may_assume_roles(permissions: &Permissions) -> bool {
     own_policy(permissions).is_none_or(|policy| policy.may_assume_roles())
 }
@@ -132,7 +135,7 @@ fn lists_policy(permissions: &Permissions) -> Statements {
     Statements::parse(&text).expect("the shorthand of a key is a policy")
 }
 
-/// Returns the statements that stand for everything but the key's own policy.
+/// Returns the statements that are equivalent to all of a key's permissions except its own policy.
 fn implied_policy(permissions: &Permissions) -> Statements {
     if permissions.is_admin {
         Statements::everything(true)

@@ -1,8 +1,8 @@
 //! Compares, intersects and describes policies, statement by statement.
 //!
-//! The comparison is sound, but not complete: [`is_within`] may miss that one policy is narrower than another, and
-//! [`Statements::intersection`] may give less than both policies do, but never more. An empty text stands for no
-//! policy.
+//! The comparison is sound, but not complete. [`is_within`] may fail to recognise that one policy is narrower than
+//! another. [`Statements::intersection`] may allow less than both policies have in common, but never more. An empty
+//! text stands for no policy.
 
 use std::collections::BTreeMap;
 
@@ -108,7 +108,8 @@ impl Statements {
         Statements(self.with_effect(false).cloned().collect())
     }
 
-    /// Returns the policy without what it allows everyone. Principals that such a statement names keep their rights.
+    /// Returns the policy without its grants to everyone. Principals that such a statement also lists by name keep
+    /// their rights.
     pub fn without_everyone(&self) -> Statements {
         let mut statements = self.0.clone();
         for statement in statements.iter_mut().filter(|it| it.allows) {
@@ -137,7 +138,8 @@ impl Statements {
                 .with_effect(true)
                 .filter_map(|it| first.intersection(it))
             {
-                // The common actions may not apply to the common resources, and then they allow nothing.
+                // Drop an invalid statement: if the common actions do not apply to the common resources, it allows
+                // nothing.
                 if Policy::parse(&Statements(vec![common.clone()]).text(), holder).is_ok() {
                     both.add(common);
                 }
@@ -203,7 +205,7 @@ struct Statement {
     conditions: BTreeMap<(String, String), Vec<String>>,
 }
 
-/// The `Sid` has no effect, so it makes no difference.
+/// Equality ignores the `Sid`, which has no effect.
 impl PartialEq for Statement {
     fn eq(&self, other: &Statement) -> bool {
         self.allows == other.allows && self.covers(other) && other.covers(self)
@@ -259,7 +261,8 @@ impl Statement {
         json
     }
 
-    /// Whether this statement applies to every request to which `inner`, which has the same effect, applies.
+    /// Whether this statement applies to every request to which `inner` applies. Both statements must have the same
+    /// effect.
     fn covers(&self, inner: &Statement) -> bool {
         // In a Deny, a variable without a value matches more than its text suggests.
         let covers_resource = |outer: &str, item: &str| {
@@ -327,7 +330,7 @@ impl Statement {
     }
 }
 
-/// The values of an element, or of its `Not` form.
+/// The values of a statement's element, such as `Action`, or of its negated form, such as `NotAction`.
 #[derive(Clone, Default)]
 struct List {
     items: Vec<String>,
@@ -435,7 +438,7 @@ fn covers_action(outer: &str, item: &str) -> bool {
     let outer = outer.to_ascii_lowercase();
     let item = item.to_ascii_lowercase();
 
-    // No wider pattern allows these actions.
+    // A wildcard pattern never grants these actions, so they must match exactly.
     if item.starts_with("sts:") || item.starts_with("s3:replicate") {
         return outer == item;
     }
