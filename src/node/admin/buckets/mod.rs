@@ -1,7 +1,8 @@
-//! The handlers of `hamster bucket`, with which `hamster apply` configures buckets too.
+//! The handlers of `hamster bucket`. `hamster apply` also uses them to configure buckets.
 //!
-//! They commit the commands that S3 does, and so need neither S3 credentials nor an open S3 port. A bucket's policy
-//! binds an admin key here as it does there. It does not bind the root credential, which may remove it anyway.
+//! The handlers commit the same commands as the S3 API, so they need neither S3 credentials nor an open S3 port. A
+//! bucket's policy restricts an admin key here just as it does in S3. The policy does not restrict the root credential,
+//! which could remove the policy anyway.
 
 mod setting;
 
@@ -40,9 +41,9 @@ pub struct BucketRequest {
 pub struct NewBucket {
     /// The bucket's name.
     pub name: String,
-    /// Turns on Object Lock and versioning, for good.
+    /// Turns on Object Lock and versioning permanently.
     pub object_lock: bool,
-    /// The window of its history, seconds; 0 for none. Without it, the cluster's default applies.
+    /// The window of the bucket's history in seconds; 0 for no history. If absent, the cluster's default applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub history_window_s: Option<u64>,
 }
@@ -59,9 +60,11 @@ pub struct SettingRequest {
     /// S3's document; empty to remove the setting. For versioning it is `Enabled` or `Suspended`, and for encryption
     /// `AES256`.
     pub document: String,
-    /// Checks only the document, and that the bucket's policy and public access block allow it.
+    /// Changes nothing, and checks only that the document is valid and that the bucket's policy and public access block
+    /// allow it.
     pub dry_run: bool,
-    /// Accepts a policy that names keys which do not exist yet, so that its Deny can precede them.
+    /// Accepts a policy that refers to keys that do not exist yet, so that a Deny can be in force before the keys are
+    /// created.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub precedes_keys: bool,
 }
@@ -75,11 +78,11 @@ pub struct BucketReport {
     pub name: String,
     /// When it was created, ISO 8601.
     pub created: String,
-    /// The documents of the settings that it has, by name, as in [`SettingRequest`].
+    /// The documents of the bucket's settings, by setting name, as in [`SettingRequest`].
     pub settings: BTreeMap<String, String>,
-    /// Whether its ACL and those of its objects grant anything.
+    /// Whether the ACLs of the bucket and of its objects are in effect.
     pub honours_acls: bool,
-    /// Whether its own ACL lets anyone in.
+    /// Whether the bucket's own ACL grants public access.
     pub has_public_acl: bool,
 }
 
@@ -114,8 +117,9 @@ pub(super) async fn find(admin: &Admin, name: &str) -> RpcResult<Arc<BucketRecor
     bucket.ok_or_else(|| not_found(name))
 }
 
-/// Fails if the caller is a key to which the bucket's policy denies an action. Returns the authority for the command,
-/// which apply refuses if the caller's key or the bucket's policy has changed since.
+/// Fails if the caller is a key to which the bucket's policy denies the action. Otherwise returns the authority to
+/// attach to the command. Apply rejects the command if the caller's key or the bucket's policy has changed since this
+/// check.
 pub(super) async fn authorise(
     admin: &Admin,
     record: &BucketRecord,
@@ -148,7 +152,7 @@ pub(super) async fn authorise(
     Ok(authority)
 }
 
-/// Fails with S3's explanation unless a command has succeeded.
+/// Converts a command's outcome into the response. Outcomes without a message here use S3's explanation.
 fn conclude(bucket: &str, outcome: Outcome) -> RpcResult<Empty> {
     let why = match outcome {
         Outcome::NoSuchBucket => return Err(not_found(bucket)),
@@ -184,14 +188,17 @@ pub(super) async fn create(admin: &Admin, request: NewBucket) -> RpcResult<Empty
             quoted(&name)
         )));
     }
+
     admin.wait_for_start().await?;
     if split_name(&name).is_some() && admin.metadata.bucket(&name).await?.is_none() {
         return conclude(&name, Outcome::HistoryRefused(HistoryRefusal::NameOfView));
     }
-    // Apply would take the caller's authority for outdated, because it does not name this bucket's version.
+    // Detect an existing bucket here. Apply would reject the caller's authority as outdated, because the authority does
+    // not carry that bucket's access version.
     if admin.metadata.bucket(&name).await?.is_some() {
         return conclude(&name, Outcome::BucketAlreadyExists { same_owner: true });
     }
+
     let create = command::CreateBucket {
         name: name.clone(),
         owner: s3::OWNER_ID.to_owned(),
@@ -210,6 +217,7 @@ pub(super) async fn show(
     BucketRequest { name }: BucketRequest,
 ) -> RpcResult<BucketReport> {
     let bucket = find(admin, &name).await?;
+
     let mut settings = BTreeMap::new();
     for setting in BucketSetting::ALL {
         if let Some(value) = setting.stored(&bucket) {
@@ -217,6 +225,7 @@ pub(super) async fn show(
         }
     }
     settings.retain(|_, document| !document.is_empty());
+
     let without_policy = s3::iam::access::Bucket {
         record: &bucket,
         policy: None,
@@ -238,9 +247,11 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
             quoted(&request.setting)
         )));
     };
+
     let name = request.bucket;
     let bucket = find(admin, &name).await?;
     let authority = authorise(admin, &bucket, setting.action(&request.document)).await?;
+
     let mut value = setting
         .parse(&name, &request.document)
         .await
@@ -251,10 +262,11 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
         }
         _ => None,
     };
+
     let blocks_public_policies = bucket
         .public_access_block
         .is_some_and(|block| block.block_policy);
-    // A block must not protect the public policy that the bucket has from a narrower one.
+    // If the bucket already has a public policy, the block must not prevent replacing it with a narrower one.
     let stored_policy = bucket.policy.as_deref().unwrap_or_default();
     if blocks_public_policies
         && policy.as_ref().is_some_and(Policy::is_public)
@@ -264,6 +276,7 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
             "the public access block of the bucket {name} refuses public policies: remove the block first"
         )));
     }
+
     if let Some(policy) = &policy {
         let checked = policy.check_generation(admin.metadata.generation());
         checked.map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
@@ -272,6 +285,7 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
     if request.dry_run {
         return Ok(Empty {});
     }
+
     for key in policy.iter().flat_map(Policy::key_names) {
         if !request.precedes_keys && admin.metadata.keys().named(key).is_none() {
             return Err(invalid(format!(
@@ -280,6 +294,7 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
             )));
         }
     }
+
     match &mut value {
         Setting::Lifecycle(lifecycle) if !lifecycle.rules.is_empty() => {
             lifecycle.revision = random_u64()
@@ -292,12 +307,14 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
         }
         _ => {}
     }
+
     let needs_encryption = setting == BucketSetting::Encryption && !request.document.is_empty();
     if needs_encryption && admin.metadata.encryption().is_none() {
         return Err(refused(
             "the cluster does not encrypt: run `hamster encrypt` first",
         ));
     }
+
     let change = command::ChangeBucket {
         name: name.clone(),
         setting: Some(value),

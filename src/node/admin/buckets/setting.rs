@@ -1,4 +1,4 @@
-//! The settings of a bucket as documents, which S3's own parsers and writers convert.
+//! Converts the settings of a bucket to and from documents, using the parsers and writers of the S3 API.
 
 use raft::state::command::Setting;
 use raft::state::record::{
@@ -9,9 +9,9 @@ use s3::iam::policy::{Holder, Policy};
 use s3::request::tags::BUCKET_TAGS_MAX;
 use s3::xml;
 
-/// The document of [`BucketSetting::Versioning`] while it is on.
+/// The document of [`BucketSetting::Versioning`] while versioning is enabled.
 pub const VERSIONING_ENABLED: &str = "Enabled";
-/// The document of [`BucketSetting::Versioning`] after it has been on.
+/// The document of [`BucketSetting::Versioning`] while versioning is suspended.
 pub const VERSIONING_SUSPENDED: &str = "Suspended";
 /// The document of [`BucketSetting::Encryption`].
 pub const ENCRYPTION_AES256: &str = "AES256";
@@ -54,7 +54,7 @@ impl BucketSetting {
         Self::Policy,
     ];
 
-    /// Returns its name in the admin API, and in the file of `hamster apply`.
+    /// Returns the setting's name in the admin API and in the file of `hamster apply`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Versioning => "versioning",
@@ -72,7 +72,7 @@ impl BucketSetting {
         }
     }
 
-    /// Returns the action that S3 authorises when the setting gets this document.
+    /// Returns the IAM action that S3 requires for storing this document in the setting.
     pub(super) fn action(self, document: &str) -> &'static str {
         match self {
             Self::Versioning => "s3:PutBucketVersioning",
@@ -96,7 +96,7 @@ impl BucketSetting {
     /// document always gives the same value.
     ///
     /// # Errors
-    /// What is wrong with the document.
+    /// Returns a description of what is wrong with the document.
     pub async fn parse(self, bucket: &str, document: &str) -> Result<Setting, String> {
         if document.is_empty() {
             return self
@@ -167,7 +167,7 @@ impl BucketSetting {
         })
     }
 
-    /// Returns the value that removes the setting, if one does.
+    /// Returns the value that removes the setting; `None` if the setting cannot be removed.
     fn unset(self) -> Option<Setting> {
         Some(match self {
             Self::Versioning | Self::ObjectLock => return None,
@@ -186,7 +186,7 @@ impl BucketSetting {
         })
     }
 
-    /// Returns the value that a bucket has.
+    /// Returns the bucket's current value of this setting.
     pub(super) fn stored(self, bucket: &BucketRecord) -> Option<Setting> {
         Some(match self {
             Self::Versioning => Setting::Versioning(bucket.versioning),
@@ -210,8 +210,8 @@ impl BucketSetting {
         })
     }
 
-    /// Returns the document of a value. Documents that [`BucketSetting::parse`] takes for the same value give the same
-    /// text.
+    /// Returns the canonical document of a value. All documents that [`BucketSetting::parse`] turns into the same value
+    /// therefore yield the same text.
     pub fn document(value: &Setting) -> String {
         let mut out = Vec::new();
         match value {
@@ -250,6 +250,7 @@ impl BucketSetting {
             },
             _ => {}
         }
+
         String::from_utf8_lossy(&out).into_owned()
     }
 }
@@ -258,7 +259,7 @@ fn plain(setting: PlainSetting) -> Setting {
     Setting::Plain(setting.into())
 }
 
-/// Sorts the tags of each filter, so that their order is not taken for a difference.
+/// Sorts the tags of each filter, so that a different order does not count as a difference.
 fn with_sorted_tags(mut lifecycle: Lifecycle) -> Lifecycle {
     for rule in &mut lifecycle.rules {
         rule.tags.sort_by(|a, b| a.key.cmp(&b.key));
@@ -276,7 +277,8 @@ fn fill_ids(ids: Vec<&mut String>) {
     }
 }
 
-/// S3's standard message speaks of XML, which the author of a file for `hamster apply` has not written.
+/// Returns the message for a parse error. S3's standard message for malformed XML is replaced, because the author of a
+/// file for `hamster apply` has written no XML.
 fn explain(error: S3Error) -> String {
     if error.message() == Code::MalformedXML.message() {
         return "an element is unknown, missing or repeated, or has a wrong value: compare it with S3's document"

@@ -16,12 +16,13 @@ use crate::admin::{Admin, buckets};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
 
-/// A page ends once it has this many changes or counts. One more scan may add [`raft::limits::JOB_BATCH`].
+/// A page ends once it has this many changes or counts. The last scan may exceed the number by up to
+/// [`raft::limits::JOB_BATCH`].
 const PAGE_ENTRIES: usize = 256;
-/// A page also ends after this time, so that a filter which matches little cannot make it time out.
+/// A page also ends after this time, so that a filter that matches few changes cannot make the request time out.
 const PAGE_TIME: Duration = Duration::from_millis(500);
 
-/// An object that is deleted or overwritten sooner than this after it was written is short-lived, seconds.
+/// An object counts as short-lived if it is deleted or overwritten less than this many seconds after it was written.
 const SHORT_LIFE_S: u64 = 60;
 
 /// The request of [`crate::admin::api::ListHistory`].
@@ -34,7 +35,7 @@ pub struct ListHistoryRequest {
     pub prefix: String,
     /// Whether `prefix` is one whole key.
     pub is_whole_key: bool,
-    /// Only the changes from this second on, since 1970.
+    /// Only the changes from this time on, in seconds since 1970.
     pub since_s: Option<u64>,
     /// Only the changes up to and including this second.
     pub until_s: Option<u64>,
@@ -55,11 +56,11 @@ pub struct ListHistoryRequest {
 pub struct HistoryChange {
     /// The key.
     pub key: String,
-    /// The second of the change, since 1970. A rewind to this second undoes it.
+    /// The time of the change, in seconds since 1970. A rewind to this second undoes the change.
     pub at_s: u64,
     /// `created`, `overwritten`, `deleted`, `tags`, `acl`, `transition`, `marker`, or `changed` if it is not known.
     pub change: String,
-    /// Who has made it.
+    /// Who made the change.
     pub caller: String,
 }
 
@@ -70,11 +71,11 @@ pub struct HistoryChange {
 pub struct ChangeCount {
     /// The first second of the interval, since 1970.
     pub from_s: u64,
-    /// Who has made the changes.
+    /// Who made the changes.
     pub caller: String,
     /// Whether the caller is a rewind.
     pub is_rewind: bool,
-    /// The objects that were written to keys without one.
+    /// The objects that were written to keys that had no object.
     pub created: u64,
     /// The objects that were overwritten.
     pub overwritten: u64,
@@ -93,7 +94,8 @@ pub struct ChangeCount {
 pub struct HistoryPage {
     /// The changes, by key and then by time; none if the request has an interval.
     pub changes: Vec<HistoryChange>,
-    /// The counts of this page's changes, by second if the request has no interval. Other pages may add to the same intervals.
+    /// The counts of this page's changes, per second if the request has no interval. Other pages may contain further
+    /// counts for the same intervals.
     pub counts: Vec<ChangeCount>,
     /// Where the next page begins; empty after the last.
     #[serde(with = "crate::json::base64")]
@@ -106,6 +108,7 @@ pub(crate) async fn list(admin: &Admin, request: ListHistoryRequest) -> RpcResul
         let prefix = quoted(&request.prefix);
         return Err(ErrorCode::InvalidRequest.with(format!("no key can begin with {prefix}")));
     }
+
     let bucket = buckets::find(admin, &request.bucket).await?;
     buckets::authorise(admin, &bucket, "s3:ReadBucketHistory").await?;
 

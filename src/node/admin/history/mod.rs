@@ -1,4 +1,5 @@
-//! The handlers of `hamster history` and `hamster rewind`. Times are seconds since 1970.
+//! The handlers of `hamster history` and `hamster rewind`, which provide point-in-time recovery of a bucket. Times are
+//! seconds since 1970.
 
 pub(super) mod changes;
 pub(super) mod preview;
@@ -21,10 +22,10 @@ use super::{Admin, buckets, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::{duration, quoted};
 
-/// The longest window, seconds: ten years.
+/// The longest window in seconds: ten years.
 const WINDOW_MAX_S: u64 = 3650 * 86_400;
 
-/// The request of [`super::api::ChangeHistory`]. An absent field stays as it is.
+/// The request of [`super::api::ChangeHistory`]. An absent field leaves its setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct HistoryRequest {
@@ -32,9 +33,10 @@ pub struct HistoryRequest {
     pub bucket: String,
     /// The length of the window, seconds; 0 to keep no history.
     pub window_s: Option<u64>,
-    /// The size of the history from which objects cannot be replaced or deleted, bytes; 0 for no limit.
+    /// The size limit of the history in bytes; 0 for no limit. Once the history reaches it, objects cannot be replaced
+    /// or deleted.
     pub limit_bytes: Option<u64>,
-    /// The operator has agreed to a shorter window, which destroys history.
+    /// Whether the operator has agreed to a shorter window, which destroys history.
     pub confirmed: bool,
 }
 
@@ -59,7 +61,7 @@ pub struct HistoryReport {
     pub window_s: u64,
     /// The first second that can be read, since 1970; absent without a window.
     pub from_s: Option<u64>,
-    /// The last one, which is the present unless a clock was wrong.
+    /// The last second that can be read. This is the present, unless a clock was wrong.
     pub to_s: Option<u64>,
     /// The size of the objects and records that the history keeps, without redundancy, bytes.
     pub bytes: u64,
@@ -67,13 +69,14 @@ pub struct HistoryReport {
     pub limit_bytes: Option<u64>,
     /// The latest rewind.
     pub rewind: Option<RewindReport>,
-    /// The clock was wrong, so some views up to this second may show an earlier state than their names say.
+    /// Set if the clock was wrong. Some views up to this second may then show an earlier state than their names say.
     pub misdated_to_s: Option<u64>,
     /// The views that do not expire, because a rewind to them has not succeeded.
     pub held_views: Vec<HeldViewReport>,
     /// The spans within the window that an operator has dropped.
     pub dropped_spans: Vec<SpanReport>,
-    /// The part of the names of the bucket's views before `--at-`. It is the bucket's name, unless that has over 42 characters.
+    /// The part before `--at-` in the names of the bucket's views. It is the bucket's name, unless the name has more
+    /// than 42 characters.
     pub view_stem: String,
 }
 
@@ -89,7 +92,7 @@ impl HistoryReport {
     }
 }
 
-/// A view that a rewind holds.
+/// A view that a rewind keeps from expiring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(!default)]
@@ -98,7 +101,7 @@ pub struct HeldViewReport {
     pub to_s: u64,
     /// The prefix of the rewind's keys.
     pub prefix: String,
-    /// Whether the view is older than the window, so that it expires as soon as it is given up.
+    /// Whether the view is older than the window, so that it expires as soon as it is released.
     pub is_outside_window: bool,
     /// Whether the rewind keeps the objects that were added later.
     pub keeps_new: bool,
@@ -120,17 +123,17 @@ pub struct SpanReport {
 #[serde(default)]
 #[schemars(!default)]
 pub struct RewindReport {
-    /// The second that it restores, since 1970.
+    /// The time that the rewind restores, in seconds since 1970.
     pub to_s: u64,
-    /// A rewind to this second undoes it.
+    /// The second in which the rewind started. A rewind to this second undoes it.
     pub started_s: u64,
-    /// The prefix of its keys.
+    /// The prefix of the keys that the rewind covers.
     pub prefix: String,
-    /// Whether it has keys left.
+    /// Whether the rewind still has keys to process.
     pub is_running: bool,
-    /// Whether it was cancelled.
+    /// Whether the rewind was cancelled.
     pub is_cancelled: bool,
-    /// The number of differences that its preview has found.
+    /// The number of differences that the preview found.
     pub expected: u64,
     /// The keys that got their earlier object back.
     pub restored: u64,
@@ -138,19 +141,19 @@ pub struct RewindReport {
     pub restored_bytes: u64,
     /// The keys that were deleted.
     pub deleted: u64,
-    /// The keys that were left alone, because a client has changed them since the start.
+    /// The keys that were left alone, because a client changed them after the rewind started.
     pub skipped: u64,
     /// The keys that could not be restored or deleted.
     pub failed: u64,
-    /// The last of those keys and the cause, or the reason for a halt.
+    /// The last key that failed and the cause, or the reason for a halt.
     pub error: String,
-    /// Whether it has stopped by itself, because a setting has changed that would harm the restored objects.
+    /// Whether the rewind stopped by itself, because a setting changed in a way that would harm the restored objects.
     pub is_halted: bool,
-    /// Whether it keeps the objects whose keys had none at its time.
+    /// Whether the rewind keeps the objects under keys that had no object at `to_s`.
     pub keeps_new: bool,
-    /// The second in which it has ended; absent while it runs.
+    /// The second in which the rewind ended; absent while it runs.
     pub ended_s: Option<u64>,
-    /// Tells this rewind from all others; empty if the node runs version 0.4.
+    /// The unique id of the rewind; empty if the node runs version 0.4.
     pub id: String,
 }
 
@@ -185,7 +188,7 @@ pub struct PurgeRequest {
     pub bucket: String,
     /// The key.
     pub key: String,
-    /// `cursor` of the previous response; empty at first.
+    /// `cursor` of the previous response; empty in the first call.
     #[serde(skip_serializing_if = "crate::secret::omit_from_logs")]
     pub cursor: Vec<u8>,
 }
@@ -196,11 +199,12 @@ pub struct PurgeRequest {
 pub struct DropRequest {
     /// The bucket.
     pub bucket: String,
-    /// The last second before the span, since 1970. Its view stays.
+    /// The last second before the span, since 1970. The view of this second is kept.
     pub after_s: u64,
-    /// The last second of the span. Without it, the span includes all changes so far. Later calls must repeat the first response's.
+    /// The last second of the span. If absent, the span includes all changes so far. Later calls must pass the
+    /// `until_s` of the first response.
     pub until_s: Option<u64>,
-    /// `cursor` of the previous response; empty at first.
+    /// `cursor` of the previous response; empty in the first call.
     #[serde(skip_serializing_if = "crate::secret::omit_from_logs")]
     pub cursor: Vec<u8>,
 }
@@ -212,7 +216,7 @@ pub struct DropRequest {
 pub struct DropReport {
     /// The last second of the span, since 1970.
     pub until_s: u64,
-    /// Repeat the call with this, unless it is empty.
+    /// The cursor for the next call; empty if the span has been dropped completely.
     pub cursor: Vec<u8>,
 }
 
@@ -223,7 +227,7 @@ pub struct DropReport {
 pub struct PurgeReport {
     /// The number of records that this call has erased.
     pub erased: u64,
-    /// Repeat the call with this, unless it is empty.
+    /// The cursor for the next call; empty if the purge is complete.
     pub cursor: Vec<u8>,
 }
 
@@ -240,7 +244,7 @@ fn no_window(bucket: &str) -> RpcError {
     ))
 }
 
-/// Commits a command, and explains a refusal.
+/// Commits a command, and turns a rejection into an error that tells the operator what to do.
 async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<()> {
     let why = match admin.commit(command).await? {
         Outcome::Done => return Ok(()),
@@ -305,7 +309,7 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
     let dropped_spans =
         spans.map(|&DroppedSpan { after_s, until_s }| SpanReport { after_s, until_s });
 
-    // A client may ask any node, and those of version 0.4 know no short stems.
+    // A client may query any node, and nodes of version 0.4 do not understand short stems.
     let view_stem = if admin.metadata.generation() >= SHORT_VIEW_NAME_GENERATION {
         s3::view_stem(&bucket)
     } else {
@@ -339,8 +343,9 @@ pub(super) async fn change(admin: &Admin, request: HistoryRequest) -> RpcResult<
             duration(Duration::from_secs(bucket.history_window_s))
         )));
     }
+
     if request.is_change() {
-        // Access to a node is enough to raise the limit, but a shorter window needs consent too.
+        // Access to a node is enough to raise the limit, but a shorter window also needs explicit confirmation.
         let keeps_window = request
             .window_s
             .is_none_or(|new| new >= bucket.history_window_s);
@@ -352,6 +357,7 @@ pub(super) async fn change(admin: &Admin, request: HistoryRequest) -> RpcResult<
         };
         commit(admin, &bucket.name, CommandKind::ChangeHistory(change)).await?;
     }
+
     report(admin, request.bucket).await
 }
 
@@ -361,9 +367,11 @@ pub(super) async fn purge(admin: &Admin, request: PurgeRequest) -> RpcResult<Pur
         key,
         cursor,
     } = request;
+
     buckets::find(admin, &bucket).await?;
     let name = Name::new(&bucket, &key)
         .map_err(|error| ErrorCode::InvalidRequest.with(format!("{}: {error}", quoted(&key))))?;
+
     let (rows, next) = admin.metadata.history_of_key(name, Some(cursor)).await?;
     let erased = rows.len() as u64;
     if erased > 0 {
@@ -373,6 +381,7 @@ pub(super) async fn purge(admin: &Admin, request: PurgeRequest) -> RpcResult<Pur
         };
         commit(admin, &bucket, CommandKind::PurgeHistory(purge)).await?;
     }
+
     Ok(PurgeReport {
         erased,
         cursor: next.unwrap_or_default(),
@@ -394,6 +403,7 @@ pub(super) async fn drop_span(admin: &Admin, request: DropRequest) -> RpcResult<
             requested_s.map_or(last_change_s, |until_s| until_s.min(last_change_s))
         }
     };
+
     let span = DroppedSpan {
         after_s: request.after_s,
         until_s,
@@ -412,12 +422,14 @@ pub(super) async fn drop_span(admin: &Admin, request: DropRequest) -> RpcResult<
         span.contains(second)
     });
     let (rows, next) = rows.await?;
+
     let command = DropHistory {
         bucket: bucket.clone(),
         span,
         rows,
     };
     commit(admin, &bucket, CommandKind::DropHistory(command)).await?;
+
     Ok(DropReport {
         until_s,
         cursor: next.unwrap_or_default(),

@@ -1,4 +1,5 @@
-//! Says what a rewind would do, a page at a time. The last page also says what would stop it, and what could harm its objects.
+//! Reports what a rewind would do, one page at a time. The last page also lists the obstacles that would stop the
+//! rewind, and the settings that could harm the restored objects.
 
 use raft::state::catalog::history::difference::{Difference, DifferenceKind};
 use raft::state::catalog::history::rewind::Hazard;
@@ -25,7 +26,7 @@ use crate::text::{bytes, counted, quoted};
 pub struct AffectedKey {
     /// The key.
     pub key: String,
-    /// The size of the object that would be written, or else deleted, bytes.
+    /// The size in bytes of the object that would be restored or deleted.
     pub size: u64,
 }
 
@@ -38,7 +39,7 @@ pub struct SkippedKey {
     pub key: String,
     /// The second of the first such change, since 1970.
     pub changed_s: u64,
-    /// Who has made that change.
+    /// Who made that change.
     pub caller: String,
 }
 
@@ -52,7 +53,7 @@ pub struct ChangedSetting {
     pub setting: String,
     /// The second of its last change, since 1970.
     pub changed_s: u64,
-    /// Who has made that change.
+    /// Who made that change.
     pub caller: String,
     /// How the setting would lock, expire or replicate the restored objects. If this is present, the operator must agree.
     pub hazard: Option<String>,
@@ -69,23 +70,23 @@ pub struct RewindPreview {
     pub changing: Vec<AffectedKey>,
     /// The objects that were created, and would be deleted.
     pub going: Vec<AffectedKey>,
-    /// `after` for the next page; absent on the last.
+    /// The value of `after` for the next page; absent on the last page.
     pub next: Option<String>,
     /// The second whose state was compared, since 1970.
     pub since_s: u64,
     /// By how much the keys of this page would grow the history, bytes.
     pub history_bytes: u64,
-    /// The keys that differ too, but that clients have changed from `since_s` on.
+    /// The keys that also differ, but that clients have changed since `since_s`.
     pub skipped: Vec<SkippedKey>,
     /// The sums over this page and the earlier ones. Pass them with the request for the next page.
     pub totals: Option<RewindTotals>,
     /// On the last page: the settings that have changed after the chosen time, or after the restored objects were written.
     pub settings: Vec<ChangedSetting>,
-    /// On the last page: the value of `accepted_settings_ms` that agrees to those settings.
+    /// On the last page: the value to pass as `accepted_settings_ms` to accept those settings.
     pub settings_ms: u64,
-    /// On the last page: what would keep the rewind from succeeding, each with its cure.
+    /// On the last page: the problems that would make the rewind fail, each with its remedy.
     pub obstacles: Vec<String>,
-    /// On the last page: the reasons to think twice.
+    /// On the last page: warnings to consider before starting the rewind.
     pub warnings: Vec<String>,
 }
 
@@ -108,6 +109,7 @@ pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
         return Ok(preview);
     }
 
+    // This is the last page, so the totals are complete and can be checked.
     let name = bucket.name.clone();
     let usage = admin
         .metadata
@@ -138,7 +140,8 @@ pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
 }
 
 impl RewindPreview {
-    /// Puts a difference into its list, and counts it. A caller has sent the `totals`, so they may be anything.
+    /// Adds a difference to the matching list, and counts it. The `totals` come from the client and may have any value,
+    /// so the sums saturate.
     fn add(&mut self, difference: Difference, versioning: Versioning, totals: &mut RewindTotals) {
         if let Some(change) = difference.overtaken_by {
             self.skipped.push(SkippedKey {
@@ -179,7 +182,8 @@ impl RewindPreview {
         });
     }
 
-    /// Lists the settings that an attacker may have changed, and warns of the other ones that are harmful too.
+    /// Lists the settings that an attacker may have changed, and warns about any other settings that would harm the
+    /// restored objects.
     fn list_settings(
         &mut self,
         bucket: &BucketRecord,
@@ -189,8 +193,10 @@ impl RewindPreview {
         let mut hazards = bucket.hazards(&rewind.prefix);
         let window_start_s = rewind.to_s.saturating_sub(bucket.history_window_s);
 
-        // An attacker changes the settings before the first delete, and so before the time that the operator chooses. A setting
-        // that is older than the objects is not suspect. Neither is one from a whole window before that time, unless it cannot be undone.
+        // An attacker changes the settings before the first delete, and therefore before the time that the operator
+        // chooses. So an earlier change is suspect too, with two exceptions. A change that is older than the objects is
+        // not suspect. Nor is a change from more than a whole window before the chosen time, except of Object Lock,
+        // which cannot be undone.
         let is_suspect = |change: &&SettingChange| {
             let changed_s = change.changed_ms / 1000;
             let is_newer_than_objects = totals
@@ -252,7 +258,8 @@ impl RewindPreview {
         }
     }
 
-    /// Says if the history would reach its limit. That does not stop a rewind that is started on a node.
+    /// Adds an obstacle if the history would reach its limit. A rewind that is started on a node gets only a warning,
+    /// because the limit does not stop it.
     fn check_limit(
         &mut self,
         bucket: &BucketRecord,
@@ -289,7 +296,7 @@ impl RewindPreview {
         }
     }
 
-    /// Warns if the chosen second cuts off objects that were written within it.
+    /// Warns if the rewind would undo writes that were made within the chosen second.
     fn warn_of_time(&mut self, rewind: &RewindRecord, totals: &RewindTotals) {
         if totals.written_in_second > 0 {
             self.warnings.push(format!(

@@ -30,15 +30,18 @@ pub struct RewindRequest {
     pub prefix: String,
     /// For a preview: `next` of the previous page.
     pub after: String,
-    /// For a start: the number of differences in the preview, which the progress is measured against.
+    /// When starting: the number of differences in the preview, against which progress is measured.
     pub expected: u64,
-    /// `since_s` of the preview's first page: keys that change from this second on are left alone. Without it, that is now.
+    /// `since_s` of the preview's first page; by default the present. Keys that change from this second on are left
+    /// alone.
     pub since_s: Option<u64>,
-    /// Bring back only what was deleted or replaced, and keep the objects whose keys had none at that time.
+    /// Restore only the objects that were deleted or replaced, and keep the objects under keys that had no object at
+    /// `to_s`.
     pub keeps_new: bool,
     /// For a preview: `totals` of the previous page.
     pub totals: Option<RewindTotals>,
-    /// For a start: `settings_ms` of the preview, if the operator agrees to the harmful settings that it lists.
+    /// When starting: `settings_ms` of the preview, if the operator accepts the harmful settings that the preview
+    /// lists.
     pub accepted_settings_ms: u64,
 }
 
@@ -52,13 +55,13 @@ pub struct RewindTotals {
     pub changing: u64,
     /// The number of objects that would be deleted.
     pub going: u64,
-    /// The size of the objects that would return or change, as it was at that time.
+    /// The size at the chosen time of the objects that would return or change.
     pub restored_bytes: u64,
     /// The present size of the objects that would change or be deleted.
     pub replaced_bytes: u64,
     /// By how much the history would grow.
     pub history_bytes: u64,
-    /// The number of those keys to which an object was written within the chosen second.
+    /// The number of affected keys to which an object was written within the chosen second.
     pub written_in_second: u64,
     /// When the oldest of the objects that would return or change was written, milliseconds since 1970.
     pub oldest_written_ms: Option<u64>,
@@ -70,7 +73,7 @@ pub struct RewindTotals {
 pub struct CancelRequest {
     /// The bucket's name.
     pub name: String,
-    /// Also give up the views that the bucket's rewinds hold, so that they can expire.
+    /// Also release the views that the bucket's rewinds hold, so that they can expire.
     pub gives_up: bool,
 }
 
@@ -80,8 +83,8 @@ impl CancelRequest {
     }
 }
 
-/// Fails unless the caller may rewind a bucket. A rewind is bound by no Deny of single objects, so the caller must be one who could
-/// remove such a Deny.
+/// Fails unless the caller may rewind a bucket. A rewind ignores any Deny on individual objects, so the caller must
+/// have the right to remove such a Deny.
 async fn authorise_rewind(admin: &Admin, bucket: &str) -> RpcResult<Arc<BucketRecord>> {
     let record = buckets::find(admin, bucket).await?;
     for action in ["s3:ReadBucketHistory", "s3:PutBucketPolicy"] {
@@ -106,11 +109,13 @@ pub(super) async fn prepare(
         accepted_settings_ms,
         totals: _,
     } = request;
+
     if prefix.len() > MAX_KEY_BYTES || prefix.contains('\0') {
         return Err(
             ErrorCode::InvalidRequest.with(format!("no key can begin with {}", quoted(&prefix)))
         );
     }
+
     let record = authorise_rewind(admin, &bucket).await?;
     let has_generation = admin.metadata.generation() >= REWIND_GENERATION;
     if keeps_new && !has_generation {
@@ -123,6 +128,7 @@ pub(super) async fn prepare(
              an older version for good. Enable versioning first"
         )));
     }
+
     match admin.metadata.open_view(&bucket, to_s).await? {
         Ok(()) => {}
         Err(ViewRefusal::NoWindow) => return Err(no_window(&bucket)),
@@ -169,7 +175,7 @@ pub(super) async fn prepare(
     let rewind = RewindRecord {
         keeps_new,
         caller: has_generation.then_some(caller),
-        // Nobody can agree to a change that has not been made yet.
+        // Clamp the value, so that a caller cannot accept future changes of the settings in advance.
         accepted_settings_ms: accepted_settings_ms.min(record.settings_changed_ms()),
         started_s,
         id: IdGenerator::new().next(unix_ms(), random_u128()).into(),
@@ -220,6 +226,7 @@ pub(crate) async fn cancel(admin: &Admin, request: CancelRequest) -> RpcResult<H
              --data-dir instead of --endpoint"
         )));
     }
+
     rewind.set_state(RewindState::Cancelled);
 
     let cancel = SaveRewind {

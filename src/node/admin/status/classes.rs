@@ -8,7 +8,7 @@ use super::space::{self, Space};
 use super::tolerance;
 use crate::health::report::{Class, Drive, Member};
 
-/// Describes both classes; none unless the cluster places blobs by class.
+/// Describes both drive classes. The list is empty unless the cluster places blobs by class.
 pub fn of(topology: &Topology, redundancy: &Redundancy, members: &[Member]) -> Vec<Class> {
     if !topology.layout.uses_classes() {
         return Vec::new();
@@ -18,8 +18,8 @@ pub fn of(topology: &Topology, redundancy: &Redundancy, members: &[Member]) -> V
         .into()
 }
 
-/// Returns the space of the whole cluster. Its room is the sum of the rooms of the `classes`, unless large objects
-/// need the drives of both.
+/// Returns the space of the whole cluster. The usable space is the sum over the `classes`, unless large objects need
+/// the drives of both classes.
 pub fn total_space(layout: &Layout, members: &[Member], classes: &[Class]) -> Space {
     let mut space = space::of(members, layout.for_blob(None, None).profile(), |_| true);
     let sum_bytes = classes.iter().filter_map(|class| class.usable_bytes).sum();

@@ -1,11 +1,11 @@
-//! Computes the rates and latencies of this node's cores from their snapshots.
+//! Computes the rates and latencies of this node's cores from the samples of their counters.
 
 use hdrhistogram::Histogram;
 
 use crate::health::report::{ClassLatency, Core, NamedCount};
 use crate::telemetry::metrics::{CoreStats, Latency, StatsRegistry, StatsWindow};
 
-/// Describes each core that has published a snapshot.
+/// Describes each core that has published a sample of its counters.
 pub fn all(registry: &StatsRegistry) -> Vec<Core> {
     registry
         .cores
@@ -18,7 +18,7 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
     let latest = &*snapshots.latest;
     let zero = CoreStats::default();
     let earlier = snapshots.earlier.as_deref().unwrap_or(&zero);
-    // Without an earlier snapshot the window begins with the process.
+    // Without an earlier sample, the window begins at the start of the process.
     let window = snapshots
         .earlier
         .as_ref()
@@ -44,11 +44,13 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
             None => all_classes = Some(recent),
         }
     }
+
     let quantile = |fraction: f64| {
         all_classes
             .as_ref()
             .map_or(0, |all_classes| all_classes.value_at_quantile(fraction))
     };
+
     let total = latest.total.saturating_sub(earlier.total).as_secs_f64();
     let busy = latest.busy.saturating_sub(earlier.busy).as_secs_f64();
     Core {
@@ -73,7 +75,7 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
     }
 }
 
-/// Returns the latencies that a class has recorded since an earlier snapshot.
+/// Returns the latencies that a class has recorded since an earlier sample.
 fn latencies_since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
     let mut recent = latency.histogram.clone();
     if let Some(before) = earlier
@@ -82,7 +84,7 @@ fn latencies_since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
         .find(|before| before.class == latency.class)
         && recent.subtract(&before.histogram).is_err()
     {
-        // The histograms are incompatible: fall back to all latencies since the start.
+        // The histograms are incompatible, so fall back to all latencies since startup.
         recent.clone_from(&latency.histogram);
     }
     recent

@@ -1,5 +1,5 @@
-//! The load of the last hour, for the console's charts. Each node keeps its own in memory, and the node that is asked sums them.
-//! Times are ages, so the nodes' clocks need not agree.
+//! The load of the last hour, for the console's charts. Each node keeps its own samples in memory, and the node that
+//! receives a request sums them. Times are given as ages, so the nodes' clocks need not agree.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,16 +18,17 @@ use crate::health::report::Core;
 
 /// How long samples are kept.
 const RETENTION: Duration = Duration::from_secs(3600);
-/// The interval between samples. The rates of a core cover at least this much, so no request is missed.
+/// The interval between samples. A core's rates cover at least this much time, so no request is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The time that each reported point covers, seconds. It has a sample of every node that runs.
+/// The time that each reported point covers, in seconds. Each point includes at least one sample from every running
+/// node.
 const POINT_SECONDS: u32 = 10;
 
 /// The request of [`GetLoadSamples`]. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct LoadRequest {
-    /// Report only the node that is asked.
+    /// Report only the node that receives the request.
     #[prost(bool, tag = "1")]
     pub local_only: bool,
 }
@@ -35,7 +36,7 @@ pub struct LoadRequest {
 /// The response of [`GetLoadSamples`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct LoadReport {
-    /// One point for every ten seconds, oldest first. A node contributes only since its last start.
+    /// One point for every ten seconds, oldest first. A node contributes only to the points since its last restart.
     #[prost(message, repeated, tag = "1")]
     pub points: Vec<LoadPoint>,
     /// The members whose load is missing, each with the reason.
@@ -46,7 +47,7 @@ pub struct LoadReport {
 /// The load at one time. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct LoadPoint {
-    /// How long ago that was, seconds.
+    /// The age of the point, in seconds.
     #[prost(uint32, tag = "1")]
     pub age_seconds: u32,
     /// S3 requests per second.
@@ -78,7 +79,7 @@ impl LoadPoint {
         }
     }
 
-    /// Adds a share of another load.
+    /// Adds another load, weighted by `share`.
     fn add(&mut self, other: &LoadPoint, share: f64) {
         let requests = other.requests_per_second * share;
         self.requests_per_second += requests;
@@ -107,13 +108,14 @@ impl LoadSamples {
         samples.push_back((at, sample));
     }
 
-    /// Returns the mean of the samples in each point's time.
+    /// Groups the samples into points, and returns the mean of each group.
     fn points(&self, now: Instant) -> Vec<LoadPoint> {
         let age_of = |at: Instant| (now - at).as_secs() as u32 / POINT_SECONDS * POINT_SECONDS;
         let mut samples = self.0.borrow_mut();
         let groups = samples
             .make_contiguous()
             .chunk_by(|(first, _), (second, _)| age_of(*first) == age_of(*second));
+
         let mut points = Vec::new();
         for group in groups {
             let mut point = LoadPoint {

@@ -17,7 +17,7 @@ pub struct Space {
     pub drives: usize,
 }
 
-/// What the shards of a blob are spread over.
+/// A failure domain over which the shards of a blob are spread.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Domain {
     Node(u32),
@@ -25,8 +25,8 @@ enum Domain {
     FileSystem(u64),
 }
 
-/// Sums the space of the active drives that `is_counted` selects, and whose nodes have reported it. A drive gets only
-/// its share of a file system, so the spaces of two classes add up.
+/// Sums the space of the active drives that `is_counted` selects, as far as their nodes have reported it. Drives on the
+/// same file system each get an equal share of it, so that adding the spaces of two classes counts nothing twice.
 pub fn of(members: &[Member], profile: Profile, is_counted: impl Fn(&Drive) -> bool) -> Space {
     fn active_drives(member: &Member) -> impl Iterator<Item = &Drive> {
         member
@@ -34,6 +34,7 @@ pub fn of(members: &[Member], profile: Profile, is_counted: impl Fn(&Drive) -> b
             .iter()
             .filter(|drive| drive.state() == DriveState::Active && drive.free_bytes.is_some())
     }
+
     let mut drives_per_file_system: BTreeMap<u64, u64> = BTreeMap::new();
     for drive in members
         .iter()
@@ -51,12 +52,14 @@ pub fn of(members: &[Member], profile: Profile, is_counted: impl Fn(&Drive) -> b
                 .copied()
                 .unwrap_or(1)
     };
-    // A single node spreads the shards over its disks as a cluster does over its nodes.
+
+    // A single node spreads shards over its disks in the same way as a cluster spreads them over its nodes.
     let is_single_node = members
         .iter()
         .filter(|member| active_drives(member).next().is_some())
         .count()
         == 1;
+
     let mut domains: BTreeMap<Domain, Vec<u64>> = BTreeMap::new();
     for member in members {
         for drive in active_drives(member).filter(|drive| is_counted(drive) && !drive.corrupting) {
@@ -69,6 +72,7 @@ pub fn of(members: &[Member], profile: Profile, is_counted: impl Fn(&Drive) -> b
             domains.entry(domain).or_default().push(room);
         }
     }
+
     let nodes: Vec<Vec<u64>> = domains.into_values().collect();
     Space {
         free_bytes: members
@@ -90,9 +94,11 @@ fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
     let Some(k) = shards.checked_sub(profile.m.into()).filter(|k| *k > 0) else {
         return 0;
     };
+
     let per_node = (1..=shards)
         .find(|limit| shards_held(nodes, *limit) >= shards)
         .unwrap_or(shards);
+
     // Find the largest shard size that fits, one bit at a time.
     let mut shard_bytes: u64 = 0;
     for bit in (0..u64::BITS).rev() {

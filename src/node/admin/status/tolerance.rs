@@ -15,8 +15,8 @@ use crate::health::report::{Member, Status, Tolerates};
 /// domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
 
-/// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and
-/// drives that corrupt shards.
+/// Whether a write would be attempted at all. As a last resort, a write uses drives behind failing links, and drives
+/// that corrupt shards.
 pub fn attempts_writes(topology: &Topology) -> bool {
     let has_room = |drive| {
         matches!(
@@ -76,6 +76,7 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
             ..Tolerates::default()
         };
     }
+
     let forecast = forecast::without(status, |_| false, &[]);
     // A bad link to the leader makes a node unready, but its shards still count.
     let count_holders_cut_off = |member: &Member| {
@@ -95,6 +96,7 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if most_cut_off > 0 {
         tolerates = tolerates.after_losing(most_cut_off as u32);
     }
+
     for electorate in &forecast.electorates {
         let ready_voters = &electorate.ready;
         let spare_voters = electorate.spare_votes().unwrap_or(0);
@@ -109,7 +111,7 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     tolerates
 }
 
-/// Lowers the tolerated failures of a single node's drives so that a copy of its metadata remains.
+/// In a cluster of one node, lowers the tolerated drive failures so that one copy of the metadata remains.
 pub fn with_metadata(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     let members = status.counted_members().filter(|member| !member.detached);
     if members.count() == 1
@@ -120,8 +122,8 @@ pub fn with_metadata(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     tolerates
 }
 
-/// Returns how many of the largest domains together hold at most `spare` voters, given the domain
-/// of each voter.
+/// Returns how many domains can fail, largest first, without losing more than `spare` voters. `domains` yields the
+/// domain of each voter.
 fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) -> u32 {
     let mut sizes = BTreeMap::new();
     for domain in domains {
@@ -129,6 +131,7 @@ fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) ->
     }
     let mut sizes: Vec<usize> = sizes.into_values().collect();
     sizes.sort_unstable();
+
     let mut count = 0;
     for size in sizes.into_iter().rev() {
         if size > spare {

@@ -1,6 +1,6 @@
-//! The busiest buckets and keys. Each node reports its own rates, and the node that is asked adds them up.
+//! The busiest buckets and keys. Each node reports its own rates, and the node that receives the request adds them up.
 //!
-//! A member that has not reported is named in the response, so a sum never looks complete when it is not.
+//! The response lists the members that did not report, so an incomplete sum never looks complete.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub struct TrafficRequest {
     /// The number of buckets, and of keys, to report: 1 to 1,000. The default is 10.
     #[prost(uint32, optional, tag = "1")]
     pub count: Option<u32>,
-    /// Report only the node that is asked.
+    /// Report only the node that receives the request.
     #[prost(bool, tag = "2")]
     pub local_only: bool,
 }
@@ -35,12 +35,12 @@ pub struct TrafficRequest {
 /// The response of [`GetTraffic`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct TrafficReport {
-    /// The buckets that had requests, busiest first; 64 KiB weigh as much as a request. If there are more than `count`, a last
-    /// entry named `(other)` has the sum of the rest.
+    /// The buckets that had requests, busiest first. For the ranking, 64 KiB of traffic count as much as one request.
+    /// If there are more than `count` buckets, a last entry named `(other)` has the sum of the rest.
     #[prost(message, repeated, tag = "1")]
     pub buckets: Vec<TrafficRates>,
-    /// The same for access keys. Temporary credentials count for their key or role, and requests without a valid signature for
-    /// `anonymous`.
+    /// The same for access keys. Temporary credentials are counted under their key or role, and requests without a
+    /// valid signature under `anonymous`.
     #[prost(message, repeated, tag = "2")]
     pub keys: Vec<TrafficRates>,
     /// The members whose traffic is missing from the sums, each with the reason.
@@ -116,7 +116,8 @@ pub(in crate::admin) async fn get(
 
     let mut missing = Vec::new();
     if !request.local_only {
-        // A name can be the busiest of the cluster without being among the busiest few of any node.
+        // Ask for the maximum, because a name can be the busiest in the cluster without being among the busiest few on
+        // any node.
         let forwarded = TrafficRequest {
             count: Some(COUNT_MAX),
             local_only: true,

@@ -51,7 +51,7 @@ fn not_found(name: &str) -> RpcError {
     ))
 }
 
-/// Returns all targets, including every change that was acknowledged before.
+/// Returns all targets, reflecting every change that was acknowledged before this call.
 async fn current_targets(admin: &Admin) -> RpcResult<Vec<TargetRecord>> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
@@ -81,6 +81,7 @@ async fn secret_writer(admin: &Admin) -> RpcResult<SecretWriter> {
 async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
     let name = change.name.clone();
     let is_new = change.revision.is_none();
+
     let why = match admin
         .commit(CommandKind::ChangeTarget(Box::new(change)))
         .await?
@@ -102,6 +103,7 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
         }
         other => return Err(unexpected(&other)),
     };
+
     Err(ErrorCode::FailedPrecondition.with(why))
 }
 
@@ -109,7 +111,7 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeclaredTarget {
-    /// The target. Its absent parts stay as they are.
+    /// The target. Absent fields stay unchanged.
     pub target: TargetRequest,
     /// Only reports the differences.
     pub dry_run: bool,
@@ -118,6 +120,7 @@ pub struct DeclaredTarget {
 pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcResult<Differences> {
     let request = declared.target;
     definition::check_name(&request.name).map_err(invalid)?;
+
     let mut targets = current_targets(admin).await?.into_iter();
     let stored = targets.find(|target| target.name == request.name);
     let revision = stored.as_ref().map(|record| record.revision);
@@ -125,10 +128,12 @@ pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcRes
         name: request.name.clone(),
         ..TargetRecord::default()
     });
+
     let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
     let secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
     let new =
         definition::change(record.clone(), secrets.clone(), request.clone()).map_err(invalid)?;
+
     let before = TargetReport::of(&record);
     let after = TargetReport::of(&new.record);
     let mut differences = Differences::default();
@@ -141,6 +146,7 @@ pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcRes
         &new.secrets.signing_key,
     );
     differences.name("CA certificates", &record.ca, &new.record.ca);
+
     if !differences.fields.is_empty() && !declared.dry_run {
         save(admin, record, request, revision).await?;
     }
@@ -211,13 +217,16 @@ async fn save(
 ) -> RpcResult<TargetReport> {
     let writer = secret_writer(admin).await?;
     let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
-    // The update is not refused, because it is the only way to give the target new secrets.
+
+    // Allow the update even if the old secrets cannot be decrypted, because an update is the only way to give the
+    // target new secrets.
     if unlocked.is_none() && revision.is_some() {
         tracing::warn!(
             "cannot decrypt the secrets of the target {}, so its update keeps none of them",
             record.name
         );
     }
+
     let old_secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
     let old_signing_key = old_secrets.signing_key.clone();
     let Target {
@@ -225,12 +234,14 @@ async fn save(
         secrets,
     } = definition::change(record, old_secrets, request).map_err(invalid)?;
     record.encrypted_secrets = secrets.encrypt(&writer, &record.name);
+
     let change = ChangeTarget {
         name: record.name.clone(),
         revision,
         new: Some(record.clone()),
     };
     commit(admin, change).await?;
+
     let TargetSecrets { signing_key, .. } = secrets;
     Ok(TargetReport {
         signing_key: (signing_key != old_signing_key).then_some(signing_key),
@@ -266,11 +277,13 @@ pub(super) async fn test(
     {
         return Err(invalid("--bucket must name a bucket at an S3 target"));
     }
+
     let Some(target) = Target::unlock(record, &admin.secrets.roots.table()) else {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "this node cannot decrypt the secrets of the target {name}: ask a node that serves S3, or see `hamster status`"
         )));
     };
+
     let connector = &admin.connector;
     let attempt = async {
         if target.record.is_s3() {
@@ -281,7 +294,8 @@ pub(super) async fn test(
                 .map_err(|error| error.text)?;
             return Ok(describe(replica.as_ref()));
         }
-        // AWS, "Event message structure": the test message.
+
+        // The test message of AWS's "Event message structure".
         let document = serde_json::json!({"Service": "Hamster", "Event": "s3:TestEvent", "Time": iso8601_string(unix_ms())});
         connector
             .sink(target)
@@ -290,6 +304,7 @@ pub(super) async fn test(
             .map_err(|error| error.text)?;
         Ok("it has accepted a test message".to_owned())
     };
+
     let no_response = |_| {
         Err(format!(
             "it did not respond within {} s",
@@ -299,6 +314,7 @@ pub(super) async fn test(
     let result: Result<String, String> = timeout(TEST_TIMEOUT, attempt)
         .await
         .unwrap_or_else(no_response);
+
     Ok(TestReport {
         is_working: result.is_ok(),
         result: result.unwrap_or_else(|error| storable(&error)),

@@ -1,4 +1,4 @@
-//! Reports the rules of notifications and replication, and changes their progress for an operator.
+//! Reports the notification and replication rules, and lets an operator change their progress.
 
 use raft::metadata::ConsumerState;
 use raft::state::changes::read;
@@ -31,7 +31,7 @@ pub struct RulesRequest {
     pub after: u64,
 }
 
-/// Some rules.
+/// One page of rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(!default)]
@@ -51,7 +51,7 @@ pub struct GapRequest {
     pub target: String,
     /// Changes only the rules of this bucket.
     pub bucket: Option<String>,
-    /// The operator has agreed to discard notifications.
+    /// Whether the operator has agreed to discard notifications.
     pub confirmed: bool,
 }
 
@@ -72,7 +72,7 @@ pub struct GapReport {
 pub struct VerifyRequest {
     /// The bucket.
     pub bucket: String,
-    /// Ends the running verification instead of starting one.
+    /// Cancels the running verification instead of starting one.
     pub cancel: bool,
 }
 
@@ -97,7 +97,8 @@ pub struct FailedCopyPage {
     pub next: Option<String>,
 }
 
-/// Returns the consumers of a bucket or of all, and of a target or of all, by id.
+/// Returns the consumers of the change logs in order of id, optionally only those of one bucket or one target. A
+/// consumer tracks the progress of one rule.
 async fn select(
     admin: &Admin,
     bucket: Option<&str>,
@@ -107,6 +108,7 @@ async fn select(
     if let Some(target) = target {
         find(admin, target).await?;
     }
+
     let logs = match bucket {
         Some(bucket) if key::check_bucket(bucket).is_err() => return Err(no_such_bucket(bucket)),
         Some(bucket) => Vec::from_iter(admin.metadata.change_log(bucket).await?),
@@ -121,6 +123,7 @@ async fn select(
     {
         return Err(no_such_bucket(bucket));
     }
+
     let mut consumers: Vec<ConsumerState> =
         logs.into_iter().flat_map(|log| log.consumers).collect();
     consumers.retain(|state| target.is_none_or(|target| state.record.target == target));
@@ -149,7 +152,7 @@ pub(in crate::admin) async fn list(admin: &Admin, request: RulesRequest) -> RpcR
     })
 }
 
-/// Steers consumers. One that has been removed meanwhile needs nothing.
+/// Commits a steering command for each consumer. A consumer that has been removed in the meantime is skipped.
 async fn steer(admin: &Admin, consumers: &[ConsumerState], steering: Steering) -> RpcResult<()> {
     for state in consumers {
         let command = SteerConsumer {
@@ -169,7 +172,9 @@ pub(in crate::admin) async fn acknowledge(
     request: GapRequest,
 ) -> RpcResult<GapReport> {
     let mut consumers = select(admin, request.bucket.as_deref(), Some(&request.target)).await?;
-    // The gap would be reported again at once, and the receiver cannot have made up for all of it.
+
+    // Refuse while a gap is still growing. It would be reported again immediately, and the receiver cannot yet have
+    // made up for all of it.
     if let Some(state) = consumers
         .iter()
         .find(|state| state.missed() > state.record.progress.missed)
@@ -179,10 +184,12 @@ pub(in crate::admin) async fn acknowledge(
             state.record.bucket
         )));
     }
+
     let epoch = admin.moment().epoch;
     consumers.retain(|state| {
         state.missed() > 0 || state.lost_key().is_some() || state.record.epoch != epoch
     });
+
     steer(admin, &consumers, Steering::Acknowledge).await?;
     Ok(GapReport {
         rules: consumers.len() as u64,
@@ -196,10 +203,12 @@ pub(in crate::admin) async fn discard(admin: &Admin, request: GapRequest) -> Rpc
             "only notifications can be discarded: to give up replication, remove the rule from its bucket",
         ));
     }
+
     let mut consumers = select(admin, request.bucket.as_deref(), Some(&request.target)).await?;
     let owed = |state: &ConsumerState| state.pending() + state.overrun;
     consumers.retain(|state| owed(state) > 0);
     let changes: u64 = consumers.iter().map(owed).sum();
+
     if changes > 0 && !request.confirmed {
         let count = counted(changes, "change");
         return Err(needs_consent(&format!(
@@ -207,6 +216,7 @@ pub(in crate::admin) async fn discard(admin: &Admin, request: GapRequest) -> Rpc
             request.target
         )));
     }
+
     steer(admin, &consumers, Steering::Discard).await?;
     Ok(GapReport {
         rules: consumers.len() as u64,
@@ -225,12 +235,14 @@ pub(in crate::admin) async fn verify(
             "the bucket {bucket} has no replication rule that is enabled: add one with PutBucketReplication"
         )));
     }
+
     let steering = if cancel {
         Steering::CancelVerification
     } else {
         Steering::Verify
     };
     steer(admin, &consumers, steering).await?;
+
     let request = RulesRequest {
         bucket: Some(bucket),
         ..RulesRequest::default()
@@ -254,12 +266,14 @@ pub(in crate::admin) async fn list_failed(
         start =
             Some(row.ok_or_else(|| invalid("`start` is not the `next` of a page of this rule"))?);
     }
+
     admin.wait_for_start().await?;
     let metadata = &admin.metadata;
     metadata.read_barrier().await?;
     let Some((consumer, _)) = metadata.consumer_events(request.rule, 0, 0).await? else {
         return Ok(FailedCopyPage::default());
     };
+
     let rule = request.rule;
     let (records, next) = metadata
         .read_in_background(move |rows| {
@@ -272,6 +286,7 @@ pub(in crate::admin) async fn list_failed(
             )
         })
         .await?;
+
     Ok(FailedCopyPage {
         copies: records
             .iter()

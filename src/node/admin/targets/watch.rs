@@ -1,4 +1,5 @@
-//! The handler of `hamster watch`, which polls. Any node can continue from a cursor, because all have the same change log.
+//! The handler that `hamster watch` polls. Any node can continue from a cursor, because all nodes have the same change
+//! log.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ const WAIT: Duration = Duration::from_secs(5);
 pub struct ChangesRequest {
     /// The bucket.
     pub bucket: String,
-    /// The cursor of the last change or page that was handled; absent to get a cursor for now.
+    /// The cursor of the last change or page that was handled; absent to get a cursor for the present moment.
     pub cursor: Option<String>,
 }
 
@@ -67,7 +68,8 @@ pub struct ObjectChange {
     pub principal: Option<String>,
 }
 
-/// Returns the end of a bucket's cursors. The logs of different buckets use the same sequence numbers.
+/// Returns the suffix that ties a cursor to its bucket. It is needed because the logs of different buckets use the same
+/// sequence numbers.
 fn cursor_suffix(bucket: &str) -> String {
     format!("-{}", hex::encode(&Md5::digest(bucket)[..4]))
 }
@@ -95,9 +97,12 @@ pub(in crate::admin) async fn read(
     if key::check_bucket(&bucket).is_err() {
         return Err(no_such_bucket(&bucket));
     }
+
     admin.wait_for_start().await?;
     let metadata = &admin.metadata;
     let suffix = cursor_suffix(&bucket);
+
+    // Without a cursor, return one that points to the current end of the log.
     let Some(cursor) = cursor else {
         renew_lease(admin, &bucket).await?;
         metadata.read_barrier().await?;
@@ -112,6 +117,7 @@ pub(in crate::admin) async fn read(
             Vec::new(),
         ));
     };
+
     let position = cursor
         .strip_suffix(&suffix)
         .and_then(Sequencer::parse)
@@ -121,10 +127,13 @@ pub(in crate::admin) async fn read(
                 quoted(&cursor)
             ))
         })?;
+
+    // Subscribe before reading, so that a change that commits after the read still ends the wait below.
     let mut signal = metadata.log_signal(&bucket);
-    // Another node may have issued the cursor.
+    // Catch up, because a node that is further ahead may have issued the cursor.
     metadata.read_barrier().await?;
     let mut page = read_page(admin, &bucket, position).await?;
+
     let watch = page
         .log
         .as_ref()
@@ -133,6 +142,7 @@ pub(in crate::admin) async fn read(
     if watch.resumable_until_ms < unix_ms() + (RESUME_WINDOW + WAIT).as_millis() as u64 {
         renew_lease(admin, &bucket).await?;
     }
+
     if page.events.is_empty() && timeout(WAIT, signal.changed()).await.is_ok() {
         page = read_page(admin, &bucket, position).await?;
     }
@@ -165,6 +175,7 @@ async fn read_page(admin: &Admin, bucket: &str, position: Sequencer) -> RpcResul
     if page.continues(position) {
         return Ok(page);
     }
+
     let cause = if page.epoch == position.epoch {
         let window = duration(RESUME_WINDOW);
         format!("it is older than {window} or than the full change log, or the bucket was deleted")

@@ -1,9 +1,10 @@
 //! The handlers of `drain`, `undrain` and `remove`.
 //!
-//! Each handler states the consequences of its change. If they need the operator's consent, and the
-//! request is not confirmed, it changes nothing and returns a question. The state machine repeats
-//! the checks that protect data, in log order. It does not predict the tolerated failures, but
-//! refuses a change if the drives have changed since the prediction.
+//! Each handler states the consequences of its change. If they need the operator's consent, and the request is not
+//! confirmed, the handler changes nothing and returns a question.
+//!
+//! The state machine repeats the checks that protect data, in log order. It does not recompute the tolerated failures.
+//! Instead, it rejects a change if the drives have changed since the handler's prediction.
 
 mod preview;
 
@@ -49,7 +50,7 @@ pub struct ChangeRequest {
     pub drive: Option<String>,
     /// Remove the node or drive even if it holds shards.
     pub force: bool,
-    /// The operator has agreed to the consequences.
+    /// Whether the operator has agreed to the consequences.
     pub confirmed: bool,
     /// The number of blobs whose loss the operator has agreed to.
     pub accepted_loss: u64,
@@ -60,7 +61,7 @@ pub struct ChangeRequest {
 }
 
 impl ChangeRequest {
-    /// Whether the request agrees to consequences that need the operator's consent.
+    /// Whether the operator has confirmed the consequences that need consent.
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed
     }
@@ -99,17 +100,17 @@ pub struct ChangeReport {
     pub target: Target,
     /// The target's name for messages, such as "drive 2 of node-1".
     pub name: String,
-    /// Whether the target is the node that was asked. Its process exits when it is removed.
+    /// Whether the target is the responding node. That node's process exits when it is removed.
     pub is_local: bool,
     /// The consequences of the change, one sentence each.
     pub facts: Vec<String>,
-    /// What the operator must agree to; empty if nothing.
+    /// The question that the operator must confirm; empty if no confirmation is needed.
     pub question: String,
     /// The blobs that a forced removal loses.
     pub lost: Count,
     /// The profile after the change, which a confirmed request repeats as `accepted_profile`.
     pub profile: StatedProfile,
-    /// The failures that the profile then tolerates, which a confirmed request repeats as
+    /// The failures that the profile tolerates after the change, which a confirmed request repeats as
     /// `accepted_tolerance`.
     pub tolerance: Option<Tolerates>,
 }
@@ -119,7 +120,7 @@ struct Proposal {
     command: ChangeTopology,
     /// The member as it is now.
     member: Member,
-    /// The topology now, and the layout after the change.
+    /// The topology before the change.
     topology: Topology,
     after: Rc<Layout>,
     tolerance: ToleranceChange,
@@ -134,6 +135,7 @@ impl Proposal {
     ) -> RpcResult<Proposal> {
         admin.wait_for_start().await?;
         let topology = admin.current_topology().await?;
+
         let member = admin.member(&request.node)?;
         let drive = request
             .drive
@@ -149,6 +151,8 @@ impl Proposal {
             Some(number) => format!("drive {number} of {node}"),
             None => node.clone(),
         };
+
+        // Apply the change to a copy of the members, to compute the layout that would result.
         let command = target.command(change);
         let mut members = admin.metadata.members().to_vec();
         for changed in members
@@ -166,6 +170,7 @@ impl Proposal {
             Consent::Asked,
         );
         let after = Rc::new(layout(&members, &settings));
+
         let has_no_drive_left = after
             .drives()
             .iter()
@@ -173,6 +178,7 @@ impl Proposal {
         if change != TopologyChange::Undrain && has_no_drive_left {
             return Err(refused(TopologyRefusal::LastDrive, &name));
         }
+
         let is_local = member.number == admin.peers.number() && drive.is_none();
         let facts = profile_change(&topology.layout, &after);
         let tolerance = ToleranceChange::between(&topology.layout, &after);
@@ -185,6 +191,7 @@ impl Proposal {
             tolerance: Some(tolerance.after),
             ..ChangeReport::default()
         };
+
         let command = ChangeTopology {
             accepted_profile: request.accepted_profile,
             expected_drives: staying_drives(&topology.layout),
@@ -205,8 +212,8 @@ impl Proposal {
         lowers_profile(&self.topology.layout, &self.after) || self.tolerance.is_reduction()
     }
 
-    /// Commits the change, unless it has a question and the request is not confirmed. Returns
-    /// `None` if another change of the drives has come first.
+    /// Commits the change, unless it has a question and the request is not confirmed. Returns `None` if another change
+    /// to the drives was committed first.
     async fn commit(
         self,
         admin: &Admin,
@@ -215,6 +222,7 @@ impl Proposal {
         if !self.report.question.is_empty() && !request.confirmed {
             return Ok(Some(self.report));
         }
+
         let is_worse = request
             .accepted_tolerance
             .is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
@@ -225,6 +233,7 @@ impl Proposal {
                 self.report.name
             )));
         }
+
         let command = ChangeTopology {
             may_lower_profile: request.confirmed,
             ..self.command
@@ -246,7 +255,7 @@ impl Proposal {
     }
 }
 
-/// Names a change in the log.
+/// Returns the name of a change for the node's log.
 fn change_name(change: TopologyChange) -> &'static str {
     match change {
         TopologyChange::Drain => "drain",
@@ -270,8 +279,8 @@ pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<C
     propose_and_commit(admin, &request, propose_removal).await
 }
 
-/// Works out the consequences of a change and commits it. Starts over if another change has made
-/// them obsolete.
+/// Computes the consequences of a change and commits it. Starts over if a concurrent change has made the computed
+/// consequences obsolete.
 async fn propose_and_commit(
     admin: &Admin,
     request: &ChangeRequest,
@@ -301,6 +310,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
         );
         return Err(ErrorCode::FailedPrecondition.with(message));
     }
+
     let changes_state = command.applied_to(&member.record).as_ref() != Some(&member.record);
     let mut forecast =
         preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
@@ -309,9 +319,11 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
         .census()
         .for_each(|_| true, |group, count| forecast.add(group, count))
         .await;
+
     let has_drawback = proposal.lowers_protection()
         || forecast.without_room.blobs > 0
         || forecast.weakened.blobs > 0;
+
     let report = &mut proposal.report;
     report.facts.push(format!(
         "to move: {}, which means writing {}",
@@ -340,6 +352,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
             Count::from(forecast.weakened)
         ));
     }
+
     if changes_state && has_drawback {
         report.question = format!("Drain {}?", report.name);
     }
@@ -356,13 +369,16 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
-    // A removal of such a member can still be undone.
+
+    // A detached member cannot be undrained. The exception is one that is leaving, because its removal can still be
+    // undone.
     if member.record.is_detached && member.record.state() != MemberState::Leaving {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "{} was left out by a recovery: to use it again, run `hamster join --readmit` on it",
             member.record.name
         )));
     }
+
     let mut drives = member.record.drives.iter();
     if drives.any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -371,6 +387,7 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             report.name
         )));
     }
+
     let is_still_draining = after
         .drives()
         .iter()
@@ -388,6 +405,7 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             }
         });
     }
+
     // An extra node can widen the profile, so that more shards share a zone or a host.
     if tolerance.is_reduction() {
         report.question = format!("Undrain {}?", report.name);
@@ -404,9 +422,11 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
+
     command.force = request.force;
     command.accepted_loss = request.accepted_loss;
     command.unavailable_drives = dependents::unverified_drives(topology);
+
     let removal = command.clone();
     let is_leaving =
         |drive: DriveId| removal.concerns(drive) && topology.layout.position(drive).is_some();
@@ -420,9 +440,11 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     if held.blobs > 0 && !request.force {
         return Err(refused(TopologyRefusal::HoldsShards(held), &report.name));
     }
+
     if command.drive.is_none() {
         check_quorum(&status::with_peers(admin).await, command.node, &report.name)?;
     }
+
     if request.force {
         let lost = dependents::find(admin, is_leaving, |drive| {
             dependents::is_dependable(topology, drive)
@@ -436,11 +458,13 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
                 &report.name,
             ));
         }
+
         if lost.count.blobs <= request.accepted_loss {
-            // The state machine cannot read shards, so it also counts the blobs that were found to
-            // survive.
+            // The state machine cannot read shards, so its count includes the blobs that were found here to survive.
+            // Raise the accepted loss to match.
             command.accepted_loss = request.accepted_loss.max(lost.at_risk.blobs);
         }
+
         report.facts.push(match lost.count.blobs {
             0 => format!(
                 "no object is lost, but {} lose a shard and have reduced or no redundancy until \
@@ -454,6 +478,7 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             ),
         });
     }
+
     let ends_rollback = command.drive.is_none() && holds_back_generation(admin, command.node);
     if ends_rollback {
         report.facts.push(format!(
@@ -462,6 +487,7 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             report.name
         ));
     }
+
     if report.lost.blobs > 0 {
         report.question = format!("Remove {} and lose {}?", report.name, report.lost);
     } else if lowers_protection || ends_rollback || held.blobs > 0 {
@@ -471,7 +497,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     Ok(proposal)
 }
 
-/// Whether all other members support a later generation than the cluster's.
+/// Whether all members except `node` support a later generation than the cluster's, so that removing `node` completes
+/// an upgrade.
 fn holds_back_generation(admin: &Admin, node: u32) -> bool {
     let members = admin.metadata.members();
     let others = members.iter().filter(|member| {
@@ -481,7 +508,7 @@ fn holds_back_generation(admin: &Admin, node: u32) -> bool {
     lowest.is_some_and(|generation| generation > admin.metadata.generation())
 }
 
-/// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
+/// Refuses to remove a node if the ready voters that remain would not form a quorum.
 fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
     let Some(raft) = &status.raft else {
         return check_voters(status, &[], node, name);
@@ -498,6 +525,7 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
         .iter()
         .filter(|member| member.number != node && member.is_counted())
         .partition(|member| voters.contains(&member.number));
+
     // A ready learner takes over the vote.
     if voters.contains(&node)
         && let Some(learner) = learners
@@ -506,6 +534,7 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
     {
         next_voters.push(learner);
     }
+
     let voter_count = next_voters.len();
     next_voters.retain(|member| status.is_ready(member));
     let ready_count = next_voters.len();
@@ -515,7 +544,8 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
              quorum: first start or remove the nodes that are down"
         )));
     }
-    // This holds for a node that is down too: it may only be paused, and a removal is final.
+
+    // Check this even if the node to remove is down. It may only be paused, and a removal is permanent.
     if 2 * status.count_linked(&next_voters) <= voter_count {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "without {name}, the voters could form a quorum only over a faulty link: first fix \
@@ -541,7 +571,7 @@ fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
     free
 }
 
-/// Returns the number of the member's drive that `text` names by number or path.
+/// Returns the number of the member's drive that `text` identifies by number or path.
 fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
     let is_named = |drive: &&DriveRecord| {
         drive.state() != DriveState::Removed
@@ -573,6 +603,7 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
     } else {
         ErrorCode::FailedPrecondition
     };
+
     code.with(match refusal {
         TopologyRefusal::DrivesChanged => {
             format!(

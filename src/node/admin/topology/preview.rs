@@ -62,8 +62,8 @@ pub fn storage_overhead(profile: Profile) -> f64 {
     profile.shards() as f64 / f64::from(profile.k)
 }
 
-/// Describes how the profile of each class's large blobs changes; nothing if it does not, or if the
-/// cluster has no classes afterwards.
+/// Describes how the profile of each class's large blobs changes. The list is empty if no profile changes, or if the
+/// cluster does not use classes afterwards.
 pub fn class_profile_changes(before: &Layout, after: &Layout) -> Vec<String> {
     let mut facts = Vec::new();
     if !after.uses_classes() {
@@ -102,8 +102,7 @@ fn describe_change(old: Profile, new: Profile) -> String {
     format!("{old} -> {new}; storage overhead: {old_overhead:.2}x -> {new_overhead:.2}x")
 }
 
-/// Describes how the profile and the tolerated failures of new blobs change; nothing if they do
-/// not.
+/// Describes how the profile and the tolerated failures of new blobs change. The list is empty if neither changes.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let mut facts = Vec::new();
     let old = before.for_blob(None, None).profile();
@@ -112,6 +111,7 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
         facts.push(format!("profile: {}", describe_change(old, new)));
     }
     facts.extend(class_profile_changes(before, after));
+
     let tolerance = ToleranceChange::between(before, after);
     if old != new || tolerance.before != tolerance.after {
         let old_counts = tolerance.before.by_domain();
@@ -131,6 +131,7 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
             domains.join(", ")
         ));
     }
+
     if count_nodes(before) > 2 && count_nodes(after) == 2 {
         facts
             .push("two nodes will be left, and requests then fail while either is down".to_owned());
@@ -148,8 +149,8 @@ fn count_nodes(layout: &Layout) -> usize {
     nodes.len()
 }
 
-/// Runs the planner on the groups, without moving anything, to learn what a drain writes and
-/// whether that fits.
+/// Simulates the planner on the groups, without moving anything, to find out how much a drain writes and whether that
+/// fits.
 pub struct Forecast {
     /// The new layout, in which all drives work unless they are out.
     healthy: Topology,
@@ -165,15 +166,16 @@ pub struct Forecast {
     pub written_bytes: u64,
     /// The blobs for which the drives have no room.
     pub without_room: BlobCount,
-    /// The blobs that cannot move whatever the free space.
+    /// The blobs that cannot move regardless of free space, because no drive is eligible.
     pub without_drive: BlobCount,
-    /// The blobs that tolerate fewer failures once they have moved. They may have another profile
-    /// than the cluster, whose tolerance then says nothing about them.
+    /// The blobs that tolerate fewer failures once they have moved. They are counted separately because their profile
+    /// may differ from the cluster's, so that the cluster's tolerance does not apply to them.
     pub weakened: BlobCount,
 }
 
 impl Forecast {
-    /// Begins a forecast. `free` has the free bytes of each drive above its reserve. A drive that it lacks counts as having room.
+    /// Begins a forecast. `free` has the free bytes of each drive above its reserve. A drive that is missing from
+    /// `free` is assumed to have room.
     pub fn new(layout: Rc<Layout>, free: &BTreeMap<DriveId, u64>) -> Forecast {
         let room_of = |id| free.get(&id).copied().unwrap_or(u64::MAX);
         let room = layout
@@ -201,6 +203,7 @@ impl Forecast {
         if !self.must_move(&group) {
             return;
         }
+
         self.moved += count;
         let before = group.clone();
         while self.must_move(&group) {
@@ -208,6 +211,7 @@ impl Forecast {
                 self.without_drive += count;
                 return;
             };
+
             let size = match action {
                 Action::Move { .. } => group.shard_bytes(count),
                 Action::Reencode { profile, .. } => count.bytes.div_ceil(profile.k.into()),
@@ -221,12 +225,14 @@ impl Forecast {
                     };
                 }
             }
+
             let Some(action) = next_action(&self.limited, &group) else {
                 self.without_room += count;
                 return;
             };
             self.apply_action(&mut group, count, action);
         }
+
         if self.is_weaker(&self.spread(group), &before) {
             self.weakened += count;
         }
@@ -282,6 +288,7 @@ impl Forecast {
                 (from.to_vec(), to.to_vec())
             }
         };
+
         let layout = &self.healthy.layout;
         let size = group.shard_bytes(count);
         for position in written
@@ -291,6 +298,7 @@ impl Forecast {
             self.room[position] = self.room[position].saturating_sub(size);
             self.written_bytes += size;
         }
+
         for position in released
             .into_iter()
             .filter_map(|drive| layout.position(drive))
@@ -300,7 +308,7 @@ impl Forecast {
     }
 }
 
-/// Returns a group's next step, unless that is optional.
+/// Returns the action of a group's next step; `None` if there is no step, or only an optional one.
 fn next_action(topology: &Topology, group: &Group) -> Option<Action> {
     topology
         .plan(group)

@@ -50,8 +50,7 @@ pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
     })
 }
 
-/// Returns the report without asking anyone. Its counts are about a second old, and it lists no
-/// cores.
+/// Returns the report without querying other nodes. Its counts are about a second old, and it lists no cores.
 pub fn local(admin: &Admin) -> Status {
     build(
         admin,
@@ -87,10 +86,12 @@ pub async fn with_current_counts(admin: &Admin) -> Status {
             .ok()
     };
     let (current, reports) = future::zip(current, ask_peers(admin)).await;
+
     let is_current = current.is_some();
-    // The layout may have changed while the peers were asked, and the census with it.
+    // The layout, and with it the census, may have changed while the peers were being queried.
     let current = current.filter(|topology| admin.is_current(topology));
     let mut topology = current.unwrap_or_else(|| admin.peers.cluster.topology());
+
     apply_reports(&mut topology, &reports);
     let redundancy = admin.repair.calculator.assess(&topology).await;
     build(admin, &topology, &redundancy, Some(reports), is_current)
@@ -107,6 +108,7 @@ async fn ask_peers(admin: &Admin) -> Reports {
         if number == peers.number() || !peers.cluster.is_reachable(number) {
             continue;
         }
+
         let dialler = peers.dialler();
         let request = StatusRequest { local_only: true };
         let message = wire::encode(GetStatus::KIND, |out| request.encode_raw(out));
@@ -114,6 +116,7 @@ async fn ask_peers(admin: &Admin) -> Reports {
             spawn_urgent(async move { dialler.call(&record, &message, GetStatus::KIND + 1).await });
         calls.push((number, call));
     }
+
     let mut reports = Reports::new();
     for (number, call) in calls {
         if let Some(Ok(report)) = call.await {
@@ -151,6 +154,7 @@ fn apply_reports(topology: &mut Topology, reports: &Reports) {
         let Some(drive_report) = reported_drive(reports, drive.id) else {
             continue;
         };
+
         if drive_report.fault.is_some() {
             *condition = if drive_report.fault() == DiskFault::Missing {
                 Condition::Down
@@ -269,7 +273,7 @@ fn build(
     status
 }
 
-/// Gives each dead drive its next step, for those who look at the drive rather than at the verdict.
+/// Adds the recommended next step to each dead drive, for readers who look at the drive rather than at the verdict.
 fn add_drive_steps(status: &mut Status) {
     let mut steps = Vec::new();
     for member in &status.members {
@@ -302,8 +306,9 @@ fn io_backend() -> IoBackend {
     }
 }
 
-/// Prepares a peer's report for its place in the cluster's status. It keeps only the peer's own
-/// drives, because the status would otherwise list every drive once for each member. All members have the same rules.
+/// Trims a peer's report for nesting in the cluster's status. Only the peer's own drives are kept, because the status
+/// would otherwise list every drive once for each member. Targets and rules are dropped, because all members have the
+/// same ones.
 fn nested_report(mut report: Status) -> Box<Status> {
     for member in &mut report.members {
         if member.number != report.number {
@@ -315,10 +320,12 @@ fn nested_report(mut report: Status) -> Box<Status> {
     Box::new(report)
 }
 
-/// Returns the members that were not removed; only this node until it has read its metadata.
+/// Returns the members that have not been removed. Until this node has read its metadata, the list contains only this
+/// node.
 fn known_members(admin: &Admin) -> Vec<record::Member> {
     let mut members = admin.peers.members();
     let this_node = &admin.record;
+
     if !members
         .iter()
         .any(|member| member.number == this_node.number())
@@ -355,6 +362,7 @@ fn member(
         record::MemberState::Leaving | record::MemberState::Removed => MemberState::Leaving,
     };
     let reachable = admin.peers.cluster.is_reachable(number);
+
     let current_drives = record
         .drives
         .iter()
@@ -362,6 +370,7 @@ fn member(
     let size_bytes = current_drives.map(|drive| record.share_of(drive)).sum();
     let silence = admin.monitoring.last_contacts.elapsed(number);
     let silence = silence.map(|time| time.as_millis() as u64);
+
     Member {
         node_id: NodeId(record.node_id.to_bytes()).to_string(),
         state: state.into(),
@@ -426,6 +435,7 @@ fn drives(
         if record.state() == record::DriveState::Removed {
             continue;
         }
+
         let id = DriveId::new(member.number, record.number as u16);
         let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
         let stored_shards = redundancy.drives.get(&id).copied().unwrap_or_default();
@@ -436,11 +446,13 @@ fn drives(
             },
             None => reported_drive(reports, id).cloned().unwrap_or_default(),
         };
+
         let state = match topology.layout.drive(id).map(|drive| drive.role) {
             Some(Role::Active) => DriveState::Active,
             Some(Role::Out) => DriveState::Out,
             Some(Role::Draining) | None => DriveState::Draining,
         };
+
         // A faulty link hides a drive from this node, but does not undo its verification.
         let is_behind_faulty_link = topology.condition(id) == Condition::Skipped;
         let verified = topology.is_verified(id)
@@ -450,11 +462,13 @@ fn drives(
         } else {
             record.chosen_class().class()
         };
-        // The last ping does not list a drive that was added since, which makes that drive look missing.
+
+        // The last ping does not list a drive that was added after it, so such a drive would look missing.
         let is_reported = reported_drive(reports, id).is_some();
         let pinged_fault = status
             .fault
             .filter(|fault| !(is_reported && matches!(fault, engine::drives::DiskFault::Missing)));
+
         drives.push(Drive {
             number: record.number,
             path: record.path.clone(),
@@ -482,7 +496,7 @@ fn drives(
     drives
 }
 
-/// Returns what only this node knows of one of its drives.
+/// Returns the facts about one of this node's drives that no other node knows.
 fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
     let history = disk.fault_counts();
     let device = disk.device().cloned().unwrap_or_default();
@@ -495,6 +509,7 @@ fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
     } else {
         None
     };
+
     Drive {
         cause: disk.refusal().or(disk.missing_cause().map(str::to_owned)),
         used_bytes: if disk.missing_cause().is_some() {
@@ -539,9 +554,11 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     let [healthy, misplaced, degraded, critical, unavailable, lost] =
         State::ALL.map(|state| redundancy.count(state).into());
     let [repair, drain, spread, transition, optimize, rebalance] = redundancy.work.map(Into::into);
+
     let drives = members.iter().flat_map(|member| &member.drives);
     let classes = classes::of(topology, redundancy, members);
     let space = classes::total_space(&topology.layout, members, &classes);
+
     Data {
         is_current: false,
         // The layout is empty only before a new node has read its metadata.
@@ -660,8 +677,7 @@ fn empty_job(name: &str) -> Job {
     }
 }
 
-/// Sums the jobs of all nodes, and estimates when they end. The planner's work comes first, most
-/// urgent first.
+/// Sums the jobs of all nodes, and estimates when they will finish. The planner's jobs come first, in order of urgency.
 fn all_jobs(status: &Status) -> Vec<Job> {
     let mut jobs = Vec::from(Reason::ALL.map(|reason| empty_job(reason.name())));
     for job in status.all().flat_map(|node| &node.jobs) {
@@ -673,16 +689,19 @@ fn all_jobs(status: &Status) -> Vec<Job> {
             jobs.push(sum);
         }
     }
+
     for (job, (_, pending)) in jobs.iter_mut().zip(status.data.pending.by_reason()) {
         job.running |= pending.blobs > 0;
         job.eta_seconds = eta_seconds(pending.bytes, job.bytes_per_second);
     }
+
     for job in jobs.iter_mut().filter(|job| job.running) {
         if let Some(fraction) = job.fraction {
             let unread = status.data.used_bytes as f64 * (1.0 - fraction);
             job.eta_seconds = eta_seconds(unread as u64, job.bytes_per_second);
         }
     }
+
     if status.data.classes.is_empty() {
         jobs.retain(|job| job.name != Reason::Transition.name());
     }
