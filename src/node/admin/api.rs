@@ -2,10 +2,12 @@
 //! handler and its [`Level`]. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI document are
 //! all generated from it.
 //!
-//! Operations are called in JSON. A row with a number, such as `GetStatus = 3`, is a [`ProtobufOperation`] as well.
+//! Every operation can be called in JSON. An operation whose row has a number, such as `GetStatus = 3`, is also a
+//! [`ProtobufOperation`].
 //!
-//! An operation's commands enter the audit log by themselves. An operation of the level local enters it too, because some of
-//! those have no command. A call that has changed nothing, or has failed, is logged with its caller, its request and its result.
+//! The Raft commands that an operation commits are recorded in the audit log automatically. An operation that needs the
+//! level `local` also gets a record of its own, because some such operations commit no command. A call that changed
+//! nothing or failed goes to the node's log, with its caller, request and result.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -93,7 +95,7 @@ use crate::text::quoted;
 /// The service for which requests to the admin API are signed.
 pub const SERVICE: &str = "hamster";
 
-/// The time limit of an operation. No operation scans the metadata.
+/// The time limit of most operations. It can be short, because no operation scans the metadata.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time limit of opening a drive, which may have to spin up.
@@ -106,10 +108,10 @@ const TEST_TIMEOUT: Duration = targets::TEST_TIMEOUT.saturating_add(Duration::fr
 pub trait Operation {
     /// The name by which clients call the operation, and which the logs and error messages show.
     const NAME: &str;
-    /// The time after which the node gives up with [`ErrorCode::Unavailable`].
+    /// The time after which the operation fails with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;
-    /// The time within which the node responds. After a timeout, it first waits until no change can
-    /// take effect any more.
+    /// The time within which the node responds. This exceeds [`Self::TIMEOUT`], because after a timeout the node waits
+    /// until none of the operation's changes can still take effect.
     const RESPONSE_TIME: Duration = Self::TIMEOUT.saturating_add(raft::limits::ABANDON_WAIT);
     /// The level that every request needs.
     const LEVEL: Level;
@@ -125,8 +127,8 @@ pub trait Operation {
     /// Returns the highest requirement that applies to a request.
     fn requirement(request: &Self::Request) -> Requirement;
 
-    /// Whether a request only asks for a state, as programs do every second. Such a request is logged only at the level
-    /// `debug`.
+    /// Whether a request only polls for a state, which programs do every second. Such a request is logged only at the
+    /// log level `debug`.
     fn is_poll(admin: &Admin, request: &Self::Request) -> bool;
 }
 
@@ -135,9 +137,9 @@ pub trait Operation {
 /// Nodes send each other `GetStatus`, `GetLoadSamples`, `GetTraffic`, `ReadTrace` and `PreviewConfirmation`. During an
 /// upgrade or a rollback, the newly installed CLI sends `CanStop` to the node that still runs the other version.
 pub trait ProtobufOperation: Operation<Request: Message, Response: Message + Default> {
-    /// The message kind of the request on the cluster port. The response has the next number. Numbers are frozen, and
-    /// shared with [`crate::cluster::RpcKind`]. Earlier versions gave the other numbers below 200 to operations that
-    /// now have only JSON, so a new operation needs a higher number.
+    /// The message kind of the request on the cluster port. The response uses the next number. The numbers are frozen,
+    /// and share one range with [`crate::cluster::RpcKind`]. Earlier versions used the remaining numbers below 200 for
+    /// operations that are now JSON-only, so a new operation needs a number outside that range.
     const KIND: u16;
 }
 
@@ -199,10 +201,12 @@ macro_rules! encoding {
     ($kind:literal) => { Protobuf<$kind> };
 }
 
-/// Declares the operations. A row ends with the level that every request needs, and then with each
-/// higher level that some requests need, as `LEVEL if PREDICATE => "the predicate in words"`. The attribute
-/// `#[poll(PREDICATE)]` defines [`Operation::is_poll`], which is false by default. [`Operation::NAME`] is the name of the
-/// type, unless the row gives another with `as "NAME"`.
+/// Declares the operations.
+///
+/// - A row ends with the level that every request needs, followed by each higher level that only some requests need,
+///   written as `LEVEL if PREDICATE => "the predicate in words"`.
+/// - The attribute `#[poll(PREDICATE)]` defines [`Operation::is_poll`], which is false by default.
+/// - [`Operation::NAME`] is the name of the type, unless the row overrides it with `as "NAME"`.
 macro_rules! operations {
     ($(
         #[doc = $doc:literal]
@@ -303,19 +307,19 @@ operations! {
     CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe,
         Operate if CanStopRequest::is_reservation => "it reserves the stop";
     /// Starts to move all shards off a node or a drive.
-    // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the
-    // profile or the tolerance.
+    // Repeated drains could re-encode all objects onto one drive. Lowering the profile or the failure tolerance
+    // therefore takes a confirmed request, which needs the level `local`.
     Drain: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
         Operate,
         Local if ChangeRequest::is_confirmed
             => "it confirms a lower profile, fewer tolerated failures or a shortage of space";
-    /// Undoes a drain, or a node's removal that is not complete.
+    /// Cancels a drain, or the unfinished removal of a node.
     Undrain: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain,
         Operate,
         Local if ChangeRequest::is_confirmed => "it confirms fewer tolerated failures";
     /// Removes a drive, or starts to remove a node.
-    // Even without force: a removal is final, and enough of them leave a single copy of the
-    // metadata.
+    // This needs the level `local` even without force: a removal is permanent, and repeated removals would leave a
+    // single copy of the metadata.
     Remove: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;
     /// Reports the blobs that still have a shard on a draining node or drive.
     #[poll(|_, _| true)]
@@ -335,7 +339,8 @@ operations! {
         Observe,
         Operate if JobRequest::is_change => "it starts or cancels the job";
     /// Pins, unpins or reports the profile.
-    // Even the same parity can be weaker: over more drives, or pinned before the cluster grows.
+    // Every change needs the level `local`. Even a profile with the same parity can be weaker, if it spans more drives
+    // or is pinned before the cluster grows.
     ChangeProfile: ProfileRequest => ProfileReport, TIMEOUT, settings::profile,
         Observe,
         Local if ProfileRequest::is_change => "it pins or unpins a profile";
@@ -347,8 +352,8 @@ operations! {
         Observe,
         Operate if JobRequest::is_change => "it starts a rotation";
     /// Starts a backup of the metadata, or returns its next bytes.
-    // With the root credential, a backup yields the secret of every access key. It also has the
-    // wrapped data keys.
+    // Together with the root credential, a backup reveals the secret of every access key. It also contains the wrapped
+    // data keys.
     #[poll(|_, request| request.id != 0)]
     ReadBackup: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
     /// Confirms the last recovery, which resumes orphan collection.
@@ -364,7 +369,7 @@ operations! {
     RevokeKey: RevokeRequest => RevokeReport, TIMEOUT, keys::revoke, Operate;
     /// Reports one key.
     ShowKey: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
-    /// Lists one page of the keys after a name.
+    /// Lists one page of the keys, starting after the given name.
     ListKeys: KeyName => KeyPage, TIMEOUT, keys::list, Observe;
     /// Reports whether an S3 request would be allowed.
     CheckKey: CheckRequest => CheckReport, TIMEOUT, keys::check::check, Observe;
@@ -372,19 +377,19 @@ operations! {
     ChangeQuota: QuotaRequest => UsageReport, TIMEOUT, quota::change,
         Observe,
         Operate if QuotaRequest::is_change => "it changes a limit";
-    /// Lists the usage of one page of the buckets after a name.
+    /// Lists the usage of one page of the buckets, starting after the given name.
     ListUsage: UsageRequest => UsagePage, TIMEOUT, quota::list, Observe;
     /// Predicts the consequences if nodes or drives fail now. Changes nothing.
     PredictFailure: FailureRequest => FailureReport, TIMEOUT, failure::predict, Observe;
     /// Reports the drives that hold the shards of an object version.
     LocateObject: LocateRequest => Location, TIMEOUT, locate::locate, Observe;
-    /// Starts a trace of the S3 requests at all nodes, or returns its next requests.
+    /// Starts a trace of the S3 requests on all nodes, or returns the next requests of a running trace.
     #[poll(|admin, request| admin.monitoring.tracer.is_running(request.id))]
     ReadTrace = 65: TraceRequest => TracePage, TIMEOUT, trace::read, Observe;
     /// Issues a token that lets one node join the cluster.
-    // A member gets the CA's key and all data, and has the level local.
+    // A member receives the CA's key and all data, and has the level `local`.
     CreateToken: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
-    /// Adds a drive to the node that is asked, or replaces one.
+    /// Adds or replaces a drive on the node that receives the request.
     // The node writes to the directory, and a wrong path would put shards where nobody expects
     // them.
     AddDrive: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
@@ -399,21 +404,21 @@ operations! {
     RemoveTarget: TargetName => TargetName, TIMEOUT, targets::remove, Operate;
     /// Lists all targets, without their secrets.
     ListTargets: Empty => TargetList, TIMEOUT, targets::list, Observe;
-    /// Sends a test message to a target from the node that is asked.
+    /// Sends a test message to a target from the node that receives the request.
     TestTarget: TestRequest => TestReport, TEST_TIMEOUT, targets::test, Operate;
     /// Lists one page of the rules of notifications and replication, with their progress.
     #[poll(|_, _| true)]
     ListRules: RulesRequest => RulePage, TIMEOUT, targets::rules::list, Observe;
-    /// Ends the report of the changes that a target has missed.
+    /// Acknowledges the changes that a target has missed, so that they are no longer reported.
     AcknowledgeGaps: GapRequest => GapReport, TIMEOUT, targets::rules::acknowledge, Operate;
-    /// Gives up the notifications that a target has not accepted yet.
+    /// Discards the notifications that a target has not accepted yet.
     DiscardNotifications: GapRequest => GapReport, TIMEOUT, targets::rules::discard, Operate;
     /// Starts or cancels the comparison of a bucket with its replicas.
     VerifyReplicas: VerifyRequest => RulePage, TIMEOUT, targets::rules::verify, Operate;
     /// Lists one page of the versions that a rule cannot replicate.
     ListFailedCopies: FailedCopiesRequest => FailedCopyPage, TIMEOUT,
         targets::rules::list_failed, Observe;
-    /// Returns a bucket's changes after a cursor, and has its changes logged for a day.
+    /// Returns a bucket's changes after a cursor, and keeps the bucket's change log enabled for a day.
     #[poll(|_, request| request.cursor.is_some())]
     ReadChanges: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
     /// Counts the shards that the confirmation of a recovery would delete. Changes nothing.
@@ -427,10 +432,10 @@ operations! {
     ChangeBucket: SettingRequest => Empty, TIMEOUT, buckets::change, Operate;
     /// Deletes an empty bucket.
     DeleteBucket: BucketRequest => Empty, TIMEOUT, buckets::delete, Operate;
-    /// Creates or changes a key, unless it is as declared already.
-    // Even a dry run confirms a guessed secret.
+    /// Creates or changes a key, unless it already matches its declaration.
+    // Even a dry run needs the level `operate`, because it reveals whether a guessed secret is right.
     ReconcileKey: DeclaredKey => Differences, TIMEOUT, keys::reconcile::reconcile, Operate;
-    /// Adds or changes a target, unless it is as declared already.
+    /// Adds or changes a target, unless it already matches its declaration.
     ReconcileTarget: DeclaredTarget => Differences, TIMEOUT, targets::reconcile, Operate;
     /// Creates a user of `mc admin`, or sets its secret.
     PutMinioUser: MinioUserRequest => Empty, TIMEOUT, minio::put_user, Operate;
@@ -439,7 +444,7 @@ operations! {
         minio::service_accounts::add, Operate;
     /// Creates, replaces or removes a named policy, and updates the keys that have it.
     ChangeMinioPolicy: MinioPolicyRequest => Empty, TIMEOUT, minio::change_policy, Operate;
-    /// Gives named policies to a user of `mc admin`, or takes them away.
+    /// Attaches named policies to a user of `mc admin`, or detaches them.
     AttachMinioPolicies: MinioAttachRequest => MinioAttachReport, TIMEOUT,
         minio::attach, Operate;
     /// Disables a user of `mc admin` with its service accounts, or enables one that `mc admin` has disabled.
@@ -447,33 +452,33 @@ operations! {
     /// Changes the given parts of a service account of `mc admin`.
     EditMinioServiceAccount: MinioAccountChange => Empty, TIMEOUT,
         minio::service_accounts::edit, Operate;
-    /// Sets the class of a drive of the node that is asked.
+    /// Sets the class of a drive on the node that receives the request.
     SetDriveClass: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
-    /// Changes the given settings of a bucket's history, and reports it. Only the level local can raise the limit.
+    /// Changes the given settings of a bucket's history, and reports it. Raising the limit needs the level `local`.
     #[poll(|_, request| !request.is_change())]
     ChangeHistory: HistoryRequest => HistoryReport, TIMEOUT, history::change,
         Observe,
         Operate if HistoryRequest::is_change => "it changes a setting",
         Local if HistoryRequest::is_confirmed => "it confirms a shorter window";
-    /// Erases the next records of a key's history.
+    /// Erases the next batch of records from a key's history.
     PurgeHistory: PurgeRequest => PurgeReport, TIMEOUT, history::purge, Local;
     /// Lists one page of the keys that a rewind would change. Changes no object.
     #[poll(|_, request| !request.after.is_empty())]
     PreviewRewind: RewindRequest => RewindPreview, TIMEOUT, history::preview::preview,
         Operate;
     /// Starts to restore a bucket or a prefix to an earlier second.
-    // The history keeps what a rewind replaces.
+    // The level `operate` suffices, because the history keeps the objects that a rewind replaces.
     StartRewind: RewindRequest => HistoryReport, TIMEOUT, history::rewind::start, Operate;
-    /// Stops the running rewind of a bucket, or gives up the views that its rewinds hold.
+    /// Stops the running rewind of a bucket, or releases the views that its rewinds hold.
     CancelRewind: CancelRequest => HistoryReport, TIMEOUT, history::rewind::cancel,
         Operate,
         Local if CancelRequest::is_giving_up => "it gives up the views";
-    /// Lets the node that is asked delete the unnamed shards of drives whose orphan sweep is held.
+    /// Resumes a held orphan sweep on the node that receives the request, which deletes unreferenced shards.
     ReleaseSweep: ReleaseRequest => Empty, TIMEOUT, recovery::release, Local;
     /// Lists or counts one page of the changes in a bucket's history, with their callers.
     #[poll(|_, request| !request.cursor.is_empty())]
     ListHistory: ListHistoryRequest => HistoryPage, TIMEOUT, history::changes::list, Operate;
-    /// Drops the next records of a span of a bucket's history.
+    /// Deletes the next batch of records from a time span of a bucket's history.
     DropHistory: DropRequest => DropReport, TIMEOUT, history::drop_span, Local;
     /// Starts to track the usage of a tenant or a folder, and changes the given limits.
     ChangePrefixQuota: PrefixQuotaRequest => PrefixReport, TIMEOUT, prefix_quota::change,
@@ -525,6 +530,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     }
     // The error tells the operator to check the result, so no command may take effect after it.
     admin.metadata.abandon_commands().await;
+
     let command = match O::NAME {
         CreateKey::NAME | UpdateKey::NAME | RotateAccessKey::NAME | RevokeKey::NAME => "key list",
         PutMinioUser::NAME | SetMinioUserStatus::NAME => "key list",
@@ -539,6 +545,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
         PreviewRewind::NAME | StartRewind::NAME | CancelRewind::NAME => "history BUCKET",
         _ => "status",
     };
+
     ErrorCode::Unavailable.with(format!(
         "{problem}, and may have taken effect: check `hamster {command}` and try again"
     ))
@@ -549,9 +556,10 @@ fn audit_arguments(request: &impl Serialize) -> String {
     compact_json(&serde_json::to_value(request).unwrap_or_default())
 }
 
-/// Whether an operation that has needed this level gets a record of its own in the audit log.
+/// Whether an operation that needed this level gets a record of its own in the audit log.
 fn is_recorded<O: Operation>(level: Level) -> bool {
-    // These come in many pages. The first changes nothing, and the commands of the others have records.
+    // These operations are called once per page. `PreviewConfirmation` changes nothing, and the commands of the other
+    // two are already recorded.
     let is_paged = matches!(
         O::NAME,
         PreviewConfirmation::NAME | PurgeHistory::NAME | DropHistory::NAME
@@ -610,6 +618,8 @@ pub(super) async fn run<O: Handled>(
 
     let error = response.as_ref().err().map(|error| error.message.as_str());
     let result = error.unwrap_or("ok");
+
+    // A committed change has already been logged, and polls would flood the log.
     if is_poll || (error.is_none() && admin.has_logged_change.get()) {
         tracing::debug!(target: AUDIT, operation, %caller, result, "admin operation");
     } else {

@@ -1,4 +1,4 @@
-//! Lists the audit log, and puts those operations on record that have no audited command.
+//! Lists the audit log, and records the operations that may commit no audited command.
 
 use std::time::Duration;
 
@@ -13,22 +13,23 @@ use serde::{Deserialize, Serialize};
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 
-/// A page ends after this time, so that a filter which matches little cannot make it time out.
+/// A page ends after this time, so that a filter that matches few records cannot make the request time out.
 const PAGE_TIME: Duration = Duration::from_millis(500);
-/// How long a response waits for its operation's record. Without a quorum, the commit would take much longer to fail.
+/// How long a response waits for its audit record to be stored. Without a quorum, the commit would take much longer
+/// than this to fail.
 const RECORD_WAIT: Duration = Duration::from_secs(1);
 
 /// The request of [`super::api::ListAudit`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuditRequest {
-    /// Only the records from this second on, since 1970.
+    /// Only the records from this time on, in seconds since 1970.
     pub since_s: Option<u64>,
     /// Only the records up to and including this second.
     pub until_s: Option<u64>,
     /// Only the changes by the key or the role with this name, or by the existing key with this access key id.
     pub key: Option<String>,
-    /// Only the changes of the bucket, key or target with this name. A final `*` stands for any ending.
+    /// Only the changes to the bucket, key or target with this name. A final `*` matches any suffix.
     pub about: Option<String>,
     /// Only the records with at least this id: `next_id` of the previous page, or 0 for the first.
     pub from_id: u64,
@@ -37,7 +38,7 @@ pub struct AuditRequest {
 impl AuditRequest {
     fn matches(&self, record: &AuditRecord) -> bool {
         let second = record.at_ms / 1000;
-        // An action ends with the name of what it has changed.
+        // An action ends with the name of the thing that it changed.
         let subject = record.action.rsplit(' ').next().unwrap_or_default();
         let is_about = |name: &str| match name.strip_suffix('*') {
             Some(start) => subject.starts_with(start),
@@ -60,23 +61,24 @@ pub struct AuditEntry {
     pub id: u64,
     /// The cluster's time of the change, ISO 8601.
     pub time: String,
-    /// Who has made the change, in words. It includes `key`, `person` and `address`.
+    /// A description of who made the change. It includes `key`, `person` and `address`.
     pub caller: String,
     /// The name of the key or the role; empty if the request had none.
     pub key: String,
-    /// Who has assumed the role, or the Unix user and the certificate of a command on a node; otherwise empty.
+    /// The person who assumed the role, or the Unix user and the certificate of a command run on a node; otherwise
+    /// empty.
     pub person: String,
     /// The client's IP address; empty if it is not known.
     pub address: String,
     /// `s3`, `console`, `admin-api`, `mc-admin`, `iam`, `node`, `join` or `cluster`.
     pub route: String,
-    /// The node that has received the request.
+    /// The node that received the request.
     pub node: String,
     /// What was done, as in "delete the bucket photos".
     pub action: String,
     /// The new values as the text of a JSON object, cut off at 24 KiB; empty if there are none.
     pub details: String,
-    /// `ok`, or the error of an operation of the level local.
+    /// `ok`, or the error of a failed operation of the level `local`.
     pub result: String,
 }
 
@@ -103,11 +105,11 @@ impl From<AuditRecord> for AuditEntry {
 #[serde(default)]
 #[schemars(!default)]
 pub struct AuditPage {
-    /// The records, oldest first. There may be none although more follow.
+    /// The records, oldest first. A page can be empty even though more pages follow.
     pub records: Vec<AuditEntry>,
     /// `from_id` of the next page; absent after the last.
     pub next_id: Option<u64>,
-    /// How many records the whole log has removed to stay within its limit.
+    /// How many records have been removed from the log in total, to keep it within its limit.
     pub removed: u64,
 }
 
@@ -153,8 +155,8 @@ pub(super) async fn list(admin: &Admin, mut request: AuditRequest) -> RpcResult<
     }
 }
 
-/// Stores the record of an operation that has ended. If that fails, the operation's line in the event log is its only record.
-/// The caller need not wait for the returned future.
+/// Stores the record of a finished operation in the background. If that fails, the operation's line in the node's log
+/// is its only record. The caller need not await the returned future.
 pub(super) fn record(
     admin: &Admin,
     operation: RecordOperation,
@@ -170,7 +172,7 @@ pub(super) fn record(
     });
 
     async move {
-        // After the timeout the task goes on, and reports its own failure.
+        // After the timeout, the task continues and logs its own failure.
         let _ = timeout(RECORD_WAIT, task).await;
     }
 }

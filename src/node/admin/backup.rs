@@ -1,4 +1,4 @@
-//! Hands out backups of the metadata.
+//! Serves backups of the metadata.
 //!
 //! A backup is exported to a temporary file in the background, and the caller then fetches it in
 //! chunks.
@@ -17,11 +17,11 @@ use super::Admin;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::identity::NodeRecord;
 
-/// The size of a chunk, bytes.
+/// The size of a chunk in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum number of temporary files.
 const EXPORTS_MAX: usize = 4;
-/// A temporary file is deleted when its caller has been silent for this long.
+/// A temporary file is deleted when its caller has sent no request for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The request of [`super::api::ReadBackup`].
@@ -45,7 +45,7 @@ pub struct BackupChunk {
     #[serde(with = "crate::json::base64")]
     #[schemars(with = "String")]
     pub bytes: Vec<u8>,
-    /// The backup ends with these bytes, and the node has discarded its copy.
+    /// Whether these are the last bytes of the backup. If so, the node has discarded its temporary file.
     pub is_last: bool,
 }
 
@@ -81,21 +81,25 @@ async fn export_to_file(admin: &Admin) -> std::io::Result<Spool> {
 async fn start(admin: &Admin) -> RpcResult<u64> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
+
     if admin.backups.by_id.borrow().len() >= EXPORTS_MAX {
         return Err(ErrorCode::Unavailable.with(format!(
             "{EXPORTS_MAX} backups are running at this node: try again later"
         )));
     }
+
     let id = random_u64().max(1);
     let export = Rc::new(Export {
         file: OnceCell::new(),
         last_read: Cell::new(now()),
     });
     admin.backups.by_id.borrow_mut().insert(id, export.clone());
+
     let admin = admin.clone();
     spawn(async move {
         let file = export_to_file(&admin).await.map_err(export_error);
         export.file.get_or_init(|| file);
+
         while admin.backups.by_id.borrow().contains_key(&id)
             && export.last_read.get().elapsed() < IDLE_TIMEOUT
         {
@@ -103,6 +107,7 @@ async fn start(admin: &Admin) -> RpcResult<u64> {
         }
         admin.backups.by_id.borrow_mut().remove(&id);
     });
+
     Ok(id)
 }
 
@@ -116,23 +121,28 @@ pub(super) async fn read(
             ..BackupChunk::default()
         });
     }
+
     let export = admin.backups.by_id.borrow().get(&id).cloned();
     let export = export.ok_or_else(|| {
         ErrorCode::Unavailable
             .with("the node has restarted, or this backup has timed out: try again")
     })?;
     export.last_read.set(now());
+
+    // While the export is still running, return an empty chunk so that the caller asks again.
     let Some(file) = export.file.get() else {
         return Ok(BackupChunk {
             id,
             ..BackupChunk::default()
         });
     };
+
     let bytes = file
         .clone()?
         .read_at(offset, CHUNK_BYTES)
         .await
         .map_err(export_error)?;
+
     let is_last = bytes.len() < CHUNK_BYTES;
     if is_last {
         admin.backups.by_id.borrow_mut().remove(&id);

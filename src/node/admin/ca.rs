@@ -12,7 +12,7 @@ use crate::health::report::CaStatus;
 use crate::identity::fingerprint;
 use crate::tls::certificates;
 
-/// Says which members a rotation is waiting for.
+/// Describes which members a rotation is waiting for.
 fn describe_wait(admin: &Admin, ca: &CaRecord) -> String {
     let members = admin.metadata.members();
     let mut names = Vec::new();
@@ -25,6 +25,7 @@ fn describe_wait(admin: &Admin, ca: &CaRecord) -> String {
         }
     }
     let names = names.join(", ");
+
     match ca.phase() {
         CaPhase::Idle => "waiting for the leader to generate a CA".to_owned(),
         CaPhase::Trust => format!("waiting for {names} to trust the new CA"),
@@ -37,6 +38,7 @@ pub(super) fn status(admin: &Admin) -> CaStatus {
     let ca = admin.secrets.ca.borrow();
     let identity = admin.secrets.cluster_keys.identity();
     let trusted = certificates(identity.ca_certificate.as_bytes()).unwrap_or_default();
+
     CaStatus {
         trusted: trusted
             .iter()
@@ -50,6 +52,7 @@ pub(super) fn status(admin: &Admin) -> CaStatus {
 pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
+
     if request.action == JobAction::Start {
         let change = ChangeCa {
             step: Some(CaStep::Request(true)),
@@ -60,6 +63,7 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
             other => return Err(unexpected(&other)),
         }
     }
+
     let ca = admin.metadata.read_applied(|rows| read::ca(rows)).await?;
     let mut progress = Progress::default();
     if ca.is_requested {
@@ -67,6 +71,7 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
     } else {
         progress.state = ProgressState::Done;
     }
+
     admin.secrets.ca.replace(ca);
     Ok(progress)
 }

@@ -18,18 +18,21 @@ use crate::jobs::repair::awaits_readmission;
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct CanStopRequest {
-    /// The node's name, number or id; by default the node that is asked.
+    /// The node's name, number or id; by default the node that receives the request.
     #[prost(string, optional, tag = "1")]
     pub node: Option<String>,
-    /// Whether a refusal is logged, because the caller is waiting to stop the node and nobody may read its output.
+    /// Whether to log a negative verdict. This is for callers that wait to stop the node, and whose output nobody may
+    /// be reading.
     #[prost(bool, tag = "2")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub logs_refusal: bool,
-    /// Whether the node that is asked is to stop. After a yes, the other nodes then get no for a minute.
+    /// Whether to reserve the next stop for the node that receives the request. After a positive verdict, all other
+    /// nodes get a negative one for a minute.
     #[prost(bool, tag = "3")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reserves: bool,
-    /// Whether the caller is waiting for a yes and has asked before. Such a request is logged only at the level `debug`.
+    /// Whether the caller has asked before and is waiting for a positive verdict. Such a request is logged only at the
+    /// log level `debug`.
     #[prost(bool, tag = "4")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_repeated: bool,
@@ -54,14 +57,15 @@ pub struct StopVerdict {
     /// Why the node cannot be stopped; empty if it can.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// Whether waiting for a yes is of no use, because the cluster has fewer than three nodes, or because all of them
-    /// are to stop.
+    /// Whether waiting for a positive verdict is pointless, because the cluster has fewer than three nodes, or because
+    /// all nodes want to stop.
     #[prost(bool, tag = "4")]
     pub is_final: bool,
-    /// Whether the node cannot serve requests anyway. It is known only if that node itself was asked.
+    /// Whether the node is already unable to serve requests. This is known only if that node itself received the
+    /// request.
     #[prost(bool, tag = "5")]
     pub is_node_unready: bool,
-    /// Whether all nodes that this one reaches are to stop. The others may be only restarting.
+    /// Whether all reachable nodes want to stop. The unreachable nodes may merely be restarting.
     #[prost(bool, tag = "6")]
     pub do_running_nodes_stop: bool,
 }
@@ -80,7 +84,7 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
     };
     announce(StopIntent::Waiting);
 
-    // Check the members first: that needs no quorum, so a NO does not wait for one.
+    // Check the members first. That check needs no quorum, so a negative verdict does not have to wait for one.
     let mut check = check_members(admin, &request, &[]).await?;
     if check.risks.is_empty() {
         let topology = admin.current_topology().await?;
@@ -88,11 +92,12 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
         check.risks.extend(objection);
 
         if check.risks.is_empty() {
-            // Each node reserves before it asks the others for the last time. Of two nodes that do so at once, at least
-            // one therefore sees the other's reservation.
+            // Reserve the stop before querying the other nodes for the last time. If two nodes do this concurrently, at
+            // least one of them sees the other's reservation.
             announce(StopIntent::Reserved);
 
-            // The barrier may have brought changes of the members, and a node may have failed meanwhile.
+            // Check again, because the read barrier may have revealed membership changes, and a node may have failed in
+            // the meantime.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
             let verified_drives: Vec<DriveId> = drives
                 .filter(|drive| topology.is_verified(*drive))
@@ -168,6 +173,7 @@ async fn data_objection(
             remedy,
         }));
     }
+
     let accepts_writes_now = tolerance::accepts_writes(topology, |_| false);
     if accepts_writes_now && !tolerance::accepts_writes(topology, on_node) {
         let status = status::with_peers(admin).await;
@@ -189,7 +195,7 @@ struct MemberCheck {
     do_running_nodes_stop: bool,
 }
 
-/// Asks the peers.
+/// Queries the peers, and evaluates the stop against their reports.
 async fn check_members(
     admin: &Admin,
     request: &CanStopRequest,

@@ -1,5 +1,5 @@
-//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups,
-//! and the damaged shards of blobs that have too few intact ones.
+//! Lists the objects that are unavailable or lost. Listing reads only the index rows of the affected groups, and the
+//! damaged shards of those blobs that have too few intact shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,8 @@ pub struct DamagedObject {
     pub upload_id: Option<String>,
     /// The state of the object's worst blob.
     pub state: Damage,
-    /// Whether it shares a damaged blob with a copy, its original or the history. All of them are listed.
+    /// Whether the object shares a damaged blob with an S3 copy, with the source of a copy, or with the bucket's
+    /// history. All objects that share the blob are listed.
     pub is_shared: bool,
 }
 
@@ -75,7 +76,7 @@ pub struct DamagedPage {
     pub unverified_drives: u32,
 }
 
-/// Damaged objects, each once and in order.
+/// A sorted set of damaged objects.
 #[derive(Default)]
 pub struct DamagedSet(BTreeMap<ObjectId, DamagedObject>);
 
@@ -105,6 +106,7 @@ impl DamagedSet {
             version,
             upload_id,
         };
+
         let entry = self.0.entry(id).or_insert(object);
         entry.state = entry.state.max(state);
         entry.is_shared |= is_shared;
@@ -127,6 +129,7 @@ pub(super) async fn list(
 ) -> RpcResult<DamagedPage> {
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
+
     // The unreadable groups, keyed by the first key of their index range.
     let mut groups = BTreeMap::new();
     let mut unverified_drives = BTreeSet::new();
@@ -136,18 +139,22 @@ pub(super) async fn list(
                 unverified_drives.insert(drive);
             }
         }
+
         let damage = match topology.availability(&group) {
             Some(State::Unavailable) => Damage::Unavailable,
             Some(State::Lost) => Damage::Lost,
             _ => return,
         };
+
         let first_key = key::index_of_group(&group);
         if first_key >= cursor || cursor.starts_with(&first_key) {
             groups.insert(first_key, (group, damage));
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    // The row of each owner, and beside it the damage of its blob and whether that is shared.
+
+    // Collect the row of each owner. `findings` holds, at the same index, the blob's damage and whether the blob is
+    // shared.
     let mut rows = Vec::new();
     let mut findings = Vec::new();
     let mut next_cursor = None;
@@ -165,6 +172,7 @@ pub(super) async fn list(
                     next_cursor = Some(key::index(&group, entry.data_id));
                     break;
                 }
+
                 let mut damage = damage;
                 if let Err(error) = &resolved {
                     tracing::warn!(%error, "cannot examine a damaged object");
@@ -178,6 +186,7 @@ pub(super) async fn list(
                         Some(Damage::Lost) => {}
                     }
                 }
+
                 let is_shared = !entry.record.other_owners.is_empty();
                 for row in entry.record.into_owners() {
                     rows.push(row);
@@ -202,6 +211,7 @@ pub(super) async fn list(
             is_shared,
         });
     }
+
     Ok(DamagedPage {
         objects: damaged_objects.into_objects(),
         cursor: next_cursor.unwrap_or_default(),
@@ -209,16 +219,18 @@ pub(super) async fn list(
     })
 }
 
-/// Reads a blob's damaged shards to learn how bad the damage is. Returns `None` if the blob is
+/// Reads a blob's damaged shards to determine whether the blob is unavailable or lost. Returns `None` if the blob is
 /// still readable.
 async fn examine(admin: &Admin, topology: &Topology, blob: &BlobRecord) -> Option<Damage> {
     let exists = |drive| topology.layout.position(drive).is_some();
     let is_available = |drive| topology.is_available(drive);
+
     // Each blob gets a deadline of its own, so that every page makes progress.
     let deadline = now() + EXAMINATION_TIME;
     if dependents::survives(admin, blob, is_available, is_available, deadline).await == Some(true) {
         return None;
     }
+
     // An operator may delete lost objects, so report a blob as lost only if that is certain.
     match dependents::survives(admin, blob, exists, is_available, deadline).await {
         Some(false) => Some(Damage::Lost),

@@ -4,11 +4,12 @@ use raft::state::record::{Cors, CorsRule};
 
 use crate::text::quoted;
 
-/// The only origin of a list that removes the rule.
+/// A list that consists of only this word removes the rule.
 pub const OFF: &str = "off";
 const ORIGINS_MAX: usize = 100;
 const ORIGIN_BYTES_MAX: usize = 256;
-/// Browsers take `*` literally in a request with credentials, so the headers that uploaders need are named too.
+/// Browsers treat `*` literally in a request with credentials, so the headers that uploaders need are also listed by
+/// name.
 const EXPOSED_HEADERS: [&str; 7] = [
     "ETag",
     "Accept-Ranges",
@@ -22,11 +23,12 @@ const EXPOSED_HEADERS: [&str; 7] = [
 /// Returns the rules that allow every method and header from these origins; no rule for [`OFF`].
 ///
 /// # Errors
-/// There are too many origins, or one cannot match the header `Origin` of any request.
+/// Fails if there are too many origins, or if an origin could never match a request's `Origin` header.
 pub fn rules(origins: &[String]) -> Result<Cors, String> {
     if origins == [OFF] {
         return Ok(Cors::default());
     }
+
     if origins.len() > ORIGINS_MAX {
         return Err(format!(
             "--default-cors takes at most {ORIGINS_MAX} origins: use a wildcard, such as \
@@ -40,6 +42,7 @@ pub fn rules(origins: &[String]) -> Result<Cors, String> {
             quoted(origin)
         ));
     }
+
     let rule = CorsRule {
         origins: origins.to_vec(),
         methods: s3::xml::cors::METHODS.map(str::to_owned).to_vec(),
@@ -62,9 +65,11 @@ fn is_origin(text: &str) -> bool {
         None if text.starts_with('*') => text,
         None => return false,
     };
-    // Browsers leave such a port out.
+
+    // Browsers omit the default port, so an origin that includes it would never match.
     let has_default_port = (text.starts_with("https:") && text.ends_with(":443"))
         || (text.starts_with("http:") && text.ends_with(":80"));
+
     !host.is_empty()
         && !host.contains('/')
         && text.len() <= ORIGIN_BYTES_MAX

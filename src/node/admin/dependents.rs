@@ -23,25 +23,24 @@ use crate::text::quoted;
 
 /// Maximum number of example objects.
 const MAX_EXAMPLES: usize = 3;
-/// The time for which one operation reads damaged shards, to find out which of their blobs are
-/// lost.
+/// How long one operation may spend reading damaged shards to find out which of their blobs are lost.
 pub const EXAMINATION_TIME: Duration = Duration::from_secs(5);
 
-/// The blobs that need some drives.
+/// The blobs that cannot be read without a given set of drives.
 #[derive(Default)]
 pub struct Dependents {
     /// The number and size of the blobs.
     pub count: BlobCount,
-    /// The blobs in `count` that may survive, because there was no time to read their damaged
-    /// shards.
+    /// The blobs in `count` whose damaged shards there was no time to read. These blobs may in fact survive.
     pub unexamined: BlobCount,
     /// The blobs that need the drives if damaged shards are treated as missing.
     pub at_risk: BlobCount,
     /// Some of the affected objects, as `bucket/key`.
     pub examples: BTreeSet<String>,
-    /// Whether a blob with several owners was seen. Not all blobs are read, so there may be one even if this is false.
+    /// Whether a blob with several owners was seen. Not all blobs are read, so such a blob may exist even if this is
+    /// false.
     pub has_shared_blob: bool,
-    /// The members whose drives stay, are not available, and could make some of these blobs readable.
+    /// The members with remaining drives that are unavailable now, but could make some of these blobs readable.
     pub absent_holders: BTreeSet<u16>,
 }
 
@@ -54,6 +53,7 @@ impl fmt::Display for Dependents {
         } else {
             ""
         };
+
         write!(out, "{bound}{count}")?;
         if !examples.is_empty() {
             write!(out, " such as {}", examples.join(" and "))?;
@@ -68,7 +68,7 @@ impl fmt::Display for Dependents {
     }
 }
 
-/// Whether other shards can be rebuilt from a drive: it is verified, and not out.
+/// Whether a drive can be relied on as a source for rebuilding shards: it is verified, and not out.
 pub fn is_dependable(topology: &Topology, id: DriveId) -> bool {
     topology.is_verified(id)
         && topology
@@ -99,6 +99,7 @@ pub async fn survives(
     if now() >= deadline {
         return None;
     }
+
     let cluster = &admin.peers.cluster;
     let mut sources = Vec::new();
     for (shard, holder) in blob.shards().zip(cluster.holders(blob.shards())) {
@@ -110,6 +111,7 @@ pub async fn survives(
             Source::Trusted
         });
     }
+
     let time_left = deadline - now();
     let check = is_recoverable(cluster.local(), blob.to_ref()?, &sources);
     match timeout(time_left, check).await {
@@ -127,12 +129,16 @@ pub async fn find(
 ) -> RpcResult<Dependents> {
     // A drive that was added a moment ago exists, although it is not `available` yet.
     let exists = |drive| admin.peers.cluster.layout().position(drive).is_some();
+
     let mut dependents = Dependents::default();
     let mut groups = Vec::new();
+
+    // Count the dependent blobs by group. Keep the groups with damaged shards, and a few others as examples.
     let visit = |group: Group, blobs| {
         if !depends_on(&group, &leaving, exists, &available) {
             return;
         }
+
         dependents.at_risk += blobs;
         let stays = |drive| !leaving(drive) && exists(drive);
         // Damaged shards count too, because their intact stripes are sources.
@@ -146,6 +152,9 @@ pub async fn find(
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
+
+    // A damaged shard may still have intact stripes. Examine such blobs while time remains, and subtract those that do
+    // not need the drives.
     dependents.count = dependents.at_risk;
     let deadline = now() + EXAMINATION_TIME;
     let remains = |drive| !leaving(drive) && exists(drive) && available(drive);
@@ -165,6 +174,7 @@ pub async fn find(
             }
             continue;
         }
+
         let mut unvisited = *count;
         let mut start = None;
         while unvisited.blobs > 0 && now() < deadline {
@@ -175,12 +185,14 @@ pub async fn find(
                 let Ok((_, blob)) = resolved else { continue };
                 let size = BlobCount::one(blob.size.min(unvisited.bytes));
                 unvisited -= size;
+
                 // A blob needs the drives if it is readable with them, but not without them.
                 let is_needed = match survives(admin, blob, remains, &available, deadline).await {
                     Some(true) => Some(false),
                     Some(false) => survives(admin, blob, exists, &available, deadline).await,
                     None => None,
                 };
+
                 if is_needed == Some(false) {
                     dependents.count -= size;
                     continue;
@@ -190,6 +202,7 @@ pub async fn find(
                 }
                 dependents.add_examples(&entry.record);
             }
+
             start = next;
             if start.is_none() {
                 break;
@@ -210,7 +223,8 @@ impl Dependents {
             .map(|member| member.record.name.as_str())
             .collect();
 
-        // The count is of blobs, and an operator must not rely on a copy that it leaves out.
+        // The count is of blobs, so it omits S3 copies that share a blob. Say so, lest the operator rely on such a
+        // copy.
         let loss = if self.has_shared_blob {
             self.to_string()
         } else {
@@ -226,7 +240,7 @@ impl Dependents {
         )
     }
 
-    /// Takes the owners of a blob as examples, as far as there is room.
+    /// Adds the owners of a blob to the examples, up to [`MAX_EXAMPLES`].
     fn add_examples(&mut self, blob: &IndexRecord) {
         self.has_shared_blob |= !blob.other_owners.is_empty();
 

@@ -12,7 +12,7 @@ use crate::text;
 #[serde(default)]
 #[schemars(!default)]
 pub struct Differences {
-    /// A phrase for each field that differs, without the values of secrets. If there is none, nothing is committed.
+    /// A phrase for each field that differs, without the values of secrets. If the list is empty, nothing is committed.
     pub fields: Vec<String>,
 }
 

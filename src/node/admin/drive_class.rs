@@ -20,11 +20,11 @@ pub const DETECTED_CLASS: &str = "auto";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DriveClassRequest {
-    /// The number or the path of a drive of the node that is asked.
+    /// The number or the path of a drive on the node that receives the request.
     pub drive: String,
     /// `ssd`, `hdd`, or `auto` for the class that the node detects.
     pub class: String,
-    /// The operator has agreed that objects take more space.
+    /// Whether the operator has agreed that objects will take more space.
     pub confirmed: bool,
 }
 
@@ -35,12 +35,12 @@ pub struct DriveClassRequest {
 pub struct DriveClassReport {
     /// The drive's number on its node.
     pub number: u32,
-    /// The drive's class now; absent if it is left to the node, which cannot detect it.
+    /// The drive's new class; absent if the class is `auto` and the node cannot detect it.
     pub class: Option<String>,
     /// The consequences, one sentence each.
     pub facts: Vec<String>,
-    /// What the operator must agree to. If there is a question, nothing has changed: repeat the
-    /// request with `confirmed`.
+    /// The question that the operator must confirm. If it is not empty, nothing has changed: repeat the request with
+    /// `confirmed`.
     pub question: String,
 }
 
@@ -57,7 +57,7 @@ fn parse_class(text: &str) -> RpcResult<Option<DriveClass>> {
     Ok(named)
 }
 
-/// Returns the layout in which one drive has another class.
+/// Returns a copy of the layout in which the drive `id` has the given class.
 fn with_class(layout: &Layout, id: DriveId, class: Option<DriveClass>) -> Layout {
     let mut drives = layout.drives().to_vec();
     for drive in drives.iter_mut().filter(|drive| drive.id == id) {
@@ -100,12 +100,14 @@ async fn choose_class(admin: &Admin, number: u32, class: StoredDriveClass) -> Rp
 pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<DriveClassReport> {
     let chosen = StoredDriveClass::from(parse_class(&request.class)?);
     admin.wait_for_start().await?;
+
     let before = admin.current_topology().await?.layout;
     let drive = DriveRecord {
         chosen_class: chosen.into(),
         ..find_drive(&own_drives(admin)?, &request.drive)?.clone()
     };
     let id = DriveId::new(admin.peers.number(), drive.number as u16);
+
     if !request.confirmed
         && let Some(warning) = space_warning(&before, &with_class(&before, id, drive.class()))
     {
@@ -118,7 +120,9 @@ pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<
             ..DriveClassReport::default()
         });
     }
+
     choose_class(admin, drive.number, chosen).await?;
+
     let after = admin.current_topology().await?.layout;
     let mut facts = class_profile_changes(&before, &after);
     if after.uses_classes() {
@@ -128,6 +132,7 @@ pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<
     } else {
         facts.push("the cluster does not place objects by class: see `hamster status`".to_owned());
     }
+
     Ok(DriveClassReport {
         number: drive.number,
         class: drive.class().map(|class| class.name().to_owned()),

@@ -23,12 +23,12 @@ use crate::text::{bytes, quoted};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AddDriveRequest {
-    /// The absolute path of a directory on the node's machine. The directory is empty, or holds a
-    /// drive of the node that is missing, was replaced, or keeps corrupting shards.
+    /// The absolute path of a directory on the node's machine. The directory must be empty, or hold one of the node's
+    /// drives that is missing, was replaced, or has repeatedly corrupted shards.
     pub path: String,
     /// The number or the path of the drive that the new one replaces.
     pub replaces: Option<String>,
-    /// The operator has agreed to the consequences.
+    /// Whether the operator has agreed to the consequences.
     pub confirmed: bool,
 }
 
@@ -41,14 +41,13 @@ pub struct AddedDrive {
     pub number: u32,
     /// Whether the drive is new, rather than reattached.
     pub is_new: bool,
-    /// The drives whose shards now move elsewhere, and that are then removed.
+    /// The retired drives, which are now being drained and will then be removed.
     pub retired: Vec<u32>,
-    /// What the operator must agree to. If there is a question, repeat the request with
-    /// `confirmed`.
+    /// The question that the operator must confirm. If it is not empty, repeat the request with `confirmed`.
     pub question: String,
 }
 
-/// The drives of this node that were not removed.
+/// Returns this node's drives, except those that have been removed.
 pub(super) fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
     let mut drives = admin.own_member()?.record.drives;
     drives.retain(|drive| drive.state() != DriveState::Removed);
@@ -83,12 +82,14 @@ fn overhead_warning(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
     let mut members = admin.metadata.members().to_vec();
     let own_member = members.iter_mut().find(|member| member.number == node)?;
     change(&mut own_member.record.drives);
+
     let settings = settings_after(
         &before,
         &members,
         &admin.metadata.settings(),
         Consent::NotAsked,
     );
+
     let old_profile = before.for_blob(None, None).profile();
     let new_profile = layout(&members, &settings).for_blob(None, None).profile();
     let old_overhead = storage_overhead(old_profile);
@@ -96,6 +97,7 @@ fn overhead_warning(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
     if new_overhead <= old_overhead {
         return None;
     }
+
     Some(format!(
         "The profile changes from {old_profile} to {new_profile}, and the storage overhead from \
          {old_overhead:.2}x to {new_overhead:.2}x. The smallest drive's size may then limit what \
@@ -109,16 +111,17 @@ fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
     }
 }
 
-/// Adds the record of a drive on a disk of its own, and drains the drive with the number
-/// `leaving`.
+/// Adds the record of a new drive that has a disk to itself, and marks the drive with the number `leaving` as draining.
 fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>, class: Option<DriveClass>) {
     let replaced = drives
         .iter()
         .find(|drive| drive.number != 0 && Some(drive.number) == leaving.map(u32::from));
     let chosen_class = replaced.map_or(0, |replaced| replaced.chosen_class);
+
     if let Some(old) = leaving {
         set_state(drives, old.into(), DriveState::Draining);
     }
+
     let number = drives
         .iter()
         .map(|drive| drive.number + 1)
@@ -132,7 +135,7 @@ fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>, class: Option
     });
 }
 
-/// Returns the size of the shards that the metadata places on a drive of this node, bytes.
+/// Returns how many bytes of shards the metadata places on a drive of this node.
 async fn shard_bytes_on(admin: &Admin, number: u16) -> u64 {
     let id = DriveId::new(admin.peers.number(), number);
     let mut sum = 0;
@@ -145,8 +148,8 @@ async fn shard_bytes_on(admin: &Admin, number: u16) -> u64 {
     sum
 }
 
-/// Returns what the operator must agree to before a directory becomes a new drive; `None` if
-/// nothing.
+/// Returns the question that the operator must confirm before a directory becomes a new drive; `None` if no
+/// confirmation is needed.
 async fn confirmation_question(
     admin: &Admin,
     path: &str,
@@ -163,12 +166,15 @@ async fn confirmation_question(
         .inspect(path.into())
         .await
         .map_err(refusal)?;
+
     if holds_a_drive {
         return Ok(None);
     }
+
     let leaves_data_dir =
         replaces.is_none() && matches!(drives, [only] if only.number == 0 && !only.is_retired);
     let leaving_drive = if leaves_data_dir { Some(0) } else { replaces };
+
     let mut facts = match sharer {
         Some(sharer) => {
             format!(
@@ -183,6 +189,7 @@ async fn confirmation_question(
         facts += "All shards in the data directory will move to the new drive, unless that \
                   directory is also given as a --drive. ";
     }
+
     let room_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
     let needed_bytes = match leaving_drive {
         Some(number) => shard_bytes_on(admin, number).await,
@@ -200,13 +207,14 @@ async fn confirmation_question(
             bytes(needed_bytes)
         );
     }
+
     if facts.is_empty() {
         return Ok(None);
     }
     Ok(Some(format!("{facts}Use {path} as a drive?")))
 }
 
-/// Takes back a drive that is open, but was replaced or keeps corrupting shards.
+/// Returns a drive to service that is open, but was replaced or has repeatedly corrupted shards.
 async fn reinstate(
     admin: &Admin,
     record: &DriveRecord,
@@ -215,6 +223,7 @@ async fn reinstate(
 ) -> RpcResult<AddedDrive> {
     let number = record.number;
     let is_corrupting = drive.disk().is_corrupting();
+
     if !record.is_retired && !is_corrupting {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "{} is already in use as drive {number}",
@@ -227,6 +236,7 @@ async fn reinstate(
              until it finds no damage"
         )));
     }
+
     let mut question = String::new();
     if record.is_retired {
         let activate =
@@ -241,18 +251,22 @@ async fn reinstate(
              store shards again? {question}"
         );
     }
+
     if !question.is_empty() && !is_confirmed {
         return Ok(AddedDrive {
             question: question.trim_end().to_owned(),
             ..AddedDrive::default()
         });
     }
+
     if record.is_retired {
         admin
             .drive_keeper
             .reinstate(drive.id().number())
             .await
             .map_err(refusal)?;
+
+        // The drive may have finished draining, and been removed, in the meantime.
         if own_drives(admin)?
             .iter()
             .all(|drive| drive.number != number)
@@ -260,9 +274,11 @@ async fn reinstate(
             return Err(removed_meanwhile(number));
         }
     }
+
     if is_corrupting {
         drive.disk().update_fault_counts(FaultCounts::pardon);
     }
+
     Ok(AddedDrive {
         number,
         ..AddedDrive::default()
@@ -299,6 +315,7 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
             quoted(&request.path)
         )));
     }
+
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let drives_before = own_drives(admin)?;
@@ -307,7 +324,8 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
         .as_ref()
         .map(|text| find_drive_to_replace(&drives_before, text))
         .transpose()?;
-    // A drive that was replaced and its replacement may have had the same path.
+
+    // Search from the newest record, because a replaced drive and its replacement may have the same path.
     let open_drive_at_path = drives_before
         .iter()
         .rev()
@@ -318,6 +336,7 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     {
         return reinstate(admin, record, drive, request.confirmed).await;
     }
+
     if !request.confirmed
         && let Some(question) =
             confirmation_question(admin, &request.path, replaces, &drives_before).await?
@@ -327,20 +346,23 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
             ..AddedDrive::default()
         });
     }
+
     let added = admin.drive_keeper.add(path, replaces).await;
     let number = u32::from(added.map_err(refusal)?);
     let drives_after = own_drives(admin)?;
     let Some(record) = drives_after.iter().find(|drive| drive.number == number) else {
         return Err(removed_meanwhile(number));
     };
-    // The directory holds a known drive that was replaced while it was missing, or that had kept
-    // corrupting shards.
+
+    // The directory may hold a known drive that was replaced while it was missing, or that has repeatedly corrupted
+    // shards.
     if replaces.is_none()
         && let Some(drive) = open_drive(admin, number)
         && (record.is_retired || drive.disk().is_corrupting())
     {
         return reinstate(admin, record, drive, request.confirmed).await;
     }
+
     let mut retired = Vec::new();
     for old in drives_before.iter().filter(|old| !old.is_retired) {
         let new = drives_after.iter().find(|new| new.number == old.number);
@@ -348,6 +370,7 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
             retired.push(old.number);
         }
     }
+
     Ok(AddedDrive {
         number,
         is_new: drives_before.iter().all(|drive| drive.number != number),

@@ -23,7 +23,7 @@ use crate::secret::to_json_with_secrets;
 pub const JSON: &str = "application/json";
 /// The content type of requests and responses in protobuf.
 pub const PROTOBUF: &str = "application/x-protobuf";
-/// How the error for a malformed request begins, in every version.
+/// The prefix of the error message for a malformed request. It is the same in every version.
 pub const MALFORMED_REQUEST: &str = "the request is not valid";
 
 /// The encoding in which a client calls an operation.
@@ -42,7 +42,7 @@ pub trait Encoding<Request, Response> {
     /// Decodes the body of a response from either port.
     ///
     /// # Errors
-    /// What is wrong with the body.
+    /// Returns a description of what is wrong with the body.
     fn decode_response(body: &[u8]) -> Result<Response, String>;
 }
 

@@ -16,6 +16,7 @@ use crate::health::report::Encryption;
 pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResult<Encryption> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
+
     let from = admin.metadata.encryption();
     let own_keys: Vec<u64> = admin.secrets.master_keys.fingerprints().collect();
     let to = if request.rotate {
@@ -26,8 +27,10 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     if from == Some(to) {
         return Ok(Encryption::new(to, 0));
     }
+
     let needed_keys: Vec<u64> = to.retiring.into_iter().chain([to.master]).collect();
     check_members(admin, &needed_keys).await?;
+
     let change = ChangeEncryption { from, to };
     match admin.commit(CommandKind::ChangeEncryption(change)).await? {
         Outcome::Done => Ok(Encryption::new(to, 0)),
@@ -67,26 +70,30 @@ fn settings_after_rotating(
             "cannot rotate the master key because encryption is off: run `hamster encrypt` first",
         ));
     };
-    // A rotation is running already.
+
+    // A rotation is already running.
     if current.retiring.is_some() {
         return Ok(current);
     }
+
     let &[_, next] = own_keys else {
         return Err(refuse(
             "this node has no next master key: start every node with --new-master-key-file",
         ));
     };
-    // The rotation has finished.
+
+    // The rotation to this key has already finished.
     if current.master == next {
         return Ok(current);
     }
+
     Ok(EncryptionRecord {
         master: next,
         retiring: Some(current.master),
     })
 }
 
-/// Checks that every member has these master keys. A member without them could not serve.
+/// Checks that every member has these master keys. A member without them could not serve requests.
 async fn check_members(admin: &Admin, needed_keys: &[u64]) -> RpcResult<()> {
     if let Some(missing) = needed_keys
         .iter()
@@ -97,6 +104,7 @@ async fn check_members(admin: &Admin, needed_keys: &[u64]) -> RpcResult<()> {
             format_fingerprint(*missing)
         )));
     }
+
     let own_number = u32::from(admin.peers.number());
     let members = status::with_peers(admin).await.members;
     for member in members
@@ -109,6 +117,7 @@ async fn check_members(admin: &Admin, needed_keys: &[u64]) -> RpcResult<()> {
                 "cannot check the master keys of {name}, because it is down: start it and try again"
             )));
         };
+
         if let Some(missing) = needed_keys
             .iter()
             .find(|key| !status.master_keys.contains(&format_fingerprint(**key)))
@@ -119,6 +128,7 @@ async fn check_members(admin: &Admin, needed_keys: &[u64]) -> RpcResult<()> {
             )));
         }
     }
+
     Ok(())
 }
 

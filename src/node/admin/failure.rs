@@ -1,4 +1,4 @@
-//! Predicts, from the census of the placement index, the consequences if nodes or drives fail now.
+//! Predicts the consequences if nodes or drives fail now, using the census of the placement index.
 
 use engine::placement::DriveId;
 use engine::placement::group::{BlobCount, Group};
@@ -22,8 +22,8 @@ pub struct FailureRequest {
     pub targets: Vec<Target>,
 }
 
-/// The state of the cluster after the failure and before any repair, with the faults that it has
-/// already.
+/// The state of the cluster after the failure and before any repair. It includes the faults that the cluster already
+/// has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(!default)]
@@ -40,11 +40,10 @@ pub struct FailureReport {
     pub degraded: Count,
     /// Some objects that become unreadable, as `bucket/key`.
     pub examples: Vec<String>,
-    /// The other drives that count as failed, because they have not verified their shards since
-    /// their start.
+    /// The number of other drives that count as failed, because they have not verified their shards since startup.
     pub unverified_drives: u32,
-    /// The links between the remaining nodes that are faulty or down. The nodes at their ends may
-    /// be unable to read more blobs than `unreadable`.
+    /// The number of faulty or down links between the remaining nodes. On the nodes at the ends of such a link, more
+    /// blobs than `unreadable` may be unreadable.
     pub faulty_links: u32,
     /// The reasons why the remaining nodes may not serve every request, as `can-stop` gives them.
     pub risks: Vec<String>,
@@ -58,12 +57,14 @@ pub(super) async fn predict(
     // nodes and drives that exist are accepted.
     targets.sort_unstable_by_key(|target| (target.node, target.drive));
     targets.dedup();
+
     admin.wait_for_start().await?;
     let status = status::with_peers(admin).await;
     let before = admin.current_topology().await?;
     for target in &targets {
         check_exists(&status, *target)?;
     }
+
     let node_fails = |node: u32| {
         targets
             .iter()
@@ -76,12 +77,15 @@ pub(super) async fn predict(
                 drive: Some(id.number().into()),
             })
     };
+
+    // Classify every blob against a topology in which the failed and the unverified drives are down.
     let mut after = before.clone();
     for (drive, condition) in before.layout.drives().iter().zip(&mut after.conditions) {
         if drive_fails(drive.id) || before.unverified.contains(&drive.id) {
             *condition = Condition::Down;
         }
     }
+
     let mut unreadable = BlobCount::default();
     let mut critical = BlobCount::default();
     let mut degraded = BlobCount::default();
@@ -92,10 +96,12 @@ pub(super) async fn predict(
         None => {}
     };
     admin.metadata.census().for_each(|_| true, add).await;
+
     let examples = dependents::find(admin, drive_fails, |drive| before.is_verified(drive))
         .await?
         .examples;
     let forecast = forecast::without(&status, |member| node_fails(member.number), &[]);
+
     Ok(FailureReport {
         has_quorum: forecast.has_quorum(),
         accepts_writes: tolerance::accepts_writes(&before, drive_fails),

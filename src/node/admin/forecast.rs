@@ -21,13 +21,13 @@ pub struct Forecast<'a> {
     pub risks: Vec<Risk>,
 }
 
-/// What remains of one set of voters.
+/// The part of one set of voters that remains after the failure.
 pub struct Electorate<'a> {
     /// The number of voters, including those that are down or out.
     size: usize,
     /// The remaining voters that are ready.
     pub ready: Vec<&'a Member>,
-    /// The number of those voters, less the nodes that bad links cut off.
+    /// The number of ready voters, minus the nodes that bad links cut off.
     votes: usize,
 }
 
@@ -70,11 +70,11 @@ pub enum Risk {
     NoRoom { remedy: Option<Remedy> },
 }
 
-/// What makes objects independent of a node.
+/// The action after which objects no longer depend on a node.
 pub enum Remedy {
     Readmission,
     WorkingLink,
-    /// The replacement of a dead drive, with the advice that names the drive and the command.
+    /// Replacing a dead drive. The string is the advice that names the drive and the command.
     NewDrive(String),
     OpenDrives,
     Repair,
@@ -119,6 +119,7 @@ pub fn without<'a>(
         votes: set.votes,
         voters: set.size,
     }));
+
     Forecast {
         electorates,
         bad_links: links,
@@ -139,6 +140,7 @@ fn electorates<'a>(status: &'a Status, remaining: &[&'a Member]) -> Vec<Electora
     ready_members.retain(|member| status.is_ready(member));
     // The links of learners count too, because a learner needs the leader, whichever voter that is.
     let cut_off = count_badly_linked(status, &ready_members);
+
     let mut electorates = Vec::new();
     for voters in status.voter_sets() {
         let mut ready = ready_members.clone();
@@ -152,7 +154,7 @@ fn electorates<'a>(status: &'a Status, remaining: &[&'a Member]) -> Vec<Electora
     electorates
 }
 
-/// Returns why the cluster cannot rely on a member that does not fail.
+/// Returns why the cluster cannot rely on one of the remaining members; `None` if it can.
 fn member_risk(status: &Status, member: &Member, counted_drives: &[DriveId]) -> Option<Risk> {
     let node = member.name.clone();
     let own_counted_drives: Vec<u32> = counted_drives
@@ -160,6 +162,7 @@ fn member_risk(status: &Status, member: &Member, counted_drives: &[DriveId]) -> 
         .filter(|drive| u32::from(drive.node()) == member.number)
         .map(|drive| drive.number().into())
         .collect();
+
     let is_needed = member.state() == MemberState::Active || !own_counted_drives.is_empty();
     if is_needed && !member.reachable {
         return Some(Risk::Down { node });
@@ -176,6 +179,7 @@ fn member_risk(status: &Status, member: &Member, counted_drives: &[DriveId]) -> 
             return Some(Risk::SuspectShards { node });
         }
     }
+
     let changed = member
         .drives
         .iter()

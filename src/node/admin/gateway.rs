@@ -1,8 +1,9 @@
-//! Carries administrative requests from the S3 port, which speaks other systems' protocols, to the admin operations.
+//! Forwards administrative requests that arrive on the S3 port, in the protocols of IAM and MinIO, to the admin
+//! operations.
 //!
-//! Any core authenticates such a request, and puts it into a [`Queue`]. Core 0 answers the requests of a queue one at a
-//! time. It makes every change through a [`Client`], so the change is audited, and its caller is checked again when it
-//! takes effect.
+//! The core that receives such a request authenticates it and puts it into a [`Queue`]. Core 0 answers the requests of
+//! a queue one at a time. Core 0 makes every change through a [`Client`], so that the change is audited and its caller
+//! is checked again when the change takes effect.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -21,7 +22,7 @@ use super::level::Authorise;
 use super::{Admin, lost_authority};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
-/// The maximum number of requests that wait for their turn.
+/// The maximum number of requests that can wait in a queue.
 const QUEUE_LENGTH: usize = 64;
 /// A request that has waited for this long is not started.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +33,7 @@ struct Job<Request, Response> {
     answer: flume::Sender<Response>,
 }
 
-/// Carries the requests of one protocol from all cores to core 0. Clones share it.
+/// Carries the requests of one protocol from all cores to core 0. Clones share the same queue.
 pub struct Queue<Request, Response> {
     sender: flume::Sender<Job<Request, Response>>,
     receiver: flume::Receiver<Job<Request, Response>>,
@@ -85,7 +86,8 @@ impl<Request: 'static, Response: 'static> Queue<Request, Response> {
         })
     }
 
-    /// Answers requests with `run` for as long as the core runs. `refusal` puts an error into the protocol's words.
+    /// Answers requests with `run` for as long as the core runs. `refusal` converts an error into the protocol's error
+    /// response.
     pub(crate) async fn serve(
         self,
         run: impl AsyncFn(&Request) -> RpcResult<Response>,
@@ -113,10 +115,10 @@ pub(super) struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    /// Acts for the administrator who has signed a request with this access key id and secret.
+    /// Returns a client that acts for the administrator who signed a request with this access key id and secret.
     ///
     /// # Errors
-    /// [`ErrorCode::Denied`] if the caller has ceased to be an administrator while its request waited.
+    /// Returns [`ErrorCode::Denied`] if the caller ceased to be an administrator while its request was queued.
     pub(super) fn administrator(
         admin: &'a Admin,
         actor: &'a Actor,
@@ -132,10 +134,11 @@ impl<'a> Client<'a> {
         )
     }
 
-    /// Acts for any signer for as long as `is_allowed` accepts it. The protocol's server must confine what it does.
+    /// Returns a client that acts for any signer, for as long as `is_allowed` accepts the signer. The protocol's server
+    /// is responsible for restricting what such a client does.
     ///
     /// # Errors
-    /// [`ErrorCode::Denied`] if the caller is no longer accepted.
+    /// Returns [`ErrorCode::Denied`] if the caller is no longer accepted.
     pub(super) fn checked_by(
         admin: &'a Admin,
         actor: &'a Actor,
@@ -164,7 +167,7 @@ impl<'a> Client<'a> {
         })
     }
 
-    /// Runs an operation of the level operate or below.
+    /// Runs an operation of the level `operate` or below.
     pub(super) async fn call<O: Handled>(&self, request: O::Request) -> RpcResult<O::Response> {
         let caller = Caller {
             actor: self.actor,

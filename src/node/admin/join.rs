@@ -1,5 +1,5 @@
 //! Adds a member to the cluster through Raft, and removes the lost member that it may replace.
-//! [`crate::cluster::join_server`] has already checked the signature of its token.
+//! [`crate::cluster::join_server`] has already checked the signature of the candidate's token.
 
 use engine::ids::NodeId;
 use raft::error::NEWER_GENERATION;
@@ -15,6 +15,7 @@ use crate::recovery::position::{Lack, LogEntry, Position};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
+
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),
@@ -26,6 +27,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         generation: candidate.generation,
         ..MemberRecord::default()
     };
+
     let token_id = Bytes16::from_slice(&candidate.token).ok_or_else(|| {
         ErrorCode::InvalidRequest
             .with("the token's id is malformed: make another with `hamster token`")
@@ -40,9 +42,11 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         force: candidate.force,
         readmit: candidate.readmit,
     };
+
     if candidate.readmit {
         check_readmission(admin, candidate.node, candidate.former_position).await?;
     }
+
     let mut loss = None;
     if let Some(text) = &candidate.replaces {
         admin.metadata.read_barrier().await?;
@@ -53,13 +57,14 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
                 .as_ref()
                 .map_or(Bytes16::default(), |member| member.record.node_id),
         );
-        // The errors below name members and objects, so a used or revoked token must not get that
-        // far.
+
+        // The errors below reveal the names of members and objects, so reject a used or revoked token first.
         if let Some(refusal) = preview_refusal(admin, &join).await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
             return Err(refusal_error(admin, refusal, &candidate.name));
         }
+
         // A retry after a lost response replaces nothing, although the name may now match the
         // candidate itself.
         let is_retry = admin
@@ -80,9 +85,11 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             }
         }
     }
+
     if candidate.needs_unused_address {
         check_address(admin, &join).await?;
     }
+
     match (admin.commit(CommandKind::Join(Box::new(join))).await?, loss) {
         (Outcome::Joined { number }, loss) => {
             let loss = if candidate.force { loss } else { None };
@@ -121,8 +128,10 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     let Some(new_member) = &join.member else {
         return Ok(());
     };
+
     admin.metadata.read_barrier().await?;
     let members = admin.metadata.members();
+
     // A retry after a lost response finds its own record.
     if members
         .iter()
@@ -130,16 +139,19 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     {
         return Ok(());
     }
+
     let holder = members.iter().map(|member| &member.record).find(|member| {
         member.state() != MemberState::Removed
             && Some(member.node_id) != join.replaces
             && member.address.eq_ignore_ascii_case(&new_member.address)
     });
     let Some(holder) = holder else { return Ok(()) };
-    // The error below names a member, so a used or revoked token must not get that far.
+
+    // The error below reveals the name of a member, so reject a used or revoked token first.
     if let Some(refusal) = preview_refusal(admin, join).await? {
         return Err(refusal_error(admin, refusal, &new_member.name));
     }
+
     let conflict = format!(
         "the member {} has the address {}",
         holder.name, holder.address
@@ -147,8 +159,8 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     Err(identity_taken(&conflict, holder, "--advertise"))
 }
 
-/// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered
-/// cluster lacks.
+/// Refuses to readmit a member that is up, or whose metadata may contain writes that the recovered cluster does not
+/// have.
 async fn check_readmission(
     admin: &Admin,
     node: NodeId,
@@ -162,9 +174,11 @@ async fn check_readmission(
         return Err(ErrorCode::FailedPrecondition
             .with("this member is still up: stop it before it is readmitted"));
     }
+
     let Some(position) = position else {
         return Ok(());
     };
+
     let recoveries = admin
         .metadata
         .read_latest(|rows| read::recoveries(rows))
@@ -175,6 +189,7 @@ async fn check_readmission(
         index: settings.recovered_index,
     };
     let (lack, cluster_recovery_point) = position.compare_with_cluster(fork, &recoveries);
+
     let price = if settings.is_recovering {
         "That gives up all writes since the recovery"
     } else {
@@ -207,9 +222,9 @@ async fn check_readmission(
     Err(ErrorCode::DataLoss.with(message))
 }
 
-/// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the
-/// blobs that it could not rebuild from the others. The state machine counts these blobs again, and
-/// makes the decision.
+/// Refuses to replace a member that is up. Otherwise returns the drives that repair cannot rely on, and the blobs that
+/// repair could not rebuild from the remaining drives. The state machine counts these blobs again, and makes the final
+/// decision.
 async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32>, Dependents)> {
     if admin.peers.cluster.is_reachable(member.number) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -217,6 +232,7 @@ async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32
             member.record.name
         )));
     }
+
     let topology = admin.current_topology().await?;
     let lost_blobs = dependents::find(
         admin,

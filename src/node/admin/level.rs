@@ -20,10 +20,10 @@ use crate::cluster::{ErrorCode, RpcResult};
 pub enum Level {
     /// The operation changes nothing, and reveals neither a secret nor the contents of an object.
     Observe,
-    /// The operation changes the cluster, but can neither destroy data nor give up redundancy.
+    /// The operation changes the cluster, but can neither destroy data nor reduce redundancy.
     Operate,
-    /// The operation can destroy data, give up redundancy or hand out the cluster's keys. Only a
-    /// node's own key has this level.
+    /// The operation can destroy data, reduce redundancy or reveal the cluster's keys. Only a node's own key has this
+    /// level.
     Local,
 }
 
@@ -51,11 +51,12 @@ impl Requirement {
     /// Checks that a caller of this level meets the requirement of the named operation.
     ///
     /// # Errors
-    /// [`ErrorCode::Denied`], with the way to obtain the level.
+    /// Returns [`ErrorCode::Denied`] if the caller's level is too low. The message says how to obtain the level.
     pub fn check(self, operation: &str, caller: Level) -> RpcResult<()> {
         if caller >= self.level {
             return Ok(());
         }
+
         let next_step = if self.level == Level::Local {
             "no S3 credential has that level, so run the `hamster` command on a node's machine, \
              with --data-dir instead of --endpoint"
@@ -76,8 +77,8 @@ impl fmt::Display for Requirement {
     }
 }
 
-/// Checks a caller against this core's current records. Returns those that give it its level; `None`
-/// if it has lost that level.
+/// Checks a caller against this core's current records. Returns the records that give the caller its level; `None` if
+/// the caller has lost that level.
 pub(crate) type Authorise = Rc<dyn Fn() -> Option<Authority>>;
 
 /// The authenticated caller of an operation.
@@ -86,6 +87,7 @@ pub struct Caller<'a> {
     pub actor: &'a Actor,
     /// The highest level that the caller may use.
     pub level: Level,
-    /// `None` for this node's own key: apply already ignores the commands of a removed member.
+    /// Checks the caller again before a commit. It is `None` for this node's own key, because apply already ignores the
+    /// commands of a removed member.
     pub authorise: Option<Authorise>,
 }

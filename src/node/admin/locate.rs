@@ -1,4 +1,4 @@
-//! Reports where the shards of an object version are, and what else depends on them.
+//! Reports where the shards of an object version are, and which other objects share them.
 
 use engine::placement::plan::Topology;
 use engine::shard::ShardAddress;
@@ -56,8 +56,8 @@ pub struct BlobLocation {
     pub data_shards: u32,
     /// The blob's shards.
     pub shards: Vec<ShardLocation>,
-    /// The others that use these same shards, such as the version's copies. They add no redundancy: if the shards
-    /// are lost, all of them are.
+    /// The other owners of these same shards, such as S3 copies of the version. They add no redundancy: if the shards
+    /// are lost, all owners are lost.
     pub shared_with: Vec<BlobOwner>,
 }
 
@@ -82,6 +82,7 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
         version_id,
         offset,
     } = request;
+
     let not_found = || {
         ErrorCode::NotFound.with(format!(
             "the bucket {bucket} has no such version of {key}",
@@ -94,6 +95,7 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
         Some("null") => Selector::Null(true),
         Some(id) => Selector::Id(Bytes16::from_hex(id).ok_or_else(not_found)?),
     };
+
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
     let version = match admin.metadata.resolve_local(&bucket, &key, selector).await {
@@ -126,7 +128,7 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
     })
 }
 
-/// Names the owners of a blob besides the given version.
+/// Returns the owners of a blob other than the given version.
 async fn other_owners(
     admin: &Admin,
     blob: &BlobRecord,

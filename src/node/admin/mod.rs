@@ -87,7 +87,7 @@ pub struct Admin {
     pub(crate) group: raft::Node,
     /// The Raft core's connections to the other members.
     pub(crate) peers: Rc<PeerPool>,
-    /// Tells whether the node has finished its start.
+    /// Reports whether the node has finished starting up.
     pub(crate) start: StartGate,
     /// This node's keys, credentials and certificates.
     pub(crate) secrets: Secrets,
@@ -99,9 +99,9 @@ pub struct Admin {
     pub(crate) drive_keeper: DriveKeeper,
     /// The backups that `hamster backup` is fetching.
     pub(crate) backups: Rc<backup::Exports>,
-    /// Makes the clients with which targets are tested.
+    /// Creates the clients with which targets are tested.
     pub(crate) connector: Arc<dyn Connector>,
-    /// Asks the replica of a new rule whether it is fit.
+    /// Checks that the replica of a new replication rule is usable.
     pub(crate) check_replica: Rc<s3::service::ReplicaCheck>,
     /// Fetches the keys of a new role's issuer.
     pub(crate) fetch_issuer_keys: FetchIssuerKeys,
@@ -142,8 +142,8 @@ impl Admin {
         self.peers.cluster.local().node_drives()
     }
 
-    /// Returns the topology, and waits until the census includes everything that was acknowledged
-    /// before.
+    /// Returns the topology, after waiting until the census includes every change that was acknowledged before the
+    /// topology was taken.
     ///
     /// The order matters. A drive commits the list of its missing shards before it reports itself
     /// as verified, so only a barrier after that report is sure to include the list.
@@ -167,11 +167,12 @@ impl Admin {
         self.member(&self.record.node_id().to_string())
     }
 
-    /// Commits a command under its caller's authority, and returns its outcome. Operations change the metadata in no other way,
-    /// except those on a bucket, whose authority also has the version of its policy.
+    /// Commits a command under its caller's authority, and returns its outcome. All operations change the metadata
+    /// through this function, except those on a bucket, whose authority also includes the version of the bucket's
+    /// policy.
     ///
-    /// An operation can wait for seconds, so apply hands the command back if the caller's records have changed, as it does with the
-    /// write of an S3 request. The caller is then checked again.
+    /// An operation can wait for seconds before it commits. Apply therefore returns the command unapplied if the
+    /// caller's records have changed, as it does for the write of an S3 request. The caller is then checked again.
     async fn commit(&self, mut command: CommandKind) -> RpcResult<Outcome> {
         let Some(authorise) = &self.authorise else {
             return match self.commit_once(command).await? {
@@ -179,10 +180,12 @@ impl Admin {
                 outcome => Ok(outcome),
             };
         };
+
         for _ in 0..ATTEMPTS_MAX {
             self.metadata.read_barrier().await?;
             let authority = authorise().ok_or_else(lost_authority)?;
-            // Until the upgrade is complete, the check above is the last one.
+
+            // Until the upgrade is complete, apply cannot check the authority, so the check above is the only one.
             if self.metadata.generation() >= ADMIN_AUTHORITY_GENERATION {
                 // These commands record no caller.
                 command = command.under(Authority {
@@ -190,6 +193,7 @@ impl Admin {
                     ..authority
                 });
             }
+
             match self.commit_once(command).await? {
                 Outcome::Stale(returned) => command = *returned,
                 Outcome::CredentialsExpired => return Err(lost_authority()),
@@ -233,7 +237,7 @@ impl Admin {
         Caller::new(CallerKind::Key, key.map_or(ROOT_NAME, |key| &key.name))
     }
 
-    /// Returns the check of the other member that has this public key.
+    /// Returns a function that checks whether the holder of this public key is still a member.
     fn authorise_member(&self, key: &[u8]) -> level::Authorise {
         let metadata = self.metadata.clone();
         let key = key.to_vec();
@@ -345,7 +349,7 @@ impl Handler for Admin {
 /// for a member.
 ///
 /// # Errors
-/// No member matches, or the text is the name of one member and the number or id of another.
+/// Fails if no member matches, or if the text is the name of one member and the number or id of another.
 fn find_member<'a, M>(
     text: &str,
     members: impl IntoIterator<Item = &'a M>,
@@ -356,6 +360,7 @@ fn find_member<'a, M>(
         let is_id = id.is_some() && text.parse().ok() == id;
         text == name || text.parse() == Ok(number) || is_id
     });
+
     match (matches.next(), matches.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(ErrorCode::NotFound.with(format!(

@@ -1,4 +1,5 @@
-//! Names the owners of a blob. A copy and a rewind share the blobs of their source, so one blob can have several.
+//! Describes the owners of a blob. An S3 copy and a rewind share the blobs of their source, so a blob can have several
+//! owners.
 
 use engine::io::spawn;
 use raft::Metadata;
@@ -24,7 +25,8 @@ pub struct BlobOwner {
     pub upload_id: Option<String>,
 }
 
-/// Names the owners that rows of the placement index list, in the same order. The lookups share their read barriers.
+/// Describes the owners with these row keys from the placement index, in the same order. The lookups run concurrently,
+/// so that they share read barriers.
 pub(super) async fn describe_all(
     metadata: &Metadata,
     rows: Vec<Vec<u8>>,

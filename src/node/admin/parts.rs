@@ -24,17 +24,17 @@ use crate::telemetry::trace::Tracer;
 /// How long an operation that commits a command waits for a node that is still starting.
 const START_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Holds operations back until the node has started. The cluster port opens earlier than that.
+/// Holds operations back until the node has started. This is needed because the cluster port opens earlier.
 #[derive(Clone)]
 pub struct StartGate {
-    /// Opens when the node has finished its start, or cancelled it.
+    /// Opens when startup has finished or has been cancelled.
     pub finished: Latch,
-    /// Set before `finished` opens if the start was cancelled.
+    /// Set before `finished` opens if startup was cancelled.
     pub cancelled: Arc<AtomicBool>,
 }
 
 impl StartGate {
-    /// Whether the start has ended.
+    /// Whether startup has finished or has been cancelled.
     pub(super) fn is_open(&self) -> bool {
         self.finished.is_open()
     }

@@ -1,4 +1,4 @@
-//! Runs an operation at all other members, for the operations that sum up the cluster.
+//! Runs an operation on all other members, for the operations that aggregate results from the whole cluster.
 
 use engine::io::spawn_urgent;
 use engine::transport::wire;
@@ -11,11 +11,11 @@ use super::api::ProtobufOperation;
 /// The responses of the other members.
 pub(super) struct PeerResponses<R> {
     pub(super) responses: Vec<R>,
-    /// The members that have sent none, each with the reason.
+    /// The members that did not respond, each with the reason.
     pub(super) missing: Vec<String>,
 }
 
-/// Asks all other members at once. The request must keep them from asking in turn.
+/// Sends a request to all other members concurrently. The request must be one that the members do not forward in turn.
 pub(super) async fn ask_peers<O: ProtobufOperation>(
     admin: &Admin,
     request: &O::Request,
@@ -26,7 +26,8 @@ where
     ask_peers_since::<O>(admin, request, 0).await
 }
 
-/// Like [`ask_peers`], for an operation that was added in `generation`. A member with an older binary is missing, and is not asked.
+/// Like [`ask_peers`], for an operation that was added in `generation`. A member with an older binary is not queried,
+/// and is reported as missing.
 pub(super) async fn ask_peers_since<O: ProtobufOperation>(
     admin: &Admin,
     request: &O::Request,
@@ -35,6 +36,7 @@ pub(super) async fn ask_peers_since<O: ProtobufOperation>(
 where
     O::Response: 'static,
 {
+    // Start all calls before awaiting any, so that they run concurrently.
     let peers = &admin.peers;
     let mut missing = Vec::new();
     let mut calls = Vec::new();
@@ -51,6 +53,7 @@ where
             missing.push(format!("{name}: it has not been upgraded yet"));
             continue;
         }
+
         let dialler = peers.dialler();
         let message = wire::encode(O::KIND, |out| request.encode_raw(out));
         let response_kind = O::KIND + 1;
@@ -61,6 +64,7 @@ where
         });
         calls.push((name, Some(call)));
     }
+
     let mut responses = Vec::new();
     for (name, call) in calls {
         let response = match call {
@@ -73,5 +77,6 @@ where
             None => missing.push(format!("{name}: it is down")),
         }
     }
+
     PeerResponses { responses, missing }
 }

@@ -16,10 +16,11 @@ use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::text::quoted;
 
-/// How long a call counts the contents of a new prefix itself. After that, it leaves them to the leader's job.
+/// How long a call spends counting the existing contents of a new prefix. After this time, the leader's background job
+/// finishes the count.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The request of [`super::api::ChangePrefixQuota`]. An absent limit stays as it is, and 0 removes it.
+/// The request of [`super::api::ChangePrefixQuota`]. An absent limit stays unchanged, and 0 removes a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrefixQuotaRequest {
@@ -50,7 +51,8 @@ pub struct PrefixName {
 pub struct PrefixReport {
     /// The tenant or the folder.
     pub prefix: String,
-    /// Whether its earlier contents have been counted. Until then the usage is a lower bound.
+    /// Whether the contents that existed before tracking began have been counted. Until then the usage is a lower
+    /// bound.
     pub is_counted: bool,
     /// Object versions, without delete markers.
     pub objects: u64,
@@ -103,7 +105,8 @@ impl PrefixQuotaRequest {
     /// Parses the prefix, and checks that the limits suit it.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidRequest`], with the expected form.
+    /// Returns [`ErrorCode::InvalidRequest`] if the prefix is malformed, or if the request limits the buckets of a
+    /// folder.
     pub fn check(&self) -> RpcResult<QuotaPrefix> {
         let prefix = parse(&self.prefix)?;
         let limits_buckets = self.buckets.is_some_and(|limit| limit > 0);
@@ -180,7 +183,7 @@ pub(super) async fn list(admin: &Admin, request: PrefixPageRequest) -> RpcResult
     Ok(PrefixPage { prefixes })
 }
 
-/// Parses a prefix. One that no bucket's name can match is refused, because its quota would silently limit nothing.
+/// Parses a prefix. Rejects a prefix that no bucket name can match, because its quota would silently limit nothing.
 fn parse(text: &str) -> RpcResult<QuotaPrefix> {
     let advice = match QuotaPrefix::parse(text) {
         Some(QuotaPrefix::Tenant(start)) if !can_begin_bucket_name(&start) => {

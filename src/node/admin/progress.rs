@@ -54,7 +54,7 @@ pub struct Progress {
     pub left: Count,
     /// The recent rate of all nodes together.
     pub bytes_per_second: f64,
-    /// The time that the rest takes at that rate, if known.
+    /// The estimated time to completion at that rate, if known.
     pub eta_seconds: Option<u64>,
     /// Why the operation is blocked and what to do; empty if it is not blocked.
     pub obstacle: String,
@@ -103,7 +103,7 @@ pub enum JobAction {
 pub struct JobRequest {
     /// What to do.
     pub action: JobAction,
-    /// The operator has agreed that `optimize` lowers the failures that some objects tolerate.
+    /// Whether the operator has agreed that, after `optimize`, some objects will tolerate fewer failures.
     pub confirmed: bool,
 }
 
@@ -113,7 +113,7 @@ impl JobRequest {
         self.action != JobAction::Show
     }
 
-    /// Whether the request agrees to consequences that need the operator's consent.
+    /// Whether the operator has confirmed the consequences that need consent.
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed
     }
@@ -149,11 +149,11 @@ pub struct NodeScrub {
     pub damaged: u64,
     /// The shards that the node has not read, because their drive is missing or faulty.
     pub skipped: u64,
-    /// What the check of the node's metadata found wrong, and could not repair.
+    /// An inconsistency that the check of the node's metadata found and could not repair.
     pub inconsistency: Option<String>,
-    /// How often the running node has rebuilt its metadata store after damage.
+    /// How often the node has rebuilt its metadata store after damage, since startup.
     pub rebuilds: u64,
-    /// How often the running node has found a copy of its metadata damaged.
+    /// How often the node has found a mirror of its metadata damaged, since startup.
     pub damaged_copies: u64,
 }
 
@@ -177,6 +177,7 @@ impl AsRef<Progress> for ScrubReport {
 pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
+
     let command = target.command(TopologyChange::Drain);
     let is_target_drive =
         |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
@@ -186,6 +187,7 @@ pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> 
         .iter()
         .filter(|drive| command.concerns(drive.id));
     let is_draining = drives.all(|drive| drive.role == Role::Draining);
+
     let mut progress = planner_progress(admin, &topology, |group| {
         group.drives.iter().any(|drive| is_target_drive(*drive))
     })
@@ -196,13 +198,14 @@ pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> 
     Ok(progress)
 }
 
-/// Reports a removal. It skips the read barrier, which might never complete on a node that is being
+/// Reports the progress of a removal. It skips the read barrier, which might never complete on a node that is being
 /// removed.
 pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress> {
     let members = admin.metadata.members();
     let member = members
         .iter()
         .find(|member| u32::from(member.number) == target.node);
+
     let removal = target.command(TopologyChange::Remove);
     let state = match member {
         None => ProgressState::Done,
@@ -211,6 +214,7 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
         Some(member) if member.record.state() == MemberState::Leaving => ProgressState::Running,
         Some(_) => ProgressState::Cancelled,
     };
+
     let mut progress = Progress::new(state, BlobCount::default());
     if state == ProgressState::Running {
         progress.obstacle =
@@ -223,12 +227,14 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
 
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
+
     if request.action == JobAction::Start {
         let joining = wait_for_joining_members(admin).await;
         if !request.confirmed {
             check_optimize(admin, joining).await?;
         }
     }
+
     if request.is_change() {
         let change = ChangeSettings {
             optimize: request.starts(),
@@ -236,6 +242,7 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
         };
         admin.change_settings(change).await?;
     }
+
     let topology = admin.current_topology().await?;
     let mut progress = planner_progress(admin, &topology, |group| {
         group.profile != topology.layout.wanted_profile(group)
@@ -247,8 +254,8 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
     Ok(progress)
 }
 
-/// Waits for members that were just admitted, because they may change the profile. Returns the name
-/// of one that does not serve in time.
+/// Waits for members that were just admitted, because they may change the profile. Returns the name of a member that is
+/// still joining after [`JOIN_WAIT`].
 async fn wait_for_joining_members(admin: &Admin) -> Option<String> {
     let deadline = now() + JOIN_WAIT;
     loop {
@@ -263,8 +270,8 @@ async fn wait_for_joining_members(admin: &Admin) -> Option<String> {
     }
 }
 
-/// Refuses to optimize while a member is `joining`, or if some blobs would tolerate fewer failures
-/// afterwards. It gives all reasons, because one consent covers them all.
+/// Refuses to optimize while a member is `joining`, or if some blobs would tolerate fewer failures afterwards. The
+/// error lists all reasons, because a single confirmation overrides them all.
 async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()> {
     let layout = admin.current_topology().await?.layout;
     let mut weakened = BlobCount::default();
@@ -277,6 +284,7 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
+
     let mut reasons = Vec::new();
     if let Some(name) = joining {
         reasons.push(format!(
@@ -295,6 +303,7 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
             Count::from(weakened)
         ));
     }
+
     if reasons.is_empty() {
         return Ok(());
     }
@@ -318,9 +327,11 @@ async fn planner_progress(
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
+
     if pending_blobs.blobs == 0 {
         return Progress::new(ProgressState::Done, pending_blobs);
     }
+
     let status = status::with_peers(admin).await;
     let jobs: Vec<_> = status
         .jobs
@@ -331,6 +342,7 @@ async fn planner_progress(
     let error = jobs
         .iter()
         .find_map(|job| job.error_within(REPAIR_BACKOFF.longest));
+
     let obstacle = if status.awaits_readmission() {
         PAUSED_BY_RECOVERY.to_owned()
     } else if !is_readable {
@@ -341,14 +353,15 @@ async fn planner_progress(
         let obstacle = health::why_stuck(&status);
         format!("{}: {}", obstacle.cause, obstacle.next_step)
     } else if let Some(error) = error
-        // A large blob takes long without changing the counts, so failed steps count only while no
-        // other runs.
+        // A large blob takes a long time without changing the counts, so report a failed step only while no other step
+        // is running.
         && !is_any_step_running(admin, &status)
     {
         format!("{error}; see `hamster jobs`")
     } else {
         String::new()
     };
+
     Progress {
         obstacle,
         ..Progress::new(ProgressState::Running, pending_blobs)
@@ -362,8 +375,8 @@ fn is_planned(job: &str) -> bool {
 }
 
 fn is_any_step_running(admin: &Admin, status: &Status) -> bool {
-    // The first report is this node's. Its jobs are sums, which count as running while work is
-    // pending.
+    // Skip the first report, which is this node's. Its jobs are cluster-wide sums, which count as running whenever work
+    // is pending.
     let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
     let own_jobs = admin.monitoring.stats.jobs();
     peers_jobs.any(|job| job.running && is_planned(&job.name))
@@ -374,6 +387,7 @@ fn is_any_step_running(admin: &Admin, status: &Status) -> bool {
 
 pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<ScrubReport> {
     admin.wait_for_start().await?;
+
     if request.is_change() {
         let change = ChangeSettings {
             scrub: request.starts(),
@@ -381,6 +395,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
         };
         admin.change_settings(change).await?;
     }
+
     admin.metadata.read_barrier().await?;
     let settings = admin.metadata.settings();
     let records = admin
@@ -388,6 +403,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
         .read_applied(|rows| read::scrubs(rows))
         .await?;
     let status = status::with_peers(admin).await;
+
     let mut nodes = Vec::new();
     let mut unread_shards = BlobCount::default();
     for member in status.members.iter().filter(|member| member.is_counted()) {
@@ -396,6 +412,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             .cloned()
             .unwrap_or_default();
         let mut node = node_scrub(member, &record, settings.scrub_request);
+
         match status
             .of(member)
             .and_then(|report| report.metadata.as_ref())
@@ -408,6 +425,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             }
             None => node.finished = false,
         }
+
         if node.reachable {
             let unread_fraction = 1.0 - node.fraction;
             for drive in &member.drives {
@@ -419,6 +437,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
         }
         nodes.push(node);
     }
+
     let state = if settings.is_scrub_cancelled || settings.scrub_request == 0 {
         ProgressState::Cancelled
     } else if nodes.iter().all(|node| node.finished || !node.reachable) {
@@ -426,6 +445,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     } else {
         ProgressState::Running
     };
+
     let job = status
         .jobs
         .iter()
@@ -436,6 +456,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
         .error_within(health::RECENT_ERROR)
         .unwrap_or_default()
         .to_owned();
+
     Ok(ScrubReport {
         progress: Progress {
             obstacle,
@@ -456,6 +477,7 @@ fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub 
     } else {
         (ScrubFindings::default(), 0.0)
     };
+
     NodeScrub {
         name: member.name.clone(),
         reachable: member.reachable,

@@ -14,10 +14,10 @@ use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
 
-/// The maximum number of names without a bucket on a page.
+/// The maximum number of entries on a page that have a quota but no bucket.
 const ABSENT_PER_PAGE: usize = 256;
 
-/// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it.
+/// The request of [`super::api::ChangeQuota`]. An absent limit stays unchanged, and 0 removes a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
@@ -58,7 +58,7 @@ pub struct UsageReport {
     pub quota_bytes: Option<u64>,
     /// The bucket's limit of versions, delete markers and open uploads together.
     pub quota_objects: Option<u64>,
-    /// No bucket has this name now. The next bucket with this name gets the quota.
+    /// Whether no bucket has this name now. The quota then applies to the next bucket that gets this name.
     pub is_absent: bool,
     /// The length of the bucket's window, seconds; absent if it keeps no history.
     pub history_window_s: Option<u64>,
@@ -91,7 +91,7 @@ pub struct UsageRequest {
 #[serde(default)]
 #[schemars(!default)]
 pub struct UsagePage {
-    /// The next buckets, and names that have only a quota, by name; none after the last.
+    /// The next buckets, including names that have only a quota, in order of name; empty after the last page.
     pub buckets: Vec<UsageReport>,
 }
 
@@ -139,6 +139,7 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
     admin.wait_for_start().await?;
     let record = admin.metadata.bucket(&bucket).await?;
     let exists = record.is_some();
+
     let is_change = bytes.is_some() || objects.is_some();
     if is_change {
         if !exists && BucketName::parse(&bucket).is_err() {
@@ -158,6 +159,7 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
             other => return Err(unexpected(&other)),
         }
     }
+
     // An overlong name cannot be looked up in the store.
     let is_name = key::check_bucket(&bucket).is_ok();
     let usage = if is_name {
@@ -169,12 +171,14 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
     } else {
         UsageRecord::default()
     };
+
     if !exists && !is_change && usage.quota == Quota::default() {
         return Err(ErrorCode::NotFound.with(format!(
             "the bucket {bucket} does not exist: `hamster quota` lists the buckets",
             bucket = quoted(&bucket)
         )));
     }
+
     Ok(UsageReport {
         is_absent: !exists,
         history_window_s: record.as_deref().and_then(window_of),
@@ -190,20 +194,24 @@ pub(super) async fn list(
         return Err(ErrorCode::InvalidRequest
             .with("`after` is not a bucket name: give the last bucket of the previous page"));
     }
+
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
+
     let buckets = admin.metadata.bucket_states(&after).await?;
     let last = buckets.last().map(|bucket| bucket.record.name.as_str());
     let quotas = admin
         .metadata
         .uncounted_quotas(&after, last, ABSENT_PER_PAGE)
         .await?;
+
     let mut windows = BTreeMap::new();
     let mut usages = Vec::new();
     for bucket in buckets {
         windows.insert(bucket.record.name.clone(), window_of(&bucket.record));
         usages.push((bucket.record.name, bucket.usage));
     }
+
     let mut buckets = merge(usages, quotas, ABSENT_PER_PAGE);
     for report in &mut buckets {
         report.history_window_s = windows.remove(&report.bucket).flatten();
@@ -211,17 +219,17 @@ pub(super) async fn list(
     Ok(UsagePage { buckets })
 }
 
-/// Merges a page of buckets with the first `quotas` of the same range of names, of which at most
-/// `quotas_max` were read.
+/// Merges a page of buckets with the first `quotas` in the same range of names. At most `quotas_max` quotas were read.
 fn merge(
     mut buckets: Vec<(String, UsageRecord)>,
     quotas: Vec<(String, UsageRecord)>,
     quotas_max: usize,
 ) -> Vec<UsageReport> {
-    // Further quotas may follow, so the page must end here.
+    // If the list of quotas is full, more may follow, so the page must end at the last quota.
     if let Some((last, _)) = quotas.get(quotas_max - 1) {
         buckets.retain(|(name, _)| name <= last);
     }
+
     let mut page = BTreeMap::new();
     for (name, usage) in quotas {
         page.insert(
@@ -235,6 +243,7 @@ fn merge(
     for (name, usage) in buckets {
         page.insert(name.clone(), report(name, usage));
     }
+
     page.into_values().collect()
 }
 

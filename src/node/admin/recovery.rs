@@ -1,10 +1,10 @@
-//! Confirms a recovery, and says beforehand what that deletes.
+//! Confirms a recovery, and previews what the confirmation will delete.
 //!
-//! Each drive's inventory marks the shards that the recovered metadata names, and keeps the others
-//! until the confirmation. Counting those takes no I/O.
+//! Each drive's inventory marks the shards that the recovered metadata refers to. The unmarked shards are orphans, and
+//! are kept until the confirmation. Counting them takes no I/O.
 //!
-//! The confirmation does not release a [held sweep](engine::drives::SweepHold). That is an operation
-//! of its own, so that no repeated or concurrent confirmation can do it by accident.
+//! The confirmation does not release a [held sweep](engine::drives::SweepHold). Releasing is a separate operation, so
+//! that a repeated or concurrent confirmation cannot do it by accident.
 
 use engine::placement::group::BlobCount;
 use engine::shard::LocalDrive;
@@ -24,7 +24,7 @@ use crate::text::{bytes, counted};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConfirmRequest {
-    /// The operator has agreed to what `preview-confirmation` reports.
+    /// Whether the operator has agreed to the deletions that `preview-confirmation` reports.
     pub confirmed: bool,
 }
 
@@ -43,7 +43,7 @@ pub struct Confirmed {
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeletionRequest {
-    /// Count only on the drives of the node that is asked.
+    /// Count only on the drives of the node that receives the request.
     #[prost(bool, tag = "1")]
     pub is_local: bool,
 }
@@ -51,23 +51,23 @@ pub struct DeletionRequest {
 /// What the confirmation of a recovery would delete. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Deletion {
-    /// The number of shards that the recovered metadata does not name.
+    /// The number of shards that the recovered metadata does not refer to.
     #[prost(uint64, tag = "1")]
     pub shards: u64,
     /// Their size, bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The nodes and drives that may hold more, each with the reason why it was not counted.
+    /// The nodes and drives that may hold more such shards, each with the reason why it was not counted.
     #[prost(string, repeated, tag = "3")]
     pub uncounted: Vec<String>,
     /// The names of the members that were neither readmitted nor removed.
     #[prost(string, repeated, tag = "4")]
     pub detached: Vec<String>,
-    /// The drives whose unnamed shards the confirmation keeps, because their sweep is held. They are not
-    /// counted above.
+    /// The drives whose unreferenced shards the confirmation keeps, because their sweep is held. These shards are not
+    /// included in `shards` and `bytes`.
     #[prost(message, repeated, tag = "5")]
     pub kept: Vec<HeldDrive>,
-    /// The drives of the node that is asked whose sweep `release-sweep` would release. Empty during a recovery.
+    /// The drives of the responding node whose sweep `release-sweep` would release. Empty during a recovery.
     #[prost(message, repeated, tag = "6")]
     pub releasable: Vec<HeldDrive>,
 }
@@ -90,9 +90,9 @@ pub struct HeldDrive {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReleaseRequest {
-    /// The numbers of the drives, of the node that is asked. Those whose sweep is not held are ignored.
+    /// The numbers of drives on the node that receives the request. Drives whose sweep is not held are ignored.
     pub drives: Vec<u32>,
-    /// The operator has agreed to the deletion of their unnamed shards.
+    /// Whether the operator has agreed to the deletion of the drives' unreferenced shards.
     pub confirmed: bool,
 }
 
@@ -117,7 +117,7 @@ impl HeldDrive {
 }
 
 impl Deletion {
-    /// Whether the confirmation may delete anything, now or when a hold ends by itself.
+    /// Whether the confirmation may delete anything, either now or when a held sweep resumes by itself.
     pub fn needs_consent(&self) -> bool {
         self.shards > 0
             || !self.uncounted.is_empty()
@@ -132,6 +132,7 @@ impl Deletion {
             counted(self.shards, "shard"),
             bytes(self.bytes)
         )];
+
         for place in &self.uncounted {
             lines.push(format!("it may delete more on {place}"));
         }
@@ -142,6 +143,7 @@ impl Deletion {
                 drive.describe()
             ));
         }
+
         if !self.detached.is_empty() {
             lines.push(format!(
                 "first readmit or remove {}: a node that is left out may know of later writes, \
@@ -156,6 +158,7 @@ impl Deletion {
 pub(super) async fn preview(admin: &Admin, request: DeletionRequest) -> RpcResult<Deletion> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
+
     let mut deletion = Deletion::default();
     if !admin.metadata.settings().is_recovering {
         deletion.releasable = own_drives(admin)
@@ -184,6 +187,7 @@ pub(super) async fn preview(admin: &Admin, request: DeletionRequest) -> RpcResul
     if request.is_local {
         return Ok(deletion);
     }
+
     let peers = ask_peers::<PreviewConfirmation>(admin, &DeletionRequest { is_local: true }).await;
     for peer in peers.responses {
         deletion.shards = deletion.shards.saturating_add(peer.shards);
@@ -203,6 +207,7 @@ pub(super) async fn confirm(admin: &Admin, request: ConfirmRequest) -> RpcResult
             return Err(needs_consent(&deletion.consequences().join("; ")));
         }
     }
+
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let was_recovering = admin.metadata.settings().is_recovering;
@@ -214,6 +219,7 @@ pub(super) async fn confirm(admin: &Admin, request: ConfirmRequest) -> RpcResult
             })
             .await?;
     }
+
     Ok(Confirmed {
         was_recovering,
         detached: detached(admin),
@@ -248,7 +254,7 @@ pub(super) async fn release(admin: &Admin, request: ReleaseRequest) -> RpcResult
     Ok(Empty {})
 }
 
-/// Returns the drives that this node has now. The list does not change while the caller waits.
+/// Returns this node's current drives. The list is a copy, so it does not change while the caller awaits.
 fn own_drives(admin: &Admin) -> std::vec::IntoIter<LocalDrive> {
     Vec::from_iter(admin.peers.cluster.local().drives()).into_iter()
 }
@@ -261,7 +267,7 @@ fn held_drive(admin: &Admin, drive: &LocalDrive) -> Option<HeldDrive> {
     })
 }
 
-/// Counts the shards on a drive that the metadata does not name, or says why that is not possible.
+/// Counts the shards on a drive that the metadata does not refer to, or returns why they cannot be counted.
 async fn count_orphans(drive: &LocalDrive) -> Result<BlobCount, String> {
     if drive.disk().fault().is_some() {
         return Err("it is missing or faulty".to_owned());

@@ -32,7 +32,7 @@ use crate::text::quoted;
 /// The shortest out delay and scrub interval.
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
 
-/// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default.
+/// The request of [`super::api::Tune`]. An absent field leaves its setting unchanged, and 0 restores the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TuneRequest {
@@ -56,11 +56,13 @@ pub struct TuneRequest {
     pub backup_interval_ms: Option<u64>,
     /// Whether new buckets have ACLs enabled.
     pub default_acls: Option<bool>,
-    /// Ends a pause of lifecycle after a jump of the clock.
+    /// Resumes lifecycle processing, which pauses after a jump of the clock.
     pub trust_clock: bool,
-    /// The operator has agreed to labels with which fewer failures are tolerated, or to drive classes that take more space.
+    /// Whether the operator has agreed to labels with which fewer failures are tolerated, or to drive classes that take
+    /// more space.
     pub confirmed: bool,
-    /// The origins whose pages may use the buckets without CORS rules of their own, or only `off`.
+    /// The origins whose pages may use buckets that have no CORS rules of their own. The single value `off` removes the
+    /// default.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub default_cors: Vec<String>,
     /// The maximum number of changes that a bucket's change log keeps for its targets and watchers.
@@ -93,9 +95,12 @@ impl TuneRequest {
         *self != query
     }
 
-    /// Whether the request can lead to data loss. False labels let shards gather in one failure
-    /// domain while `status` reports a tolerance, a short backup interval displaces all earlier
-    /// backups, a wrong clock expires objects early, and a low audit limit erases records.
+    /// Whether the request can lead to data loss:
+    ///
+    /// - Wrong labels let shards gather in one failure domain while `status` still reports a failure tolerance.
+    /// - A short backup interval soon displaces all earlier backups.
+    /// - Trusting a wrong clock expires objects early.
+    /// - A low audit limit erases audit records.
     pub(super) fn endangers_data(&self) -> bool {
         self.zone.is_some()
             || self.host.is_some()
@@ -110,7 +115,7 @@ impl TuneRequest {
 #[serde(default)]
 #[schemars(!default)]
 pub struct Settings {
-    /// The repair rate of the node that was asked, bytes per second.
+    /// The repair rate of the responding node, bytes per second.
     pub repair_rate: u64,
     /// Whether the cluster sets that rate. If not, each node has its own default.
     pub is_repair_rate_set: bool,
@@ -126,21 +131,21 @@ pub struct Settings {
     pub backup_interval_ms: u64,
     /// Whether new buckets have ACLs enabled.
     pub default_acls: bool,
-    /// The origins whose pages may use the buckets without CORS rules of their own.
+    /// The origins whose pages may use buckets that have no CORS rules of their own.
     pub default_cors: Vec<String>,
     /// The maximum number of changes in a bucket's change log.
     pub change_log_limit: u64,
-    /// Whether S3 requests may be signed with Signature Version 2; absent if the node lacks this setting.
+    /// Whether S3 requests may be signed with Signature Version 2; absent if the node does not have this setting.
     pub signature_v2: Option<bool>,
     /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
     pub minio_compat: bool,
     /// Whether objects are placed by class, once the cluster has both SSDs and hard drives.
     pub drive_classes: bool,
-    /// The window of the history of new buckets, seconds; 0 for none, and absent if the node lacks this setting.
+    /// The history window of new buckets, seconds; 0 for none, and absent if the node does not have this setting.
     pub default_history_s: Option<u64>,
-    /// The maximum size of the audit log, bytes; absent if the node lacks this setting.
+    /// The maximum size of the audit log, bytes; absent if the node does not have this setting.
     pub audit_limit_bytes: Option<u64>,
-    /// The maximum number of buckets in the cluster; absent if the node lacks this setting.
+    /// The maximum number of buckets in the cluster; absent if the node does not have this setting.
     pub bucket_limit: Option<u64>,
 }
 
@@ -153,7 +158,7 @@ pub struct Labels {
     pub name: String,
     pub zone: String,
     pub host: String,
-    /// The node's weight in placement, bytes; absent if that is the size of its drives.
+    /// The node's weight in placement, bytes; absent if the weight is the size of its drives.
     pub capacity_bytes: Option<u64>,
 }
 
@@ -163,7 +168,7 @@ pub struct Labels {
 pub struct ProfileRequest {
     /// The profile to pin as `K+M`, or `auto` to unpin it; absent to change nothing.
     pub profile: Option<String>,
-    /// The operator has agreed to less parity, or to fewer tolerated failures.
+    /// Whether the operator has agreed to less parity, or to fewer tolerated failures.
     pub confirmed: bool,
 }
 
@@ -188,9 +193,9 @@ pub struct ProfileReport {
     pub pinned: Option<String>,
     /// The consequences, one sentence each.
     pub facts: Vec<String>,
-    /// What the operator must agree to; empty if nothing.
+    /// The question that the operator must confirm; empty if no confirmation is needed.
     pub question: String,
-    /// The profile that the large objects of each class of drives get; empty unless objects are placed by class.
+    /// The profile of large objects for each drive class; empty unless objects are placed by class.
     pub classes: BTreeMap<String, String>,
 }
 
@@ -295,7 +300,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         admin.change_settings(change).await?;
     }
     if minio_compat.is_some() {
-        // A request reads this setting before its read barrier.
+        // Wait until every core has the new value, because a request reads this setting before its read barrier.
         admin.metadata.wait_for_cores().await?;
     }
 
@@ -338,7 +343,7 @@ fn labels_of(Member { record, .. }: Member) -> Labels {
     }
 }
 
-/// Accepts this node's clock as correct, which ends a pause of lifecycle.
+/// Accepts this node's clock as correct, which resumes paused lifecycle processing.
 async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
     let saved = admin
         .metadata
@@ -350,6 +355,7 @@ async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
         paused_until_ms: 0,
         ..clock::observe(saved, None, now_ms)
     };
+
     let save = SaveLifecycle {
         clock: Some(clock),
         ..SaveLifecycle::default()
@@ -372,6 +378,7 @@ fn check_labels(
         record.zone = zone.unwrap_or(&record.zone).clone();
         record.host = host.unwrap_or(&record.host).clone();
     }
+
     let before = admin.peers.cluster.layout();
     let settings = settings_after(
         &before,
@@ -380,6 +387,7 @@ fn check_labels(
         Consent::NotAsked,
     );
     let after = Rc::new(layout(&members, &settings));
+
     if ToleranceChange::between(&before, &after).is_reduction() {
         return Err(needs_consent(&format!(
             "with these labels, {}",
@@ -415,6 +423,7 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
             )));
         }
     }
+
     if request
         .change_log_limit
         .is_some_and(|limit| (1..CHANGE_LOG_LIMIT_MIN).contains(&limit))
@@ -427,6 +436,7 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
         return Err(ErrorCode::InvalidRequest.with("--audit-limit must be at least 1MiB"));
     }
     history::check_window(request.default_history_s.unwrap_or(0))?;
+
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
         if let Some(label) = label {
             check_label(flag, label)
@@ -437,6 +447,7 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
         return Err(ErrorCode::InvalidRequest
             .with("--host cannot be reset to a default: give the name of the node's machine"));
     }
+
     let has_label =
         request.zone.is_some() || request.host.is_some() || request.capacity_bytes.is_some();
     if has_label && request.node.is_none() {
@@ -448,9 +459,11 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
 pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult<ProfileReport> {
     // `None` changes nothing, and `Some(None)` unpins the profile.
     let requested_pin = request.profile.as_deref().map(parse_profile).transpose()?;
+
     admin.wait_for_start().await?;
     let before = admin.current_topology().await?.layout;
     let settings = admin.metadata.settings();
+
     if let Some(Some(profile)) = requested_pin
         && !before.allows(profile)
     {
@@ -459,6 +472,8 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
             &profile.to_string(),
         ));
     }
+
+    // Compute the layout that the request would produce.
     let pinned = requested_pin.unwrap_or(settings.profile.and_then(ProfileRecord::profile));
     let kept_profile = if requested_pin.is_some() {
         None
@@ -471,6 +486,8 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         ..SettingsRecord::clone(&settings)
     };
     let after = Rc::new(layout(&admin.metadata.members(), &settings));
+
+    // Count the blobs that this layout would re-encode, either immediately or only with `optimize`.
     let mut reencoded_now = BlobCount::default();
     let mut reencoded_by_optimize = BlobCount::default();
     let profile = after.profile();
@@ -480,6 +497,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         None => {}
     };
     admin.metadata.census().for_each(|_| true, visit).await;
+
     let mut facts = profile_change(&before, &after);
     if reencoded_now.blobs > 0 {
         let count = Count::from(reencoded_now);
@@ -496,6 +514,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
             Count::from(reencoded_by_optimize)
         ));
     }
+
     let question = if profile.m < before.profile().m {
         format!("Lower the profile to {profile}?")
     } else if ToleranceChange::between(&before, &after).is_reduction() {
@@ -503,6 +522,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     } else {
         String::new()
     };
+
     let applied = request.confirmed || question.is_empty();
     if applied && requested_pin.is_some() {
         let profile = Some(settings.profile.unwrap_or_default());
@@ -513,6 +533,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
             })
             .await?;
     }
+
     Ok(ProfileReport {
         applied,
         profile: profile.to_string(),

@@ -1,8 +1,9 @@
 //! Collects the facts for the [rules of `/health/settled`](crate::health::settling), and publishes the result. Runs on the
 //! Raft core.
 //!
-//! A node that has just started must meet all conditions. Once it has settled, it no longer waits for drives to open, and
-//! it tolerates a missing link for a few seconds, because every restart of a peer breaks one.
+//! A node has *settled* when nothing on its side makes it unsafe to stop the next node. A node that has just started
+//! must meet all conditions. Once it has settled, it no longer waits for drives to open, and it tolerates a missing
+//! link for a few seconds, because every restart of a peer breaks a link.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::health::report::Status;
 use crate::health::settling::{Debts, NODES_TO_STOP_ONE, Obstacle};
 use crate::limits::SETTLING_INTERVAL;
 
-/// A node that has settled tolerates a missing link for this long. It then asks the leader about it at this interval.
+/// A node that has settled tolerates a missing link for this long. After that, it queries the leader about the link at
+/// this interval.
 const LINK_PATIENCE: Duration = Duration::from_secs(3);
 /// An obstacle is logged once the node has waited this long. An ordinary restart settles sooner.
 const LOG_DELAY: Duration = Duration::from_secs(10);
@@ -30,14 +32,14 @@ const LOG_DELAY: Duration = Duration::from_secs(10);
 /// Checks whether this node has settled.
 pub struct SettlingMonitor {
     admin: Admin,
-    /// Whether the node has passed the check since its start.
+    /// Whether the node has passed the check at least once since startup.
     has_settled: bool,
     /// When a missing link is examined next; `None` while all links work.
     examine_links_at: Option<Instant>,
     /// The result of the last examination of the links.
     link_obstacle: Option<Obstacle>,
     last_scan: Option<Scan>,
-    /// Since when the node has had any obstacle.
+    /// When the node began to wait for an obstacle; `None` while there is no obstacle.
     waiting_since: Option<Instant>,
     logged: Option<Obstacle>,
 }
@@ -63,7 +65,7 @@ impl SettlingMonitor {
         }
     }
 
-    /// Checks at every interval. Never returns.
+    /// Repeats the check every `SETTLING_INTERVAL`. Never returns.
     pub async fn run(mut self) {
         let health = self.admin.monitoring.health.clone();
         loop {
@@ -79,7 +81,7 @@ impl SettlingMonitor {
                     self.log(obstacle.as_ref());
                     health.set_obstacle(obstacle);
                 }
-                // The last result stays. The node monitor reports a missing quorum.
+                // Keep the last result. The node monitor reports a missing quorum.
                 Err(error) => {
                     tracing::debug!("cannot check whether this node has settled: {error}")
                 }
@@ -88,7 +90,7 @@ impl SettlingMonitor {
     }
 
     async fn find_obstacle(&mut self) -> RpcResult<Option<Obstacle>> {
-        // The cluster does not count on a drive that hangs while it opens.
+        // Do not wait for a drive that hangs while it opens, because the cluster does not rely on such a drive.
         let is_opening = |drive: &NodeDrive| drive.is_opening() && drive.fault().is_none();
         if !self.has_settled && self.admin.drives().all().any(is_opening) {
             return Ok(Some(Obstacle::OpeningDrive));
@@ -113,7 +115,7 @@ impl SettlingMonitor {
             return Some(Obstacle::Activation);
         }
 
-        // The vote of a member that was replaced remains for a moment, and is of no use.
+        // A replaced member remains a voter for a moment, but its vote is useless, so it is not counted.
         let voters = self.admin.group.stats().voters;
         let counted = || members.iter().filter(|member| member.record.is_counted());
         let useful_voters = counted().filter(|member| voters.contains(&member.number.into()));
@@ -123,7 +125,7 @@ impl SettlingMonitor {
         needs_vote.then_some(Obstacle::Vote)
     }
 
-    /// Finds a member that the leader reaches, and this node does not.
+    /// Finds a member that the leader can reach but this node cannot.
     async fn link_obstacle(&mut self, members: &[Member]) -> Option<Obstacle> {
         let leader = self.admin.group.stats().leader;
         let leader = members
@@ -151,8 +153,8 @@ impl SettlingMonitor {
         self.link_obstacle.clone()
     }
 
-    /// Whether this node fails the check while its link to a member does not work. After the start, only one end of a
-    /// link does so, and never the leader.
+    /// Whether this node must fail the check while its link to `member` does not work. A node that has not settled yet
+    /// is responsible for all its links. After that, only one end of each link is responsible, and never the leader.
     fn answers_for_link(&self, member: &Member, leader: &Member) -> bool {
         let own_number = self.admin.peers.number();
         if member.number == own_number || !member.record.is_counted() {
@@ -181,7 +183,7 @@ impl SettlingMonitor {
         })
     }
 
-    /// Asks the leader whether it reaches one of the members that this node is `missing`.
+    /// Asks the leader whether it can reach any of the `missing` members, which this node cannot reach.
     async fn examine_links(&self, leader: &Member, missing: &[&Member]) -> Option<Obstacle> {
         let obstacle = |member: &Member| Obstacle::Link(member.record.name.clone());
         if missing.iter().any(|member| member.number == leader.number) {
@@ -195,7 +197,7 @@ impl SettlingMonitor {
                 .map(|member| obstacle(member)),
             Err(error) => {
                 tracing::debug!("cannot ask the leader about its links: {error}");
-                // A busy leader must not unsettle its followers.
+                // A leader that is too busy to respond must not make settled followers fail the check.
                 if self.has_settled {
                     self.link_obstacle.clone()
                 } else {
@@ -228,7 +230,7 @@ impl SettlingMonitor {
         Ok(reached.map(|member| member.number.into()).collect())
     }
 
-    /// Finds out whether the next stop depends on shards or on room that this node owes.
+    /// Checks whether stopping the next node must wait until this node has restored shards, or has room for new shards.
     async fn storage_obstacle(&mut self, members: &[Member]) -> RpcResult<Option<Obstacle>> {
         let counted = members.iter().filter(|member| member.record.is_counted());
         let numbers: BTreeSet<u16> = counted.map(|member| member.number).collect();
@@ -282,7 +284,8 @@ impl SettlingMonitor {
     fn is_still_valid(&self, scan: &Scan, running: &BTreeSet<u16>) -> bool {
         let topology = self.admin.peers.cluster.topology();
 
-        // The published redundancy is a second old. It may delay a wait, but must not end one.
+        // The published redundancy is a second old. Relying on it may delay the start of a wait, but must never end a
+        // wait.
         let tolerance = self.admin.monitoring.stats.redundancy().tolerance;
         let tolerates_a_node = tolerance.is_none_or(|tolerance| tolerance.nodes > 0);
         if self.has_settled
@@ -318,7 +321,8 @@ impl SettlingMonitor {
     }
 }
 
-/// Returns the running nodes without a drive that takes new shards, if the stop of another node would end all writes.
+/// Returns the running nodes that have no drive that accepts new shards. The set is empty unless stopping a node would
+/// make all writes fail.
 fn nodes_that_owe_room(topology: &Topology, running: &BTreeSet<u16>) -> BTreeSet<u16> {
     let mut without_room = running.clone();
     for (drive, condition) in topology.layout.drives().iter().zip(&topology.conditions) {

@@ -44,11 +44,13 @@ pub(super) async fn create(
              hours"
         )));
     }
+
     admin.wait_for_start().await?;
     let address = match address {
         Some(text) => parse_host_port(&text).map_err(|why| ErrorCode::InvalidRequest.with(why))?,
         None => admin.own_member()?.record.address,
     };
+
     let token = Token::issue(&admin.secrets.cluster_keys.identity(), address.clone(), ttl);
     Ok(TokenReport {
         token: token.map_err(|error| ErrorCode::FailedPrecondition.with(error.to_string()))?,

@@ -1,5 +1,4 @@
-//! The handler of `hamster trace`, which polls. The node that is asked polls the other members in
-//! turn.
+//! The handler that `hamster trace` polls. The node that receives a poll forwards it to the other members.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -10,8 +9,7 @@ use super::peers::ask_peers;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::telemetry::trace::{Filter, TRACES_MAX, TracedRequest};
 
-/// The maximum number of requests in a response. Their size stays below the limit of the cluster
-/// port.
+/// The maximum number of requests in a response. It keeps a response below the size limit of the cluster port.
 const PAGE_REQUESTS_MAX: usize = 8000;
 
 /// The maximum number of buckets and statuses in a filter. Every S3 request is compared with each.
@@ -21,14 +19,14 @@ const FILTER_VALUES_MAX: usize = 100;
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceRequest {
-    /// A random number that names the trace. The trace starts with the first request that has this
-    /// id, and ends 5 s after the last.
+    /// A random number that identifies the trace. The trace starts with the first poll that has this id, and ends 5 s
+    /// after the last poll.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The requests to trace.
     #[prost(message, required, tag = "2")]
     pub filter: Filter,
-    /// Trace only the node that is asked.
+    /// Trace only the node that receives the request.
     #[prost(bool, tag = "3")]
     pub local_only: bool,
 }
@@ -45,7 +43,7 @@ pub struct TracePage {
     /// The members whose requests are missing, each with the reason.
     #[prost(string, repeated, tag = "3")]
     pub missing: Vec<String>,
-    /// The members that have started the trace with this request, and know no earlier requests.
+    /// The members that started the trace only with this poll, and so have no earlier requests.
     #[prost(string, repeated, tag = "4")]
     pub started: Vec<String>,
 }
@@ -57,10 +55,12 @@ pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<Trac
             "the trace's filter has {values} buckets and statuses: give at most {FILTER_VALUES_MAX}"
         )));
     }
+
     let mut page = read_local(admin, &request)?;
     if !request.local_only {
         add_peers(admin, request, &mut page).await;
     }
+
     page.requests.sort_by_key(|request| request.ended_ms);
     page.dropped += page.requests.len().saturating_sub(PAGE_REQUESTS_MAX) as u64;
     page.requests.truncate(PAGE_REQUESTS_MAX);
@@ -75,12 +75,14 @@ fn read_local(admin: &Admin, request: &TraceRequest) -> RpcResult<TracePage> {
     if !tracer.is_running(request.id) {
         started.push(name.clone());
     }
+
     let Some((mut requests, dropped)) = tracer.poll(request.id, &request.filter) else {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "cannot start a trace while {TRACES_MAX} traces are running: stop one, and try again \
              after 5 s"
         )));
     };
+
     for request in &mut requests {
         request.node.clone_from(name);
     }
@@ -92,7 +94,7 @@ fn read_local(admin: &Admin, request: &TraceRequest) -> RpcResult<TracePage> {
     })
 }
 
-/// Polls all other members at once, and adds their requests to `page`.
+/// Polls all other members concurrently, and adds their requests to `page`.
 async fn add_peers(admin: &Admin, request: TraceRequest, page: &mut TracePage) {
     let forwarded = TraceRequest {
         local_only: true,
