@@ -472,7 +472,7 @@ operations! {
     /// Stops the running rewind of a bucket, or releases the views that its rewinds hold.
     CancelRewind: CancelRequest => HistoryReport, TIMEOUT, history::rewind::cancel,
         Operate,
-        Local if CancelRequest::is_giving_up => "it gives up the views";
+        Local if CancelRequest::is_giving_up => "it releases the held views";
     /// Resumes a held orphan sweep on the node that receives the request, which deletes unreferenced shards.
     ReleaseSweep: ReleaseRequest => Empty, TIMEOUT, recovery::release, Local;
     /// Lists or counts one page of the changes in a bucket's history, with their callers.

@@ -72,8 +72,9 @@ pub struct StopVerdict {
 
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
     if request.reserves && request.node.is_some() {
-        return Err(ErrorCode::InvalidRequest
-            .with("only the node that is asked can reserve its stop: leave out the node"));
+        return Err(ErrorCode::InvalidRequest.with(
+            "a stop can be reserved only for the node that receives the request: omit the node",
+        ));
     }
     admin.wait_for_start().await?;
 
@@ -116,7 +117,9 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
     if can_stop && request.reserves {
         tracing::info!("this node has reserved the next stop");
     } else if check.is_final && request.reserves {
-        tracing::warn!("this node is to stop without waiting, as no wait can help: {reason}");
+        tracing::warn!(
+            "this node will stop without waiting, because waiting cannot make the stop safe: {reason}"
+        );
     } else if !can_stop && request.logs_refusal {
         tracing::warn!(
             "`hamster can-stop --wait` delays the stop of {}: {reason}",

@@ -235,7 +235,7 @@ impl Dependents {
         }
         format!(
             "{loss}. Some or all of them may be saved if drives of {} return. Those drives are down \
-             or left out, or have not reported their shards yet, which takes a while after a start",
+             or left out, or have not reported their shards yet, which takes a while after startup",
             names.join(", ")
         )
     }

@@ -50,7 +50,7 @@ fn parse_class(text: &str) -> RpcResult<Option<DriveClass>> {
         .find(|class| class.name() == text);
     if named.is_none() && text != DETECTED_CLASS {
         return Err(ErrorCode::InvalidRequest.with(format!(
-            "{} is not a class of drives: give ssd, hdd or {DETECTED_CLASS}",
+            "{} is not a drive class: give ssd, hdd or {DETECTED_CLASS}",
             quoted(text)
         )));
     }

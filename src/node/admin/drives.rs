@@ -232,7 +232,7 @@ async fn reinstate(
     }
     if is_corrupting && !drive.disk().fault_counts().is_found_clean() {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "drive {number} has kept corrupting shards: fix the cause, and repeat `hamster scrub` \
+            "drive {number} has repeatedly corrupted shards: fix the cause, and repeat `hamster scrub` \
              until it finds no damage"
         )));
     }
@@ -247,7 +247,7 @@ async fn reinstate(
     }
     if is_corrupting {
         question = format!(
-            "Drive {number} has kept corrupting shards. Has the cause been fixed, so that it can \
+            "Drive {number} has repeatedly corrupted shards. Has the cause been fixed, so that it can \
              store shards again? {question}"
         );
     }
@@ -287,7 +287,7 @@ async fn reinstate(
 
 fn removed_meanwhile(number: u32) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "drive {number} held no more shards and has been removed: repeat the command to learn how \
+        "drive {number} no longer held any shards and has been removed: repeat the command to see how \
          to use its disk as a new drive"
     ))
 }

@@ -240,7 +240,7 @@ impl fmt::Display for Risk {
                 out.write_str("too few drives with room would be left for new objects; ")?;
                 match remedy {
                     Some(remedy) => write!(out, "{remedy}"),
-                    None => out.write_str("`hamster status` names the drives that are full"),
+                    None => out.write_str("`hamster status` shows which drives are full"),
                 }
             }
         }
@@ -251,7 +251,7 @@ impl fmt::Display for Remedy {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
             Remedy::Readmission => {
-                "first readmit or remove the nodes that the recovery left out: repair waits for that"
+                "first readmit or remove the nodes that the recovery left out: repair is paused until then"
             }
             Remedy::WorkingLink => "fix the failing link first",
             Remedy::NewDrive(advice) => advice.as_str(),

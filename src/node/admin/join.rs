@@ -191,16 +191,16 @@ async fn check_readmission(
     let (lack, cluster_recovery_point) = position.compare_with_cluster(fork, &recoveries);
 
     let price = if settings.is_recovering {
-        "That gives up all writes since the recovery"
+        "Doing so discards all of the cluster's writes since the recovery"
     } else {
-        "That gives up all writes since the recovery, and may bring back only the names of the \
+        "Doing so discards all of the cluster's writes since the recovery, and may bring back only the names of the \
          objects, because the recovery is confirmed and their shards are being deleted"
     };
     let message = match lack {
         Lack::Nothing => return Ok(()),
         Lack::LaterWrites => format!(
             "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
-             was recovered from {cluster_recovery_point}. To keep them, stop the cluster and run \
+             was recovered from {cluster_recovery_point}. To keep those writes, stop the cluster and run \
              `hamster recover` on this node. {price}. To discard this node's writes \
              instead, pass --force",
             position.end
@@ -208,14 +208,13 @@ async fn check_readmission(
         Lack::BetterRecovery(node_recovery_point) => format!(
             "readmitting this node would lose writes: it was recovered from \
              {node_recovery_point}, but the cluster was recovered from {cluster_recovery_point}. \
-             To keep them, stop the cluster, start this node and readmit the others through it. \
-             {price}. To discard this node's writes \
-             instead, pass --force"
+             To keep those writes, stop the cluster, start this node and readmit the other nodes through it. \
+             {price}. To discard this node's writes instead, pass --force"
         ),
         Lack::WritesSinceRecovery(node_recovery_point) => format!(
             "readmitting this node may lose what clients wrote to it after its own recovery from \
-             {node_recovery_point}. The cluster was recovered from {cluster_recovery_point}, so it \
-             has all earlier writes. Keep the cluster, and pass --force to discard the later \
+             {node_recovery_point}. The cluster was recovered from {cluster_recovery_point}, so the cluster \
+             has all earlier writes. Keep the cluster, and pass --force to discard this node's later \
              writes"
         ),
     };

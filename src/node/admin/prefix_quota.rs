@@ -221,7 +221,7 @@ async fn existing(admin: &Admin, prefix: &QuotaPrefix) -> RpcResult<PrefixRecord
         .await?;
     record.ok_or_else(|| {
         ErrorCode::NotFound.with(format!(
-            "the usage of {} is not tracked: `hamster quota` lists the tenants and folders that are",
+            "the usage of {} is not tracked: `hamster quota` lists the tracked tenants and folders",
             quoted(&prefix.to_string())
         ))
     })
@@ -230,8 +230,8 @@ async fn existing(admin: &Admin, prefix: &QuotaPrefix) -> RpcResult<PrefixRecord
 fn refused(prefix: &QuotaPrefix, refusal: PrefixRefusal) -> RpcError {
     let cause = match refusal {
         PrefixRefusal::Overlaps(other) => format!(
-            "it overlaps {}, and tenants or folders cannot be nested. Choose another prefix, or remove the other \
-             one with `hamster quota PREFIX --remove`",
+            "it overlaps {}, and tenants or folders cannot be nested. Choose another prefix, or remove the existing \
+             prefix with `hamster quota PREFIX --remove`",
             quoted(&other)
         ),
         PrefixRefusal::TooMany => format!(

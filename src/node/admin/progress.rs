@@ -288,7 +288,7 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
     let mut reasons = Vec::new();
     if let Some(name) = joining {
         reasons.push(format!(
-            "{name} has joined but does not serve yet, and may change the profile: repeat this \
+            "{name} has joined but is not serving yet, and may change the profile: repeat this command \
              when `hamster status` shows it as active"
         ));
     }

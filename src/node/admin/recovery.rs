@@ -128,7 +128,7 @@ impl Deletion {
     /// Returns the statements that the operator must agree to.
     pub fn consequences(&self) -> Vec<String> {
         let mut lines = vec![format!(
-            "the confirmation deletes {} ({}) that the recovered metadata does not name",
+            "the confirmation deletes {} ({}) that the recovered metadata does not refer to",
             counted(self.shards, "shard"),
             bytes(self.bytes)
         )];
@@ -138,8 +138,9 @@ impl Deletion {
         }
         for drive in &self.kept {
             lines.push(format!(
-                "{}. That looks like a mistake, so they are kept until the missing shards are rebuilt or their \
-                 objects deleted, or until you run `hamster recover --confirm` again on that node",
+                "{}. That suggests a wrong disk or outdated metadata, so the unreferenced shards are kept until the \
+                 missing shards are rebuilt or their objects deleted, or until you run `hamster recover --confirm` \
+                 again on that node",
                 drive.describe()
             ));
         }

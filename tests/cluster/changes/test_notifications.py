@@ -281,7 +281,7 @@ def test_refused_events_can_be_discarded_after_their_rule_is_gone(lab, receiver)
     notify(root(node), "box")
     node.shows(lambda status: [(rule["state"], rule["backlog"]) for rule in status["rules"]] == [("removed", 2)])
     until(lambda: "notification_refused" in node.checks())
-    assert "never hear of 2 changes" in node.refuses("target", "discard", "hook")
+    assert "never be notified of 2 changes" in node.refuses("target", "discard", "hook")
     node.does("target", "discard", "hook", "--yes")
     until(lambda: node.run_command("target", "remove", "hook")[0] == 0)
     assert len(receiver.records) == 1
@@ -407,7 +407,7 @@ def test_a_gap_beyond_the_logs_bound_is_counted_until_it_is_acknowledged(lab, re
     node.s3(6).put_object(Bucket="box", Key="unwanted")
     node.s3(6).put_object(Bucket="box", Key="unwanted")
     notify(root(node), "box")
-    assert "never hear of 2 changes" in node.refuses("target", "discard", "hook")
+    assert "never be notified of 2 changes" in node.refuses("target", "discard", "hook")
     node.does("target", "discard", "hook", "--yes")
     until(lambda: node.run_command("target", "remove", "hook")[0] == 0)
 

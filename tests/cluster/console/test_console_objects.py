@@ -610,7 +610,7 @@ def test_an_earlier_time_is_browsed_and_restored(fresh, cluster, bucket):
     console.sees("Window7 d", console.card("History"))
     console.look("history")
     console.submit("Set window", "Save", {"Window in days": "1"}, console.card("History"), closes=False)
-    console.sees("A shorter one destroys history", console.dialog)
+    console.sees("A shorter window destroys history", console.dialog)
     console.close_dialog()
     bucket.put("a", "logs/replaced", "logs/same", "logs/deep/deleted", "other", Metadata={"m": "1"})
     bucket.put("logs/tagged", Tagging="t=1")

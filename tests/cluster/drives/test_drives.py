@@ -417,7 +417,7 @@ def test_a_drive_that_keeps_corrupting_is_named_and_drained_also_after_a_restart
     node.check(objects)
     assert "hamster scrub" in node.refuses("drive", "add", rotten, "--yes")
     node.does("scrub")
-    assert "corrupting" in node.refuses("drive", "add", rotten) and node.drive(rotten)["corrupting"]
+    assert "repeatedly corrupted" in node.refuses("drive", "add", rotten) and node.drive(rotten)["corrupting"]
     node.does("drive", "add", rotten, "--yes")
     until(lambda: node.drive(rotten)["shards"], what="shards to return")
 

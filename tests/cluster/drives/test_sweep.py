@@ -171,7 +171,7 @@ def test_the_confirmation_of_a_recovery_keeps_held_shards_and_a_second_one_relea
 
     inventories = node.log().count("inventory finished")
     said = node.does("recover", "--confirm", "--yes")
-    assert "deletes 0 shards" in said and "holds 12 shards" in said and "they are kept" in said, said
+    assert "deletes 0 shards" in said and "holds 12 shards" in said and "shards are kept" in said, said
     until(lambda: node.log().count("inventory finished") > inventories)
     assert "sweep_held" in node.checks() and swept(node) == 0
 

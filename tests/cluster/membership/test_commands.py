@@ -199,7 +199,7 @@ def test_optimize_waits_for_a_node_that_is_about_to_serve(lab):
         f"{third.host}:{third.cluster_port}",
         *third.labels(),
     )
-    assert f"{third.name} has joined but does not serve yet" in first.refuses("optimize")
+    assert f"{third.name} has joined but is not serving yet" in first.refuses("optimize")
     threading.Timer(1, third.spawn).start()
     first.does("optimize")
     data = first.status()["data"]

@@ -148,7 +148,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     assert "older than `hamster recover`" in second.refuses("join", "--readmit", "--force", "--token", old_token)
     token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
     said = second.refuses("join", "--readmit", "--token", token)
-    assert "would lose writes" in said and "gives up all writes since the recovery" in said, said
+    assert "would lose writes" in said and "discards all of the cluster's writes" in said, said
     second.readmit(first, "--force")
     first.does("remove", "--node", lost.name, "--force", "--yes")
     # Both repair and the delete release shards.
@@ -200,7 +200,7 @@ def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_o
 
     better.stop()
     worse.start()
-    assert "start this node and readmit the others" in refusal(better, worse)
+    assert "start this node and readmit the other nodes" in refusal(better, worse)
     worse.stop()
     better.start()
     worse.readmit(better, "--force")

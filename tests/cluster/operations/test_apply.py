@@ -532,7 +532,7 @@ def test_a_public_policy_is_narrowed_even_if_a_block_refuses_the_declared_one(la
     s3.put_bucket_policy(Bucket="site", Policy=policy(statement("*", "site", "site/a/*", Principal="*")))
     s3.put_public_access_block(Bucket="site", PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
 
-    assert "refuses public policies" in node.refuses("apply", save("[buckets.site]\npublic = true\n"))
+    assert "forbids public policies" in node.refuses("apply", save("[buckets.site]\npublic = true\n"))
     assert [fetch(f"{node.endpoint}/site{path}") for path in ("/a/page", "")] == [200, 403]
     node.does("apply", save("[buckets.site]\npublic = true\npublic-access-block = {}\n"))
 

@@ -68,7 +68,7 @@ def test_no_account_takes_itself_or_a_sibling_out_of_a_revocation(admin, node):
 
     second = caller(node, "second", "second-next")
     assert remote(second, "key", "revoke", key_name(node, "first"), "--keep-created-accounts")[0] == 0
-    assert "ends with the key" in remote(second, "key", "update", key_name(node, "second"), "--read", "*")[1]
+    assert "revoked together with" in remote(second, "key", "update", key_name(node, "second"), "--read", "*")[1]
 
     key_command(node, "revoke", boss.key_name)
     assert key_names(node) == {key_name(node, "spared")}

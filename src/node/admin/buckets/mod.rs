@@ -273,7 +273,7 @@ pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<
         && !rights::policy::is_within(&request.document, stored_policy)
     {
         return Err(refused(format!(
-            "the public access block of the bucket {name} refuses public policies: remove the block first"
+            "the public access block of the bucket {name} forbids public policies: remove the block first"
         )));
     }
 

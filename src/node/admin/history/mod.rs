@@ -240,7 +240,7 @@ pub(super) fn check_window(window_s: u64) -> RpcResult<()> {
 
 fn no_window(bucket: &str) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "the bucket {bucket} keeps no history: to begin, run `hamster history {bucket} --window 7d`"
+        "the bucket {bucket} keeps no history: to enable it, run `hamster history {bucket} --window 7d`"
     ))
 }
 
@@ -261,13 +261,13 @@ async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<
             )));
         }
         Outcome::HistoryRefused(HistoryRefusal::ViewIsHeld) => format!(
-            "an incomplete rewind of the bucket {bucket} needs a view in that span: complete it, or \
-             give it up with `hamster rewind {bucket} --cancel`"
+            "an incomplete rewind of the bucket {bucket} needs a view in that span: complete the rewind, or \
+             abandon it with `hamster rewind {bucket} --cancel`"
         ),
         Outcome::HistoryRefused(HistoryRefusal::TooManyHeldViews) => format!(
             "cannot rewind the bucket {bucket}, because it has too many incomplete rewinds: complete \
-             those that `hamster history {bucket}` lists, or run this one on a node's machine, where \
-             the limit is higher and `hamster rewind {bucket} --cancel` can give them up"
+             the rewinds that `hamster history {bucket}` lists, or run this rewind on a node's machine, where \
+             the limit is higher and `hamster rewind {bucket} --cancel` can abandon the incomplete rewinds"
         ),
         Outcome::HistoryRefused(HistoryRefusal::TooManySpans) => format!(
             "the window of the bucket {bucket} has too many dropped spans: drop a longer span that \
@@ -276,7 +276,7 @@ async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<
         Outcome::HistoryRefused(HistoryRefusal::SettingsChanged) => format!(
             "cannot rewind the bucket {bucket}: a setting has changed that would lock, expire or \
              replicate the restored objects. Preview the rewind again to see the change, and then \
-             undo or accept it"
+             undo or accept the change"
         ),
         changed @ (Outcome::HistoryRefused(_) | Outcome::NoSuchBucket | Outcome::RecordChanged) => {
             format!("cannot change the history of the bucket {bucket}: {changed}; try again")
@@ -337,7 +337,7 @@ pub(super) async fn change(admin: &Admin, request: HistoryRequest) -> RpcResult<
     check_window(window_s)?;
     if window_s < bucket.history_window_s && !request.confirmed {
         return Err(needs_consent(&format!(
-            "the bucket {} has a window of {}. A shorter one destroys history, and can be set \
+            "the bucket {} has a window of {}. A shorter window destroys history, and can be set \
              only with `hamster history` on a node",
             bucket.name,
             duration(Duration::from_secs(bucket.history_window_s))

@@ -281,13 +281,13 @@ impl RewindPreview {
         );
         if rewind.is_from_node() {
             self.warnings.push(format!(
-                "{problem}. The rewind goes on, but clients then cannot replace or delete objects \
+                "{problem}. The limit does not stop this rewind, but clients then cannot replace or delete objects \
                  until you raise the limit with `hamster history {name} --limit`, or the history has shrunk"
             ));
         } else if rewind.caller.is_some() {
             self.obstacles.push(format!(
                 "{problem}. Run `hamster rewind` on a node's machine, with --data-dir, where the \
-                 limit does not stop it"
+                 limit does not apply"
             ));
         } else {
             self.obstacles.push(format!(

@@ -124,8 +124,8 @@ pub(super) async fn prepare(
 
     if record.versioning() == Versioning::Suspended {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "cannot rewind the bucket {bucket}: its versioning is suspended, so a write can destroy \
-             an older version for good. Enable versioning first"
+            "cannot rewind the bucket {bucket}: its versioning is suspended, so a write can permanently \
+             destroy an older version. Enable versioning first"
         )));
     }
 
@@ -144,7 +144,7 @@ pub(super) async fn prepare(
         Err(ViewRefusal::Misdated(newest_s)) => {
             return Err(ErrorCode::FailedPrecondition.with(format!(
                 "the bucket {bucket} has no reliable history of {}. The clock was wrong, so its \
-                 latest changes are dated shortly before {}: look for the time there",
+                 latest changes are dated shortly before {}: choose a time in that period",
                 iso8601_seconds(to_s),
                 iso8601_seconds(newest_s)
             )));

@@ -194,8 +194,8 @@ fn iam_report(key: &KeyRecord) -> Option<IamReport> {
 /// see the change, or would undo it.
 fn managed_by_iam(key: &KeyRecord) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
-        "cannot change the key {0}, because the IAM API manages it: change its policies and replace its access keys there, \
-         or lock it out with `hamster key disable {0}` or `hamster key revoke {0}`",
+        "cannot change the key {0}, because the IAM API manages it: change its policies and access keys through \
+         the IAM API, or lock it out with `hamster key disable {0}` or `hamster key revoke {0}`",
         key.name
     ))
 }
@@ -309,8 +309,8 @@ pub(super) async fn commit_change(
 pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let writer = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
-            "this node lacks the cluster's root credential, which encrypts the secret: run \
-             the command at a node that serves S3",
+            "this node does not have the cluster's root credential, which encrypts the secret: run \
+             the command on a node that serves S3",
         )
     })?;
 
@@ -459,7 +459,7 @@ async fn with_issuer_keys(admin: &Admin, trust: WebIdentity) -> RpcResult<WebIde
     if trust.claims.len() > CLAIM_RULES_MAX || trust.claims.iter().any(|rule| rule.name.is_empty())
     {
         return Err(invalid(format!(
-            "a role can have up to {CLAIM_RULES_MAX} of --oidc-claim, and each needs a name"
+            "a role can have at most {CLAIM_RULES_MAX} --oidc-claim rules, and each needs a name"
         )));
     }
 
@@ -618,7 +618,7 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
         .extend(minio::accounts_left_behind(admin, &old, &key));
     if ends_sessions {
         report.warnings.push(
-            "all sessions of the role have ended, because it no longer trusts everyone whom it trusted before".to_owned(),
+            "all sessions of the role have ended, because its new trust settings may exclude identities that it trusted before".to_owned(),
         );
     }
     Ok(report)
@@ -716,8 +716,8 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
     // In version 0.4, `apply --prune` mistakes an IAM user for an undeclared key, and would revoke it.
     if key.iam.is_some() && !request.allows_iam_user {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "cannot revoke the key {name}, because the IAM API manages it: delete the user there, or run `hamster key \
-             revoke {name}` with the version of the nodes"
+            "cannot revoke the key {name}, because the IAM API manages it: delete the user through the IAM API, or \
+             run `hamster key revoke {name}` with the same version of hamster as the nodes"
         )));
     }
 

@@ -101,8 +101,8 @@ pub(in crate::admin) async fn reconcile(
 
     match id_owner {
         Some(owner) => Err(ErrorCode::FailedPrecondition.with(format!(
-            "the key {} has this access key id, so the key {} takes the declared secret with its present id: choose \
-             another id",
+            "the key {} has this access key id, so the key {} gets the declared secret but keeps its current id: \
+             choose another id",
             owner.name, key.name
         ))),
         None => {

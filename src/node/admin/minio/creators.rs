@@ -73,8 +73,8 @@ pub(in crate::admin) fn recorded(
     }
     if keys.len() > KEYS_MAX {
         return Err(refused(format!(
-            "the service account {} would depend on more than {KEYS_MAX} keys, which have created each other or \
-             set its secret: use the root credentials",
+            "the service account {} would depend on more than {KEYS_MAX} keys, counting the chain of its creators and \
+             the keys that set its secret: use the root credentials",
             new.name
         )));
     }
@@ -91,8 +91,8 @@ pub(in crate::admin) fn recorded(
 fn check_release(admin: &Admin, old: &KeyRecord) -> RpcResult<()> {
     match of(old).find(|creator| exists(admin, creator)) {
         Some(creator) if caller_key(admin).is_some() => Err(refused(format!(
-            "the service account {} ends with the key {}, and would not with permissions of its own: use the root \
-             credentials, or run the command on a node",
+            "the service account {} is revoked together with the key {}, and giving it permissions of its own would \
+             break that link: use the root credentials, or run the command on a node",
             old.name, creator.name
         ))),
         _ => Ok(()),

@@ -56,7 +56,7 @@ async fn refuse_revoked(admin: &Admin, name: &str, credentials: &Credentials) ->
     // Reviving takes two steps, because `mc admin` has no flag for it, and would not manage a key that `key import`
     // creates.
     let revival = format!(
-        "in two steps: repeat this command with a temporary secret, and then give the old one to `hamster key import \
+        "in two steps: repeat this command with a temporary secret, and then give the old secret to `hamster key import \
          {name} --access-key-id {} --revive`",
         credentials.access_key_id
     );
@@ -181,8 +181,8 @@ pub(super) fn check_independent(admin: &Admin, key: &KeyRecord) -> RpcResult<()>
     let name = &key.name;
     if let Some(user) = parent_key(key) {
         return Err(refused(format!(
-            "the key {name} is a service account, and has its permissions from the user {user}: revoke it, and create a key \
-             of its own"
+            "the key {name} is a service account, and gets its permissions from the user {user}: revoke it, and create an \
+             independent key instead"
         )));
     }
     if let Some(account) = accounts_of(admin, key).first() {
@@ -233,7 +233,7 @@ fn has_flags(key: &KeyRecord) -> bool {
 
 fn managed_elsewhere(key: &KeyRecord) -> RpcError {
     refused(format!(
-        "the key {0} has its permissions from `hamster key`, so `mc admin` cannot change or pass them on: use \
+        "the key {0} gets its permissions from `hamster key`, so `mc admin` cannot change or pass them on: use \
          `hamster key update {0}`, or remove the user with `mc admin` and add it again",
         key.name
     ))

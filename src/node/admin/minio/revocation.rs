@@ -260,7 +260,7 @@ pub(super) fn check_removal(admin: &Admin, key: &KeyRecord) -> RpcResult<()> {
     let name = &key.name;
     Err(refused(format!(
         "cannot remove the key {name}, because it has created other service accounts, or set their secrets ({}): \
-         end them too with `hamster key revoke {name}`, or keep them with `hamster key revoke {name} \
+         revoke them too with `hamster key revoke {name}`, or keep them with `hamster key revoke {name} \
          --keep-created-accounts`",
         names(&accounts)
     )))

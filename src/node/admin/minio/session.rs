@@ -111,7 +111,7 @@ impl<'a> Session<'a> {
 
         // Discard the parser's message, because it could quote a secret.
         serde_json::from_slice(&text)
-            .map_err(|_| invalid("the body lacks a field, or has one of a wrong type"))
+            .map_err(|_| invalid("the body is missing a field, or has a field of the wrong type"))
     }
 
     pub(super) async fn encrypted(&self, value: &Value) -> RpcResult<Response> {

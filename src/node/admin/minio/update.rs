@@ -207,10 +207,10 @@ pub(in crate::admin) fn untranslated(key: &KeyRecord) -> Option<String> {
     let consequence = if key.policy == NO_RIGHTS {
         "has lost all rights"
     } else {
-        "keeps an earlier translation, which may lack a Deny"
+        "keeps an earlier translation, which may be missing a Deny"
     };
     Some(format!(
-        "the key {} {consequence}, because its policies from `mc admin` cannot be translated, as when they are \
+        "the key {} {consequence}, because its policies from `mc admin` cannot be translated, for example because they are \
          too long: shorten or simplify them",
         key.name
     ))

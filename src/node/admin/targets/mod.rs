@@ -72,8 +72,8 @@ async fn find(admin: &Admin, name: &str) -> RpcResult<TargetRecord> {
 async fn secret_writer(admin: &Admin) -> RpcResult<SecretWriter> {
     admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
-            "this node lacks the cluster's root credential, which encrypts the secrets of targets: run the command at a node \
-             that serves S3",
+            "this node does not have the cluster's root credential, which encrypts the secrets of targets: run the command \
+             on a node that serves S3",
         )
     })
 }
@@ -96,7 +96,7 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
         }
         Outcome::TargetRefused(TargetRefusal::InUse) => format!(
             "rules use the target {name}: `hamster target show {name}` lists them. Remove them from their buckets. A removed rule \
-             stays until a few seconds after its notifications are delivered or discarded, and its gaps are acknowledged"
+             disappears a few seconds after its notifications have been delivered or discarded and its gaps acknowledged"
         ),
         Outcome::TargetRefused(TargetRefusal::TooManyTargets) => {
             format!("the cluster has {TARGETS_MAX} targets, which is the limit: remove one")
@@ -280,7 +280,7 @@ pub(super) async fn test(
 
     let Some(target) = Target::unlock(record, &admin.secrets.roots.table()) else {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "this node cannot decrypt the secrets of the target {name}: ask a node that serves S3, or see `hamster status`"
+            "this node cannot decrypt the secrets of the target {name}: run the command on a node that serves S3, or see `hamster status`"
         )));
     };
 
@@ -326,7 +326,9 @@ fn describe(replica: Option<&Replica>) -> String {
         return "it accepts the key".to_owned();
     };
     let kept = match replica.kind {
-        ReplicaKind::Hamster => "is in a Hamster, and keeps all versions with their ids and times",
+        ReplicaKind::Hamster => {
+            "is in a Hamster cluster, and keeps all versions with their ids and times"
+        }
         ReplicaKind::Versioned => "keeps versions, with its own ids and times",
         ReplicaKind::Unversioned => "has no versioning, so it keeps only the current objects",
     };

@@ -200,7 +200,7 @@ pub(in crate::admin) async fn acknowledge(
 pub(in crate::admin) async fn discard(admin: &Admin, request: GapRequest) -> RpcResult<GapReport> {
     if find(admin, &request.target).await?.is_s3() {
         return Err(invalid(
-            "only notifications can be discarded: to give up replication, remove the rule from its bucket",
+            "only notifications can be discarded: to stop replication, remove the rule from its bucket",
         ));
     }
 
@@ -212,7 +212,7 @@ pub(in crate::admin) async fn discard(admin: &Admin, request: GapRequest) -> Rpc
     if changes > 0 && !request.confirmed {
         let count = counted(changes, "change");
         return Err(needs_consent(&format!(
-            "the target {} would never hear of {count}",
+            "the target {} would never be notified of {count}",
             request.target
         )));
     }

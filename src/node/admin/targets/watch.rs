@@ -178,9 +178,11 @@ async fn read_page(admin: &Admin, bucket: &str, position: Sequencer) -> RpcResul
 
     let cause = if page.epoch == position.epoch {
         let window = duration(RESUME_WINDOW);
-        format!("it is older than {window} or than the full change log, or the bucket was deleted")
+        format!(
+            "the cursor is older than {window}, the change log has overflowed, or the bucket was deleted"
+        )
     } else {
-        "the cluster was recovered since".to_owned()
+        "the cluster was recovered after the cursor was issued".to_owned()
     };
     Err(ErrorCode::FailedPrecondition.with(format!(
         "the changes of {bucket} after that cursor are not known, because {cause}: watch without a cursor, and then \

@@ -306,7 +306,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     if !member.record.is_counted() {
         let name = &member.record.name;
         let message = format!(
-            "{name} has not served yet, or is being removed: run `hamster remove --node {name}`"
+            "{name} has not started serving yet, or is being removed: run `hamster remove --node {name}`"
         );
         return Err(ErrorCode::FailedPrecondition.with(message));
     }
@@ -549,7 +549,7 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
     if 2 * status.count_linked(&next_voters) <= voter_count {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "without {name}, the voters could form a quorum only over a faulty link: first fix \
-             the link that `hamster status` names"
+             the link that `hamster status` reports"
         )));
     }
     Ok(())
@@ -637,7 +637,7 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
         TopologyRefusal::ProfileDoesNotFit => format!(
             "the profile {name} does not fit: it needs K+M drives that are not draining. With \
              several nodes, M must be at least 1, and each node may hold at most M shards. On a \
-             single node with several disks, each may hold at most M shards"
+             single node with several disks, each disk may hold at most M shards"
         ),
     })
 }
