@@ -190,7 +190,7 @@ async fn check_readmission(
     };
     let (lack, cluster_recovery_point) = position.compare_with_cluster(fork, &recoveries);
 
-    let price = if settings.is_recovering {
+    let consequence = if settings.is_recovering {
         "Doing so discards all of the cluster's writes since the recovery"
     } else {
         "Doing so discards all of the cluster's writes since the recovery, and may bring back only the names of the \
@@ -201,7 +201,7 @@ async fn check_readmission(
         Lack::LaterWrites => format!(
             "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
              was recovered from {cluster_recovery_point}. To keep those writes, stop the cluster and run \
-             `hamster recover` on this node. {price}. To discard this node's writes \
+             `hamster recover` on this node. {consequence}. To discard this node's writes \
              instead, pass --force",
             position.end
         ),
@@ -209,7 +209,7 @@ async fn check_readmission(
             "readmitting this node would lose writes: it was recovered from \
              {node_recovery_point}, but the cluster was recovered from {cluster_recovery_point}. \
              To keep those writes, stop the cluster, start this node and readmit the other nodes through it. \
-             {price}. To discard this node's writes instead, pass --force"
+             {consequence}. To discard this node's writes instead, pass --force"
         ),
         Lack::WritesSinceRecovery(node_recovery_point) => format!(
             "readmitting this node may lose what clients wrote to it after its own recovery from \

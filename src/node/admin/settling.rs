@@ -136,7 +136,7 @@ impl SettlingMonitor {
         };
 
         let is_missing = |member: &&Member| {
-            self.answers_for_link(member, leader) && !self.has_working_link(member)
+            self.is_responsible_for_link(member, leader) && !self.has_working_link(member)
         };
         let missing: Vec<&Member> = members.iter().filter(is_missing).collect();
         if missing.is_empty() {
@@ -155,7 +155,7 @@ impl SettlingMonitor {
 
     /// Whether this node must fail the check while its link to `member` does not work. A node that has not settled yet
     /// is responsible for all its links. After that, only one end of each link is responsible, and never the leader.
-    fn answers_for_link(&self, member: &Member, leader: &Member) -> bool {
+    fn is_responsible_for_link(&self, member: &Member, leader: &Member) -> bool {
         let own_number = self.admin.peers.number();
         if member.number == own_number || !member.record.is_counted() {
             return false;

@@ -733,7 +733,7 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
         revoked = revoked::ended_by(admin, name, None).await;
     }
     if let Some(successor) = &request.successor {
-        revoked::spare(admin, &mut revoked, successor).await;
+        revoked::exempt(admin, &mut revoked, successor).await;
     }
     commit_change(&revocation.admin, name, None, None, revoked).await?;
     let mut report = revocation.finish().await?;

@@ -88,7 +88,7 @@ pub(super) async fn ended_by(
 }
 
 /// Removes the fingerprint of credentials that stay in use under another key. If that fails, the fingerprint stays.
-pub(super) async fn spare(
+pub(super) async fn exempt(
     admin: &Admin,
     fingerprints: &mut Vec<RevokedPair>,
     pair: &KeyCredentials,
@@ -96,11 +96,11 @@ pub(super) async fn spare(
     let id = &pair.access_key_id;
     match hash_secret(admin, id, pair.secret_access_key.expose().as_bytes()).await {
         Ok(secret_hash) => {
-            let spared = RevokedPair {
+            let exempted = RevokedPair {
                 id_hash: hash_id(id),
                 secret_hash: Some(secret_hash),
             };
-            fingerprints.retain(|fingerprint| *fingerprint != spared);
+            fingerprints.retain(|fingerprint| *fingerprint != exempted);
         }
         Err(error) => tracing::warn!(
             access_key_id = id,

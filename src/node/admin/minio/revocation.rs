@@ -11,7 +11,7 @@ use std::time::Duration;
 use engine::io::{Instant, now};
 use raft::state::record::{KeyRecord, KeyReference, Lockout};
 
-use super::update::{COMMITS_AT_ONCE, all_at_once, fit_generation};
+use super::update::{CONCURRENT_COMMITS, fit_generation, run_concurrently};
 use super::{belongs_to, creators, is_created_by, lockout, refused, user_of};
 use crate::admin::Admin;
 use crate::admin::keys::{self, RevokeReport, RevokeRequest};
@@ -69,7 +69,7 @@ impl Revocation {
         let began = may_pause.then(now);
         self.disable_key().await;
 
-        let is_complete = self.end_accounts(began).await?;
+        let is_complete = self.revoke_accounts(began).await?;
         Ok((!is_complete).then(|| RevokeReport {
             name: self.key.name.clone(),
             revoked_accounts: self.ended.keys().cloned().collect(),
@@ -82,7 +82,7 @@ impl Revocation {
     pub(in crate::admin) async fn finish(mut self) -> RpcResult<RevokeReport> {
         self.stop_checking_caller();
         if self.key.is_admin || self.key.minio.is_some() {
-            self.end_accounts(None).await?;
+            self.revoke_accounts(None).await?;
         }
 
         let revoked = BTreeSet::from_iter(self.revoked());
@@ -139,7 +139,7 @@ impl Revocation {
 
     /// Revokes the dependent accounts, and returns false if it pauses first. It pauses once [`PAUSE_AFTER`] has passed
     /// since `began`, provided that it has revoked at least one account.
-    async fn end_accounts(&mut self, began: Option<Instant>) -> RpcResult<bool> {
+    async fn revoke_accounts(&mut self, began: Option<Instant>) -> RpcResult<bool> {
         // Catch up, to see the accounts that the key created just before it was disabled.
         if self.admin.authorise.is_none() {
             keys::catch_up(&self.admin).await?;
@@ -167,16 +167,16 @@ impl Revocation {
                 // command.
                 let count = match self.admin.authorise {
                     Some(_) => 1,
-                    None => COMMITS_AT_ONCE,
+                    None => CONCURRENT_COMMITS,
                 };
                 let batch = accounts.split_off(accounts.len().saturating_sub(count));
-                self.end_batch(batch, remembers_all).await?;
+                self.revoke_batch(batch, remembers_all).await?;
             }
             keys::catch_up(&self.admin).await?;
         }
     }
 
-    async fn end_batch(
+    async fn revoke_batch(
         &mut self,
         batch: Vec<Arc<KeyRecord>>,
         remembers_all: bool,
@@ -190,7 +190,7 @@ impl Revocation {
             }
         });
 
-        for deleted in all_at_once(deletions).await {
+        for deleted in run_concurrently(deletions).await {
             match deleted {
                 // Another command has already deleted the account.
                 Err(error) if error.code() == ErrorCode::NotFound => {}

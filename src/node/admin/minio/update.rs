@@ -36,7 +36,7 @@ use crate::minio::accounts::{self, CONSOLE_ADMIN, Policies};
 const TRANSLATION_TIMEOUT: Duration = Duration::from_secs(10);
 const BATCH_KEYS: usize = 20;
 /// The number of keys that are stored or deleted at the same time.
-pub(super) const COMMITS_AT_ONCE: usize = 32;
+pub(super) const CONCURRENT_COMMITS: usize = 32;
 /// The pause between two searches for outdated keys.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The policy of a service account whose rights cannot be translated.
@@ -259,7 +259,9 @@ fn completing(admin: &Admin) -> Admin {
 
 /// Runs the futures concurrently, and returns their results in any order. Unlike spawned tasks, the futures are
 /// cancelled together with the operation.
-pub(super) async fn all_at_once<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+pub(super) async fn run_concurrently<F: Future>(
+    futures: impl Iterator<Item = F>,
+) -> Vec<F::Output> {
     let mut running = Vec::from_iter(futures.map(Box::pin));
     let mut results = Vec::new();
 
@@ -339,8 +341,8 @@ fn account_drafts(admin: &Admin, is_selected: &impl Fn(&KeyRecord) -> bool) -> V
 /// Stores the drafts that differ from their stored keys. Skips a draft whose key or user has changed in the meantime.
 async fn try_commit_all(admin: &Admin, mut drafts: Vec<Draft>) -> RpcResult<()> {
     drafts.retain(Draft::is_change);
-    for batch in drafts.chunks(COMMITS_AT_ONCE) {
-        for stored in all_at_once(batch.iter().map(|draft| draft.try_commit(admin))).await {
+    for batch in drafts.chunks(CONCURRENT_COMMITS) {
+        for stored in run_concurrently(batch.iter().map(|draft| draft.try_commit(admin))).await {
             stored?;
         }
     }
@@ -457,7 +459,7 @@ pub(in crate::admin) async fn update_accounts(
 
 /// Updates the outdated keys that no running operation will update, for as long as the core runs.
 pub(super) async fn keep_keys_updated(admin: &Admin) {
-    update_after_start(admin).await;
+    update_after_startup(admin).await;
 
     let mut checked = None;
     loop {
@@ -472,7 +474,7 @@ pub(super) async fn keep_keys_updated(admin: &Admin) {
 }
 
 /// Updates all keys once, as soon as all nodes are upgraded. This replaces the translations made by an earlier version.
-async fn update_after_start(admin: &Admin) {
+async fn update_after_startup(admin: &Admin) {
     loop {
         let has_started = admin.wait_for_start().await.is_ok();
         if has_started && admin.metadata.generation() >= SELF_SERVICE_GENERATION {
