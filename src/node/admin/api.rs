@@ -543,6 +543,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
         ChangeBucket::NAME | ReconcileKey::NAME | ReconcileTarget::NAME => "apply --dry-run",
         ChangeHistory::NAME | PurgeHistory::NAME | DropHistory::NAME => "history BUCKET",
         PreviewRewind::NAME | StartRewind::NAME | CancelRewind::NAME => "history BUCKET",
+        ChangeQuota::NAME | ChangePrefixQuota::NAME | RemovePrefixQuota::NAME => "quota",
         _ => "status",
     };
 

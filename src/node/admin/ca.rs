@@ -7,7 +7,7 @@ use raft::state::record::{CaPhase, CaRecord};
 
 use super::api::{JobAction, JobRequest, Progress, ProgressState};
 use super::{Admin, unexpected};
-use crate::cluster::RpcResult;
+use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::CaStatus;
 use crate::identity::fingerprint;
 use crate::tls::certificates;
@@ -50,6 +50,11 @@ pub(super) fn status(admin: &Admin) -> CaStatus {
 }
 
 pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
+    if request.action == JobAction::Cancel {
+        return Err(ErrorCode::InvalidRequest
+            .with("cannot cancel the rotation of the CA: let it finish, and then rotate again if necessary"));
+    }
+
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
 

@@ -318,6 +318,11 @@ def test_policies_see_the_browser_and_objects_arrive_inert(node):
     assert send(node, "GET", query, headers={**only_tls, "x-forwarded-proto": "https"})[0] == 403
 
 
+def test_cancelling_a_rotation_of_the_ca_is_refused_and_not_ignored(node):
+    status, error = call(node, "rotate-ca", action="cancel")
+    assert status == 400 and "cannot cancel" in error["message"], error
+
+
 def test_a_link_that_is_too_long_is_refused(node):
     """Regression: the signer panicked, so any key could stop the node."""
     request, token = {"bucket": "b", "key": "k", "endpoint": "http://h", "seconds": 1}, bearer(new_key(node))

@@ -133,7 +133,7 @@ async fn select(
 
 pub(super) fn no_such_bucket(bucket: &str) -> crate::cluster::RpcError {
     ErrorCode::NotFound.with(format!(
-        "the bucket {} does not exist: `hamster quota` lists the buckets",
+        "the bucket {} does not exist: `hamster bucket list` lists the buckets",
         quoted(bucket)
     ))
 }
