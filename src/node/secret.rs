@@ -2,7 +2,7 @@
 //!
 //! A request is serialised for two readers: the node that runs it, and the logs. `Serialize` produces the form for the
 //! logs, in which a [`SecretText`] is `null`. Only [`to_json_with_secrets`] produces the complete form. Code that
-//! serialises a request in any other way therefore loses its secrets, and cannot leak them.
+//! serialises a request in any other way therefore omits the secrets, and cannot leak them.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -13,7 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 thread_local! {
-    /// Whether this thread is inside [`to_json_with_secrets`]. serde has no way to pass an argument to a field.
+    /// Whether this thread is inside [`to_json_with_secrets`]. This is a thread-local because serde has no way to pass
+    /// an argument to a field.
     static REVEALS_SECRETS: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -92,7 +93,7 @@ pub(crate) fn to_json_with_secrets(request: &impl Serialize) -> serde_json::Valu
     serde_json::to_value(request).expect("a request has only text as the keys of its maps")
 }
 
-/// Whether the running serialisation produces the form for the logs.
+/// Whether the serialisation that is running on this thread produces the form for the logs.
 pub(crate) fn is_for_logs() -> bool {
     !REVEALS_SECRETS.get()
 }

@@ -1,4 +1,7 @@
 //! The parts of the status report that describe notifications and replication.
+//!
+//! The report describes each consumer of a bucket's change log as a [`Rule`], and sums the rules of each target in a
+//! [`TargetLoad`].
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +16,7 @@ use crate::json::by_name;
 /// The maximum number of rules in a status report.
 const RULES_MAX: usize = 100;
 
-/// What a rule is doing. If several apply, `failing` is reported. Numbers are frozen.
+/// What a rule is doing. `failing` takes precedence over the other states. Numbers are frozen.
 #[derive(
     Clone,
     Copy,
@@ -30,17 +33,17 @@ const RULES_MAX: usize = 100;
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum RuleState {
-    /// It follows the bucket's changes.
+    /// The rule follows the bucket's changes.
     Active = 0,
-    /// It was removed, and finishes the changes from before that.
+    /// The rule was removed, and is finishing the changes that were made before its removal.
     Removed = 1,
-    /// It copies the versions that existed before it, or before its replica.
+    /// The rule is copying the versions that already existed when the rule or its replica was created.
     Scanning = 2,
-    /// It looks for the versions that a full change log has dropped.
+    /// The rule is searching the bucket for the versions whose changes were dropped from a full change log.
     Resynchronising = 3,
-    /// Its target fails.
+    /// Requests to the rule's target are failing.
     Failing = 4,
-    /// Its replica has lost objects.
+    /// The rule's replica has lost objects.
     Incomplete = 5,
 }
 
@@ -49,7 +52,7 @@ pub enum RuleState {
 #[serde(default)]
 #[schemars(!default)]
 pub struct Rule {
-    /// A number that no other rule has, or will have.
+    /// The rule's unique number, which is never reused.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// The bucket.
@@ -58,40 +61,41 @@ pub struct Rule {
     /// The target's name.
     #[prost(string, tag = "3")]
     pub target: String,
-    /// What is replicated; absent for notifications.
+    /// The details of a replication rule; absent for notifications.
     #[prost(message, optional, tag = "4")]
     pub replication: Option<Replication>,
-    /// What it is doing.
+    /// What the rule is doing.
     #[prost(enumeration = "RuleState", tag = "5")]
     #[serde(deserialize_with = "crate::json::named::<RuleState, _>")]
     #[serde(serialize_with = "by_name::<RuleState, _, _>")]
     #[schemars(with = "Option<RuleState>")]
     pub state: i32,
-    /// The number of the node that works on it.
+    /// The number of the node that runs the rule.
     #[prost(uint32, optional, tag = "6")]
     pub node: Option<u32>,
-    /// The age of the oldest change that the target lacks, milliseconds; absent if it lacks none.
+    /// The age of the oldest change that has not reached the target, milliseconds; absent if the target is up to date.
     #[prost(uint64, optional, tag = "7")]
     pub lag_ms: Option<u64>,
-    /// The changes of the bucket that it has yet to handle.
+    /// The number of the bucket's changes that the rule has not handled yet.
     #[prost(uint64, tag = "8")]
     pub backlog: u64,
-    /// The notifications that were delivered, or the versions that were copied or updated.
+    /// The number of notifications that were delivered, or of versions that were copied or updated.
     #[prost(uint64, tag = "9")]
     pub done: u64,
-    /// The changes that a full change log has dropped, and that nothing makes up for.
+    /// The number of changes that were dropped from a full change log, and that the rule cannot make up for.
     #[prost(uint64, tag = "10")]
     pub missed: u64,
-    /// Whether the cluster was recovered since the rule's gaps were last acknowledged.
+    /// Whether the cluster has been recovered since an operator last acknowledged the rule's missed changes.
     #[prost(bool, tag = "11")]
     pub was_recovered: bool,
-    /// The last error, while the target fails.
+    /// The last error; absent unless the target is failing.
     #[prost(string, optional, tag = "12")]
     pub last_error: Option<String>,
-    /// The notifications of the backlog that were refused, or wait for a refused one of their key.
+    /// The number of notifications in the backlog that the target has rejected, or that wait behind a rejected
+    /// notification for the same key.
     #[prost(uint64, tag = "13")]
     pub held: u64,
-    /// One of the refused notifications.
+    /// An example of a rejected notification.
     #[prost(message, optional, tag = "14")]
     pub refused: Option<FailedCopy>,
 }
@@ -104,32 +108,34 @@ pub struct Replication {
     /// The rule's id in the bucket's configuration.
     #[prost(string, tag = "1")]
     pub id: String,
-    /// The prefix of the keys that it copies.
+    /// The prefix of the keys that the rule replicates.
     #[prost(string, tag = "2")]
     pub prefix: String,
     /// The bucket at the target.
     #[prost(string, tag = "3")]
     pub replica: String,
-    /// The versions that cannot be copied, and are retried.
+    /// The number of versions that could not be copied, and are being retried.
     #[prost(uint64, tag = "4")]
     pub failed: u64,
-    /// The running or the last verification.
+    /// The running verification, or otherwise the last one.
     #[prost(message, optional, tag = "5")]
     pub verification: Option<Verification>,
-    /// How far its scan of the bucket has come; absent without a scan, and until the versions are counted.
+    /// The progress of the rule's scan of the bucket; absent if no scan is running, or if the versions have not been
+    /// counted yet.
     #[prost(message, optional, tag = "30")]
     pub scan: Option<ScanProgress>,
 }
 
-/// How far the first copy of a bucket, or a later scan, has come. Field numbers are frozen.
+/// The progress of a bucket's initial replication, or of a later scan. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(!default)]
 pub struct ScanProgress {
-    /// The versions and delete markers that were copied, were found at the replica, or have failed.
+    /// The number of versions and delete markers that were copied, were already at the replica, or have failed.
     #[prost(uint64, tag = "1")]
     pub done_versions: u64,
-    /// All that the scan covers. Later changes are in the rule's backlog instead.
+    /// The number of versions and delete markers that the scan covers. Later changes count in the rule's backlog
+    /// instead.
     #[prost(uint64, tag = "2")]
     pub total_versions: u64,
     /// The size of the versions that are done, bytes.
@@ -138,7 +144,7 @@ pub struct ScanProgress {
     /// The size of all versions, bytes.
     #[prost(uint64, tag = "4")]
     pub total_bytes: u64,
-    /// The estimated seconds until the scan ends; absent while the target fails, or the pace is unknown.
+    /// The estimated time until the scan finishes, seconds; absent while the target is failing, or the rate is unknown.
     #[prost(uint64, optional, tag = "5")]
     pub eta_seconds: Option<u64>,
 }
@@ -148,6 +154,7 @@ impl ScanProgress {
         let (Some(estimate), Some(_)) = (progress.estimate, &progress.scan) else {
             return None;
         };
+
         let end_ms = estimate
             .end_ms
             .filter(|end_ms| *end_ms > now_ms && progress.outage.is_none());
@@ -166,47 +173,47 @@ impl ScanProgress {
 #[serde(default)]
 #[schemars(!default)]
 pub struct Verification {
-    /// Whether it has ended.
+    /// Whether the verification has finished.
     #[prost(bool, tag = "1")]
     pub is_done: bool,
-    /// When it began, milliseconds since 1970.
+    /// When the verification began, milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub started_ms: u64,
-    /// The versions that were compared.
+    /// The number of versions that were compared.
     #[prost(uint64, tag = "3")]
     pub compared: u64,
-    /// Those of them that were copied or updated.
+    /// The number of compared versions that were copied or updated.
     #[prost(uint64, tag = "4")]
     pub repaired: u64,
-    /// The versions that could not be compared or repaired.
+    /// The number of versions that could not be compared or repaired.
     #[prost(uint64, tag = "5")]
     pub failed: u64,
-    /// The keys that have a current object only at the replica. They are left as they are.
+    /// The number of keys that have a current object only at the replica. The verification does not change them.
     #[prost(uint64, tag = "6")]
     pub surplus: u64,
-    /// The first of those keys.
+    /// The first few of the keys that `surplus` counts.
     #[prost(string, repeated, tag = "7")]
     pub surplus_keys: Vec<String>,
-    /// The keys whose current object is not current at the replica.
+    /// The number of keys whose current object is not current at the replica.
     #[prost(uint64, tag = "8")]
     pub differing: u64,
-    /// The first of those keys.
+    /// The first few of the keys that `differing` counts.
     #[prost(string, repeated, tag = "9")]
     pub differing_keys: Vec<String>,
 }
 
-/// A version that cannot be replicated, or a notification that was refused. Field numbers are frozen.
+/// A version that cannot be replicated, or a notification that its target has rejected. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(!default)]
 pub struct FailedCopy {
-    /// Its bucket.
+    /// The object's bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// Its key.
+    /// The object's key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// Its id.
+    /// The object's version id.
     #[prost(string, tag = "3")]
     pub version_id: String,
     /// The last error.
@@ -221,7 +228,7 @@ impl FailedCopy {
     /// Returns one of a consumer's failures.
     fn example(state: &ConsumerState) -> Option<FailedCopy> {
         let record = state.first_failure.as_ref()?;
-        // A notification has no error for a moment after the one before it was accepted.
+        // A deferred notification briefly has no error after the target has accepted the notification before it.
         (!record.error.is_empty()).then(|| FailedCopy::new(&state.record.bucket, record))
     }
 
@@ -243,48 +250,51 @@ pub struct TargetLoad {
     /// The target's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Whether it receives replicas, and not notifications.
+    /// Whether the target is an S3 server, which receives replicas rather than notifications.
     #[prost(bool, tag = "2")]
     pub is_s3: bool,
-    /// The changes that its rules have yet to handle.
+    /// The number of changes that the target's rules have not handled yet.
     #[prost(uint64, tag = "3")]
     pub backlog: u64,
-    /// The age of the oldest of those changes, milliseconds. Unlike a rule's lag, it leaves out scans and failed copies.
+    /// The age of the oldest change in the backlog, milliseconds. Unlike a rule's lag, this age ignores scans and
+    /// failed versions.
     #[prost(uint64, tag = "4")]
     pub backlog_age_ms: u64,
-    /// The longest outage among its rules.
+    /// The longest current outage of any of the target's rules.
     #[prost(message, optional, tag = "5")]
     pub outage: Option<Outage>,
-    /// The changes that its rules have missed.
+    /// The number of changes that the target's rules have missed.
     #[prost(uint64, tag = "6")]
     pub missed: u64,
-    /// Whether the cluster was recovered since the gaps of one of its rules were last acknowledged.
+    /// Whether the cluster has been recovered since an operator last acknowledged the missed changes of one of the
+    /// target's rules.
     #[prost(bool, tag = "7")]
     pub was_recovered: bool,
-    /// The versions that cannot be copied to it, or the notifications that are held up by its refusals.
+    /// The number of versions that cannot be copied to the target, or of notifications that its rejections hold up.
     #[prost(uint64, tag = "8")]
     pub failed: u64,
-    /// One of those that have failed.
+    /// An example of a failed version or a rejected notification.
     #[prost(message, optional, tag = "9")]
     pub failed_example: Option<FailedCopy>,
-    /// Its rules that copy existing versions.
+    /// The number of the target's rules that are copying existing versions.
     #[prost(uint32, tag = "10")]
     pub scanning: u32,
-    /// Its rules that look for the versions that a full change log has dropped.
+    /// The number of the target's rules that are searching for versions whose changes were dropped from a full change
+    /// log.
     #[prost(uint32, tag = "11")]
     pub resynchronising: u32,
-    /// An object that it has lost, as `BUCKET/KEY`.
+    /// An example of an object that the target has lost, as `BUCKET/KEY`.
     #[prost(string, optional, tag = "20")]
     pub lost_example: Option<String>,
 }
 
-/// A time in which every attempt of a rule has failed. Field numbers are frozen.
+/// A period in which every request of a rule to its target has failed. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Outage {
     /// The rule's bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// How long it has lasted, milliseconds.
+    /// How long the outage has lasted, milliseconds.
     #[prost(uint64, tag = "2")]
     pub duration_ms: u64,
     /// The last error.
@@ -292,14 +302,14 @@ pub struct Outage {
     pub error: String,
 }
 
-/// The cluster's epoch and time, by which consumers are described.
+/// The cluster's epoch and time when the report is built.
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
     pub epoch: u32,
     pub now_ms: u64,
 }
 
-/// Returns a consumer's state apart from an outage.
+/// Returns what a consumer is doing, regardless of any outage of its target.
 fn activity(state: &ConsumerState) -> RuleState {
     let record = &state.record;
     match &record.progress.scan {
@@ -330,6 +340,7 @@ impl Rule {
                 differing: verification.differing,
                 differing_keys: verification.differing_keys,
             });
+
         let replication = record.rule.as_ref().map(|rule| Replication {
             id: rule.id.clone(),
             prefix: rule.prefix.clone(),
@@ -338,12 +349,14 @@ impl Rule {
             verification,
             scan: ScanProgress::new(progress, moment.now_ms),
         });
+
         let last_error = state.outage().map(|outage| outage.error.clone());
         let rule_state = if last_error.is_some() {
             RuleState::Failing
         } else {
             activity(state)
         };
+
         Rule {
             number: record.id,
             bucket: record.bucket.clone(),
@@ -367,7 +380,8 @@ impl Rule {
         }
     }
 
-    /// Describes the consumers that most need attention.
+    /// Describes at most [`RULES_MAX`] consumers. If there are more, prefers those with an outage or missed changes,
+    /// and then those that are furthest behind.
     pub(crate) fn worst(consumers: &[ConsumerState], moment: Moment) -> Vec<Rule> {
         let mut sorted: Vec<&ConsumerState> = consumers.iter().collect();
         if sorted.len() > RULES_MAX {
@@ -382,6 +396,7 @@ impl Rule {
             sorted.truncate(RULES_MAX);
             sorted.sort_by_key(|state| (&state.record.bucket, state.record.id));
         }
+
         sorted
             .into_iter()
             .map(|state| Rule::new(state, moment))
@@ -408,9 +423,11 @@ impl TargetLoad {
     fn add(&mut self, state: &ConsumerState, moment: Moment) {
         let record = &state.record;
         let age_ms = |time_ms| moment.now_ms.saturating_sub(time_ms);
+
         self.backlog += state.pending();
         self.missed += state.missed();
         self.was_recovered |= record.epoch != moment.epoch;
+
         self.backlog_age_ms = self
             .backlog_age_ms
             .max(state.oldest_event_ms.map_or(0, age_ms));
@@ -419,6 +436,7 @@ impl TargetLoad {
                 .backlog_age_ms
                 .max(record.progress.deferred_since_ms.map_or(0, age_ms));
         }
+
         if let Some(outage) = state.outage()
             && self
                 .outage
@@ -431,6 +449,7 @@ impl TargetLoad {
                 error: outage.error.clone(),
             });
         }
+
         match activity(state) {
             RuleState::Removed if record.rule.is_some() => return,
             RuleState::Scanning => self.scanning += 1,
@@ -442,6 +461,7 @@ impl TargetLoad {
             }
             RuleState::Active | RuleState::Removed | RuleState::Failing => {}
         }
+
         self.failed += record.failed;
         if self.failed_example.is_none() {
             self.failed_example = FailedCopy::example(state);

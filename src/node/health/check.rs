@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::report::json_name;
 use crate::json::by_name;
 
-/// How bad a finding is. Numbers are frozen.
+/// How serious a check or a finding is. Numbers are frozen.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
 )]
@@ -40,9 +40,10 @@ pub enum CheckKind {
     Critical,
     /// A node's metadata has failed its check.
     MetadataInconsistent,
-    /// A drive's contents and the metadata may not belong together, so its unnamed shards are kept.
+    /// A drive's contents and the metadata may not belong together, so the drive keeps the shards that the metadata
+    /// does not refer to.
     SweepHeld,
-    /// Too few of a node's drives hold a current copy of its metadata.
+    /// Too few of a node's drives hold a current mirror of its metadata.
     MetadataCopies,
     /// A node cannot write a checkpoint of its metadata.
     CheckpointFailing,
@@ -62,11 +63,11 @@ pub enum CheckKind {
     NodeSilent,
     /// A node is up, but cannot serve S3.
     NodeNotReady,
-    /// A recovery left a node out.
+    /// A node was left out when the cluster was recovered.
     NodeDetached,
     /// A node reports a [`super::Warning`].
     NodeWarning,
-    /// The index of a node's shards takes most of the memory that it can have.
+    /// The index of a node's shards uses most of its memory limit.
     IndexMemory,
     /// A node has a master key, but the cluster does not encrypt.
     EncryptionOff,
@@ -96,11 +97,11 @@ pub enum CheckKind {
     DriveAlmostFull,
     /// Blobs stay on the other class of drives, because drives are full or down.
     ClassSpilled,
-    /// A bucket's history has reached its limit.
+    /// A bucket's history has reached its size limit.
     HistoryFull,
-    /// A bucket's history is dated far ahead of the clock.
+    /// A bucket's history has timestamps that are far ahead of the clock.
     HistoryMisdated,
-    /// A rewind has ended without success, and still holds its view.
+    /// A rewind has stopped before it was complete, and still keeps its view of the bucket from expiring.
     RewindIncomplete,
     /// A background job failed recently.
     JobFailing,
@@ -108,7 +109,7 @@ pub enum CheckKind {
     RecoveryUnconfirmed,
     /// Every attempt to use a target fails.
     TargetFailing,
-    /// A target works, but lacks old changes.
+    /// A target works, but has not received changes that were made long ago.
     TargetBehind,
     /// Changes will never reach a target, or may not have reached it.
     ChangesMissed,
@@ -116,11 +117,11 @@ pub enum CheckKind {
     NotificationRefused,
     /// Versions cannot be replicated.
     ReplicationFailed,
-    /// Replication lists a bucket, because its change log was full.
+    /// Replication is scanning a bucket, because the bucket's change log overflowed.
     ReplicationResynchronising,
-    /// Replication copies the versions that existed before its rule.
+    /// Replication is copying the versions that existed before its rule.
     ReplicationScanning,
-    /// A node has not served yet.
+    /// A node was admitted, but has not started serving yet.
     NodeJoining,
     /// A node is being removed.
     NodeLeaving,
@@ -128,7 +129,7 @@ pub enum CheckKind {
     NodeDraining,
     /// A drive is being drained.
     DriveDraining,
-    /// A drive had corrupt shards, and no clean scrub since.
+    /// A drive has had corrupt shards, and has not passed a scrub since.
     DriveHadCorruption,
     /// A node uses a slower way of doing I/O.
     Fallback,
@@ -148,7 +149,7 @@ pub enum CheckKind {
     TwoNodes,
     /// The drives cannot hold the pinned profile.
     PinnedProfile,
-    /// An earlier profile applies, because the default is weaker.
+    /// The cluster keeps an earlier profile, because the default profile would tolerate fewer failures.
     KeptProfile,
     /// Blobs have a profile other than the cluster's.
     OtherProfile,
@@ -168,7 +169,7 @@ impl CheckKind {
         json_name(self)
     }
 
-    /// Returns how bad this finding is.
+    /// Returns the severity of a check of this kind.
     pub fn severity(self) -> Severity {
         match self {
             Self::NoQuorum
@@ -245,7 +246,7 @@ impl CheckKind {
 /// One problem or note. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Check {
-    /// The name of the check. It occurs once for each node, drive or job that it concerns.
+    /// The name of the check. A name occurs once for each node, drive or job that has the problem.
     #[prost(string, tag = "1")]
     pub name: String,
     /// `OK` for a note, `WARN` or `ERROR`.
@@ -256,7 +257,7 @@ pub struct Check {
     /// What was found.
     #[prost(string, tag = "3")]
     pub message: String,
-    /// What the operator should do. For a consequence, that is the next step of its finding.
+    /// What the operator should do. A check that is a consequence has the next step of its finding.
     #[prost(string, tag = "4")]
     pub next_step: String,
 }
@@ -276,7 +277,7 @@ impl Check {
 /// A cause, its consequences, and the next step for all of them. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Finding {
-    /// The worst status of its checks.
+    /// The worst status of the finding's checks.
     #[prost(enumeration = "Severity", tag = "1")]
     #[serde(serialize_with = "by_name::<Severity, _, _>")]
     #[schemars(with = "Option<Severity>")]
@@ -292,7 +293,7 @@ pub struct Finding {
     pub next_step: String,
 }
 
-/// The verdict. Field numbers are frozen.
+/// The verdict on the cluster's health. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Health {
     /// The worst status of the checks.

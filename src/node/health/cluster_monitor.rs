@@ -1,5 +1,5 @@
-//! Publishes this node's view of the cluster's health for the metrics, and logs each change once.
-//! It asks no peer.
+//! Publishes this node's view of the cluster's health for the metrics, and logs each change once. The monitor uses only
+//! what this node already knows, and queries no peer.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +19,13 @@ use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
 use crate::telemetry::metrics::{ClassStats, ClusterStats, DriveStats, Identity, StatsRegistry};
 
-/// For this long after the monitor starts, the verdict is not logged: the links and the drives'
-/// checks are not complete yet.
+/// The verdict is not logged for this long after the monitor starts, because the node is still connecting to its peers
+/// and checking its drives.
 const START_GRACE: Duration = Duration::from_secs(5);
-/// The verdict WARN is logged once it has lasted this long. A node that joins or restarts causes it
-/// for a moment, while it checks its drives.
+/// A verdict of WARN is logged only once it has lasted this long. A node that joins or restarts causes a brief WARN
+/// while it checks its drives.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
-/// The timeout of reading the scrub's progress.
+/// The timeout for reading the scrub's progress.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// When this node could last reach each member.
@@ -33,8 +33,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct LastContacts(RefCell<BTreeMap<u16, Instant>>);
 
 impl LastContacts {
-    /// Returns the time since a member was last reachable; `None` if it has not been since the
-    /// start.
+    /// Returns the time since a member was last reachable, or `None` if it has not been reachable since startup.
     pub fn elapsed(&self, member: u16) -> Option<Duration> {
         self.0
             .borrow()
@@ -64,7 +63,8 @@ pub struct ClusterMonitor {
 }
 
 impl ClusterMonitor {
-    /// Runs for as long as the core runs. `local_status` builds the report without asking any peer.
+    /// Publishes and logs the cluster's health at every interval, and never returns. `local_status` must build the
+    /// report without querying any peer.
     pub async fn run(self, local_status: impl Fn() -> Status) {
         let cluster = &self.peers.cluster;
         let started = now();
@@ -72,8 +72,10 @@ impl ClusterMonitor {
         let mut logged_checks = BTreeSet::new();
         let mut logged_faults = BTreeMap::new();
         let mut scrub_finished_ms = None;
+
         loop {
             self.last_contacts.update(&self.peers);
+
             // If the read fails, the previous value stays.
             let read_scrubs = self.metadata.read_applied(|rows| read::scrubs(rows));
             if let Ok(Ok(scrubs)) = timeout(READ_TIMEOUT, read_scrubs).await {
@@ -82,13 +84,16 @@ impl ClusterMonitor {
                     .map(|scrub| scrub.last_finished_ms)
                     .filter(|ms| *ms > 0);
             }
+
             let status = local_status();
             self.registry.publish_cluster(ClusterStats {
                 scrub_finished_ms,
                 scrub_interval: self.metadata.settings().scrub_interval(),
                 ..cluster_stats(&status)
             });
+
             log_drive_faults(&self.peers, &mut logged_faults);
+
             let severity = status.health.status();
             if severity == Severity::Ok {
                 healthy_at = now();
@@ -97,6 +102,7 @@ impl ClusterMonitor {
             if started.elapsed() > START_GRACE && !may_pass {
                 log_verdict(&status.health, &mut logged_checks);
             }
+
             sleep(REPORT_INTERVAL).await;
         }
     }
@@ -124,6 +130,7 @@ fn drive_stats(drive: &Drive) -> DriveStats {
     history.corrupt_shards = counts.corrupt_shards;
     history.slow_operations = counts.slow_operations;
     history.hangs = counts.hangs;
+
     DriveStats {
         number: drive.number,
         path: drive.path.clone(),
@@ -176,12 +183,14 @@ fn cluster_stats(status: &Status) -> ClusterStats {
         // The checks are sorted, so the first one of each name is the worst.
         checks.entry(check.name.clone()).or_insert(check.status);
     }
+
     let own_member = status
         .members
         .iter()
         .filter(|member| member.number == status.number);
     let own_drives: Vec<&Drive> = own_member.flat_map(|member| &member.drives).collect();
     let classes = status.data.classes.iter();
+
     ClusterStats {
         identity: identity(status),
         health: status.health.status,
@@ -198,7 +207,7 @@ fn cluster_stats(status: &Status) -> ClusterStats {
     }
 }
 
-/// Logs the verdict if the names of its problems have changed since they were last logged.
+/// Logs the verdict if the set of checks with a warning or an error has changed since it was last logged.
 fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
     let problems = health
         .checks
@@ -208,6 +217,7 @@ fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
     if names == *logged {
         return;
     }
+
     let checks = names
         .iter()
         .map(String::as_str)
@@ -234,13 +244,17 @@ fn log_drive_faults(peers: &PeerPool, logged: &mut BTreeMap<DriveId, Option<Disk
         let Some(status) = cluster.drive_status(id) else {
             continue;
         };
-        // A new link has not carried a report yet, and its default status has no fault.
+
+        // A new link has not carried a report yet. Its default status has no fault, which must not be logged as a
+        // recovery.
         if status.fault.is_none() && !status.is_verified {
             continue;
         }
+
         if logged.insert(id, status.fault).flatten() == status.fault {
             continue;
         }
+
         let node = peers.name_of(id.node());
         let drive = id.number();
         match status.fault {

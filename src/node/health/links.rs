@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::report::{LinkFault, Member, Status};
 
-/// A node that has been unreachable for longer than this counts as down, rather than as having a
-/// faulty link, milliseconds.
+/// A node that has been unreachable for longer than this many milliseconds counts as down, rather than as having a
+/// faulty link.
 const FLAPPING_GAP_MS: u64 = 10_000;
 
 /// Links and their faults, keyed by the sorted names of their two ends.
@@ -39,12 +39,14 @@ pub fn bad_links<'a>(status: &'a Status, members: &[&'a Member]) -> Links<'a> {
             links.insert(ends(from, to), LinkFault::Unstable);
         }
     }
+
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     links.retain(|ends, _| ends.iter().all(|end| names.contains(end)));
     links
 }
 
-/// Returns how many of these members must be left out so that all links between the others work.
+/// Returns how many of these members must be excluded so that all links between the remaining members work. The choice
+/// is greedy: the member with the most bad links is excluded first.
 pub fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
     let mut links = bad_links(status, members);
     let mut count = 0;
@@ -55,7 +57,7 @@ pub fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
     count
 }
 
-/// Returns the node that has the most of these links. On a tie, the first name wins.
+/// Returns the node that is an end of the most links. On a tie, returns the name that sorts first.
 pub(super) fn most_frequent_end<'a>(links: &Links<'a>) -> Option<&'a str> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for end in links.keys().flatten() {

@@ -1,4 +1,5 @@
-//! What keeps this node from being ready, and what else is wrong with it.
+//! This node's readiness: the conditions that keep it from serving ([`Need`]), and the problems that do not
+//! ([`Warning`]).
 
 use std::fmt;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::text::bytes;
 pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk. It must keep \
      free up to 256 MiB, plus the size of the metadata store and of one checkpoint";
 
-/// How far a node is between its start and its exit.
+/// The stage of a node's process, from startup to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stage {
     /// The cores have not started yet.
@@ -29,7 +30,7 @@ pub enum Stage {
     OpeningSegments,
     /// The node is joining the Raft group. Large drives may still be opening.
     OpeningMetadata,
-    /// All cores serve.
+    /// All cores are serving requests.
     Serving,
     /// The node is finishing its last requests.
     ShuttingDown,
@@ -63,16 +64,16 @@ pub enum Need {
     Raft(Unavailable),
     /// The disk of the data directory accepts no writes.
     WorkingDisk(DiskFault),
-    /// The node lacks the cluster's root credential.
+    /// The node was not started with the cluster's root credential.
     RootCredential,
-    /// The root credential was changed without the previous one, which has encrypted the secret of the access key with this
-    /// name, and perhaps of others.
+    /// The root credential was changed, and the node was not given the previous credential. The node needs it to
+    /// decrypt the secret of the access key with this name, and perhaps the secrets of other keys.
     PreviousRootCredential(String),
-    /// The node was not started with this region, which is the cluster's.
+    /// The node was started with a region other than the cluster's. The value is the cluster's region.
     Region(String),
-    /// The node lacks the master key with this fingerprint.
+    /// The node does not have the master key with this fingerprint.
     MasterKey(u64),
-    /// The clock is so far off that the node refuses every valid signature.
+    /// The node's clock is so far off that the node rejects every valid signature.
     CorrectClock,
 }
 
@@ -161,7 +162,7 @@ impl fmt::Display for Need {
 
 /// A problem that does not keep a node from serving. Its `Display` includes the next step.
 ///
-/// A warning is logged again whenever its value changes, so no field holds a measurement.
+/// A warning is logged again whenever its value changes, so its fields must not hold measurements that fluctuate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
     /// This node's clock differs from a peer's clock.
@@ -179,7 +180,7 @@ pub enum Warning {
     OldCredentialAccepted,
     /// The members with these names have a different root credential, as during a rotation.
     CredentialDiffers(Vec<String>),
-    /// The node was started with another `--zone` than the one by which the cluster places its shards.
+    /// The node's `--zone` differs from the zone that the cluster uses to place the node's shards.
     ZoneDiffers {
         /// The value of the flag.
         given: String,
@@ -188,18 +189,18 @@ pub enum Warning {
     },
     /// The disk of the data directory is full.
     DataDirFull,
-    /// That disk is too full to purge the Raft log.
+    /// The disk of the data directory is too full to purge the Raft log.
     LogFull,
-    /// The index of the shards takes most of the memory that it can have.
+    /// The index of the shards uses most of its memory limit.
     IndexMemory {
-        /// The most that fits the budget, bytes.
+        /// The largest index that fits in the memory budget, bytes.
         limit_bytes: u64,
-        /// Whether the index is larger than that already.
+        /// Whether the index already exceeds that limit.
         is_over_limit: bool,
     },
-    /// A `--drive` or `--replaces-drive` flag is ignored, for the reason that this sentence gives.
+    /// A `--drive` or `--replaces-drive` flag is ignored. The value is a sentence that gives the reason.
     IgnoredDriveFlag(String),
-    /// The start has skipped this number of the changes that the files of `--apply` ask for.
+    /// Startup skipped this many of the changes in the `--apply` files.
     SkippedChanges(u64),
     /// The node uses a slower way of doing I/O.
     Fallback {
@@ -211,7 +212,8 @@ pub enum Warning {
 }
 
 impl Warning {
-    /// Warns once the index takes two thirds of its limit. It grows in steps of a quarter, so that is more than a step ahead.
+    /// Returns a warning once the index exceeds two thirds of its limit. The index grows by a quarter at a time, so the
+    /// warning comes more than one step before the limit.
     pub(super) fn of_index(index_bytes: u64, limit_bytes: u64) -> Option<Warning> {
         (index_bytes > limit_bytes / 3 * 2).then_some(Warning::IndexMemory {
             limit_bytes,
@@ -333,19 +335,20 @@ impl fmt::Display for Warning {
     }
 }
 
-/// What `hamster can-stop --reserve` has announced at this node. It expires, because the stop may never come.
+/// A planned stop of this node, as announced by `hamster can-stop --reserve`. An intent expires, because the operator
+/// may never stop the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopIntent {
-    /// The node is to stop, but the answer was no.
+    /// The operator wants to stop the node, but `can-stop` answered no.
     Waiting,
-    /// The answer was yes, or is being confirmed. The other nodes must not count on this one.
+    /// `can-stop` answered yes, or is confirming that answer. The other nodes must assume that this node will stop.
     Reserved,
 }
 
 impl StopIntent {
     fn lifetime(self) -> Duration {
         match self {
-            // Each question renews it.
+            // Each further query by `can-stop` renews the intent.
             StopIntent::Waiting => Duration::from_secs(15),
             StopIntent::Reserved => Duration::from_secs(60),
         }
@@ -391,7 +394,7 @@ impl NodeHealth {
         latest.stage == Stage::Serving && latest.problems.needs.is_empty()
     }
 
-    /// Whether the node has begun to serve, even if it is not ready now.
+    /// Whether the node has finished startup, even if it is not ready now.
     pub fn has_started(&self) -> bool {
         matches!(self.0.lock().stage, Stage::Serving | Stage::ShuttingDown)
     }
@@ -421,7 +424,7 @@ impl NodeHealth {
         self.0.lock().problems.warnings.clone()
     }
 
-    /// Records a step of the node's start or shutdown.
+    /// Records the stage of startup or shutdown that the node has reached.
     pub fn set_stage(&self, stage: Stage) {
         self.0.lock().stage = stage;
     }

@@ -32,12 +32,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long after the monitor starts, a missing quorum and members that are not up yet are
 /// not logged.
 const START_GRACE: Duration = Duration::from_secs(3);
-/// A purge frees a full Raft log within this time, unless the disk has no room to persist the store.
+/// A purge frees space in a full Raft log within this time, unless the disk has no room to persist the metadata store.
 const PURGE_WAIT: Duration = Duration::from_secs(4);
 /// The clock skew or jump above which a warning is logged, milliseconds.
 const SKEW_WARNING_MS: u64 = 2000;
-/// The clock skew above which a node refuses every valid signature (`RequestTimeTooSkewed`),
-/// milliseconds.
+/// The clock skew above which a node rejects every valid signature (`RequestTimeTooSkewed`), milliseconds.
 const SKEW_LIMIT_MS: u64 = 15 * 60_000;
 
 /// What this node was started with, and where the monitor reports its findings.
@@ -54,7 +53,7 @@ pub struct NodeSetup {
     pub master_keys: Arc<KeyRing>,
     /// The drives, and the disk of the data directory.
     pub drives: Arc<NodeDrives>,
-    /// Knows which drive flags are ignored.
+    /// Reports which drive flags are ignored.
     pub drive_source: Arc<dyn DriveSource>,
     /// Receives the problems.
     pub health: Arc<NodeHealth>,
@@ -62,7 +61,7 @@ pub struct NodeSetup {
     pub registry: Arc<StatsRegistry>,
     /// Set while the cluster's root credential is not among `root_keys`.
     pub has_wrong_credential: Arc<AtomicBool>,
-    /// The number of changes of `--apply` that the start has skipped.
+    /// The number of changes in the `--apply` files that startup skipped.
     pub skipped_changes: Arc<OnceLock<u64>>,
 }
 
@@ -84,16 +83,16 @@ pub struct NodeMonitor {
 /// The access keys that should work, but whose secrets this node cannot decrypt.
 #[derive(Default)]
 struct LockedKeys {
-    /// The version of the keys that were examined.
+    /// The version of the set of access keys when it was last examined.
     version: u64,
     /// The name of one such key.
     example: Option<String>,
 }
 
-/// A period in which the Raft log takes no entries.
+/// A period in which the Raft log is full, and accepts no entries.
 struct FullLog {
     since: Instant,
-    /// When to draw on the reserve.
+    /// When to free the next part of the data directory's reserve file.
     draw_at: Instant,
 }
 
@@ -131,7 +130,7 @@ impl NodeMonitor {
         }
     }
 
-    /// Checks at every interval. Never returns.
+    /// Runs a check at every interval. Never returns.
     pub async fn run<T>(&mut self) -> T {
         loop {
             sleep(HEALTH_INTERVAL).await;
@@ -139,37 +138,42 @@ impl NodeMonitor {
         }
     }
 
-    /// Checks once.
+    /// Finds the node's problems once, logs what has changed, and publishes the result.
     pub async fn check(&mut self) {
         self.refresh_members().await;
         self.refresh_locked_keys().await;
         self.setup
             .has_wrong_credential
             .store(self.has_wrong_credential(), Ordering::Relaxed);
+
         self.peer_pool.evict_guests();
         let stats = self.node.stats();
         self.peer_pool.cluster.check_metadata_space(&stats.voters);
         self.watch_log(&stats);
+
         let problems = Problems {
             needs: self.needs(&stats),
             warnings: self.warnings(&stats),
         };
+
         self.log_peers();
         self.log_group(&stats);
         self.log_clock_jump();
         if !self.has_just_started() {
             self.log_problems(&problems);
         }
+
         self.setup.registry.publish_raft(stats);
         self.setup.health.set_problems(problems);
     }
 
-    /// Draws on the reserve while the Raft log stays full.
+    /// Frees a part of the data directory's reserve file after every [`PURGE_WAIT`] for which the Raft log stays full.
     fn watch_log(&mut self, stats: &Stats) {
         if !stats.is_log_full {
             self.full_log = None;
             return;
         }
+
         let full_log = self.full_log.get_or_insert_with(|| FullLog {
             since: now(),
             draw_at: now() + PURGE_WAIT,
@@ -182,13 +186,14 @@ impl NodeMonitor {
         }
     }
 
-    /// Reads the signing record again if the members have changed. After a failure the old members
-    /// are kept, so that the next check tries again.
+    /// Rereads the signing record if the members have changed. If the read fails, the old list of members is kept, so
+    /// that the next check tries again.
     async fn refresh_members(&mut self) {
         let members = self.metadata.members();
         if Arc::ptr_eq(&members, &self.members) {
             return;
         }
+
         let signing = timeout(READ_TIMEOUT, self.node.signing()).await;
         match signing.unwrap_or(Err(raft::Error::Unavailable("the read timed out"))) {
             Ok(signing) => {
@@ -201,7 +206,7 @@ impl NodeMonitor {
         }
     }
 
-    /// Tries to decrypt the secrets of all access keys, if one of them has changed.
+    /// Looks for an access key in use whose secret cannot be decrypted. Does nothing unless a key has changed.
     async fn refresh_locked_keys(&mut self) {
         let version = self.metadata.keys().version();
         if !self.setup.serves_s3 || version == self.locked_keys.version {
@@ -239,10 +244,12 @@ impl NodeMonitor {
         if let Some(fault) = self.setup.drives.system.fault() {
             needs.push(Need::WorkingDisk(fault));
         }
-        // Only the S3 port needs the rest.
+
+        // The remaining conditions matter only to a node that serves S3.
         if !self.setup.serves_s3 {
             return needs;
         }
+
         if self.has_wrong_credential() {
             needs.push(Need::RootCredential);
         } else if let Some(name) = &self.locked_keys.example {
@@ -253,6 +260,7 @@ impl NodeMonitor {
         {
             needs.push(Need::Region(signing.region.clone()));
         }
+
         if let Some(encryption) = self.metadata.encryption() {
             for key in std::iter::once(encryption.master).chain(encryption.retiring) {
                 if self.setup.master_keys.get(key).is_none() {
@@ -260,6 +268,7 @@ impl NodeMonitor {
                 }
             }
         }
+
         if stats.clock_skew_ms.unsigned_abs() > SKEW_LIMIT_MS {
             needs.push(Need::CorrectClock);
         }
@@ -284,6 +293,7 @@ impl NodeMonitor {
         if has_master_key && is_current && self.metadata.encryption().is_none() {
             warnings.push(Warning::EncryptionOff);
         }
+
         if self.setup.root_keys.0.len() > 1 {
             warnings.push(Warning::OldCredentialAccepted);
         }
@@ -291,6 +301,7 @@ impl NodeMonitor {
         if !differing.is_empty() {
             warnings.push(Warning::CredentialDiffers(differing));
         }
+
         if is_current {
             warnings.extend(self.zone_warning());
         }
@@ -302,6 +313,7 @@ impl NodeMonitor {
         } else if disk.room_bytes() < LEAST_ROOM_BYTES || disk.lacks_metadata_space() {
             warnings.push(Warning::DataDirFull);
         }
+
         let drives = &self.setup.drives;
         warnings.extend(Warning::of_index(
             drives.index_bytes(),
@@ -335,6 +347,7 @@ impl NodeMonitor {
         let Some(own_root) = self.setup.root_keys.0.first() else {
             return Vec::new();
         };
+
         let mut names = Vec::new();
         for Member { number, record } in self.members.iter() {
             if *number != self.peer_pool.number()
@@ -358,6 +371,7 @@ impl NodeMonitor {
 
     fn log_problems(&mut self, problems: &Problems) {
         let before = std::mem::replace(&mut self.logged.problems, problems.clone());
+
         if problems.needs != before.needs {
             if problems.needs.is_empty() {
                 let met_needs: Vec<String> = before.needs.iter().map(Need::subject).collect();
@@ -370,6 +384,7 @@ impl NodeMonitor {
                 );
             }
         }
+
         for warning in &problems.warnings {
             if !before.warnings.contains(warning) {
                 tracing::warn!("{warning}");
@@ -389,11 +404,13 @@ impl NodeMonitor {
                 tracing::info!("{} is the leader in term {}", self.name(leader), stats.term);
             }
         }
+
         if self.logged.voters != stats.voters {
             self.logged.voters.clone_from(&stats.voters);
             let names: Vec<String> = stats.voters.iter().map(|voter| self.name(*voter)).collect();
             tracing::info!("voters: {}", names.join(", "));
         }
+
         let generation = self.metadata.generation();
         let earlier = self.logged.generation.replace(generation);
         if earlier.is_some_and(|earlier| (OLDEST_GENERATION..generation).contains(&earlier)) {
@@ -407,14 +424,17 @@ impl NodeMonitor {
             if member.number == self.peer_pool.number() {
                 continue;
             }
+
             let condition = self.condition_of(member, &connected);
-            // Do not log a member that was removed before this start, or is still being dialled.
+            // A member's first condition is not logged if the member was removed before startup, or is still being
+            // dialled.
             let is_expected = condition == PeerCondition::Removed
                 || (condition == PeerCondition::Down && self.has_just_started());
             let logged = self.logged.peers.get(&member.number);
             if logged == Some(&condition) || (logged.is_none() && is_expected) {
                 continue;
             }
+
             self.logged.peers.insert(member.number, condition);
             if condition.is_fault() {
                 tracing::warn!("member {} {condition}", member.record.name);
@@ -447,6 +467,7 @@ impl NodeMonitor {
         else {
             return;
         };
+
         let expected_ms = previous_wall_ms + (instant - previous_instant).as_millis() as u64;
         let jump_ms = wall_ms.wrapping_sub(expected_ms).cast_signed();
         if jump_ms.unsigned_abs() > SKEW_WARNING_MS {

@@ -1,11 +1,15 @@
-//! Decides whether a node has *settled*, which means that another node may stop as far as this one is concerned. Does no
-//! I/O.
+//! Decides whether a node has *settled*. A settled node has no unfinished work that would make it unsafe to stop
+//! another node. This module does no I/O.
 //!
 //! An orchestrator stops the next node once all nodes pass `/health/settled`. It also sends no requests to a node that
 //! fails that check. The rules therefore keep two promises:
-//! - While the stop of one node would make readable objects unreadable, at least one node is down or has not settled.
-//! - One failure never unsettles all nodes. No node waits for a node that is down, the leader waits for no link after its
-//!   start, and at most half of the running nodes, rounded up, wait for shards or room.
+//! - While stopping one node would make readable objects unreadable, at least one node is down or has not settled.
+//! - A single failure never makes all nodes fail the check. No node waits for a node that is down. After its startup,
+//!   the leader waits for no link. At most half of the running nodes, rounded up, wait for shards or room.
+//!
+//! A blob is *endangered* if stopping one node would make it unreadable. A running node *owes* a shard if it should
+//! hold the shard, but cannot provide it or has not verified it yet. A *debtor* is a node that owes a shard of an
+//! endangered blob, or room for new blobs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,7 +18,7 @@ use engine::placement::DriveId;
 use engine::placement::group::Group;
 use engine::placement::plan::{Condition, Reason, Topology};
 
-/// A smaller cluster loses its quorum whichever node stops.
+/// The smallest cluster that can stop a node. A smaller cluster loses its quorum whichever node stops.
 pub const NODES_TO_STOP_ONE: usize = 3;
 
 /// Why a node has not settled. Its `Display` completes the sentence "the node waits for ...".
@@ -22,7 +26,7 @@ pub const NODES_TO_STOP_ONE: usize = 3;
 pub enum Obstacle {
     /// The node has not examined its state yet.
     FirstCheck,
-    /// A drive with which the node has started is still loading its index.
+    /// A drive that the node was started with is still loading its index.
     OpeningDrive,
     /// The node has just joined or is marked out, so it gets no new shards.
     Activation,
@@ -30,9 +34,9 @@ pub enum Obstacle {
     Vote,
     /// The node has no working link to the member with this name, although the leader has one.
     Link(String),
-    /// Objects would be unreadable without one more node, and this node owes shards of them.
+    /// Stopping one more node would make objects unreadable, and this node owes shards of those objects.
     Shards,
-    /// New objects could not be stored without one more node, and no drive of this node takes any.
+    /// Stopping one more node would make it impossible to store new objects, and no drive of this node accepts them.
     Room,
 }
 
@@ -59,13 +63,13 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// Finds the nodes that owe shards of *endangered* blobs, which the stop of one node would make unreadable.
+/// Finds the debtors: the nodes that owe shards of endangered blobs.
 pub struct Debts<'a> {
     topology: &'a Topology,
     /// The members that this node reaches, including itself.
     running: &'a BTreeSet<u16>,
-    /// The member that has joined last. It answers for shards that have no drive, because it is usually the replacement
-    /// of the member that held them.
+    /// The member that joined last. Shards that have no drive are charged to this member, because it usually replaces
+    /// the member that held them.
     newest_member: u16,
     debtors: BTreeSet<u16>,
 }
@@ -73,16 +77,17 @@ pub struct Debts<'a> {
 /// The state of one shard of a group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shard {
-    /// The shard is intact on this node, or this node cannot be observed. Such a node fails the check by itself.
+    /// The shard is intact on the given node, or that node cannot be observed. A node that cannot be observed fails the
+    /// check by itself.
     Present(u16),
-    /// This running node cannot provide the shard, or has not verified it yet.
+    /// The given node is running, but cannot provide the shard or has not verified it yet.
     Owed(u16),
     /// The shard was never written, or its drive was removed.
     WithoutDrive,
 }
 
 impl<'a> Debts<'a> {
-    /// Begins a search, without any group.
+    /// Starts with no debtors. Call [`Self::add`] for each placement group.
     pub fn new(topology: &'a Topology, running: &'a BTreeSet<u16>, newest_member: u16) -> Self {
         Debts {
             topology,
@@ -109,8 +114,8 @@ impl<'a> Debts<'a> {
             is_whole = false;
         }
 
-        // Whole blobs are endangered if they were written before the cluster grew, or have no parity. Only the former
-        // have work to wait for.
+        // A blob that has all its shards is endangered if it was written before the cluster grew, or if it has no
+        // parity. Only in the first case is there work to wait for, which the planner then returns.
         if is_whole
             && let Some(step) = self.topology.plan(group)
             && step.reason <= Reason::Spread
@@ -124,8 +129,8 @@ impl<'a> Debts<'a> {
         self.debtors.insert(node);
     }
 
-    /// Whether a node must fail the check. If too many nodes owe shards, the oldest members pass, so that clients are
-    /// still served. One failing node is enough to keep the others from being stopped.
+    /// Whether a node must fail the check. If there are too many debtors, the oldest members pass, so that clients are
+    /// still served. One node that fails the check is enough to keep the orchestrator from stopping the others.
     pub fn must_wait(&self, node: u16) -> bool {
         let running = self.running.len();
         let limit = running.div_ceil(2).min(running.saturating_sub(1));
@@ -134,7 +139,7 @@ impl<'a> Debts<'a> {
     }
 
     fn is_endangered(&self, group: &Group) -> bool {
-        // No wait brings lost blobs back.
+        // Ignore lost blobs, because waiting cannot bring them back.
         let exists = |drive| self.topology.layout.position(drive).is_some();
         if group.margin(exists) < 0 {
             return false;

@@ -48,10 +48,10 @@ impl fmt::Display for Count {
 /// How many further failures of one kind leave every object readable, in the worst case.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 pub struct Tolerates {
-    /// Drives. Drives that share a disk count as one. The disk of a data directory counts too.
+    /// Drives. Drives that share a disk count as one. The disk of a data directory also counts as a drive.
     #[prost(uint32, tag = "1")]
     pub drives: u32,
-    /// Nodes. Like hosts and zones, they must also leave a quorum.
+    /// Nodes. The counts of nodes, hosts and zones also require that the remaining nodes form a quorum.
     #[prost(uint32, tag = "2")]
     pub nodes: u32,
     /// Hosts.
@@ -91,8 +91,7 @@ impl Tolerates {
         ]
     }
 
-    /// Returns the failures that are certainly still tolerated once this many nodes have failed,
-    /// whichever they are.
+    /// Returns the failures that are still tolerated after any `count` nodes have failed.
     pub fn after_losing(self, count: u32) -> Tolerates {
         let nodes = self.nodes.saturating_sub(count);
         Tolerates {
@@ -104,7 +103,7 @@ impl Tolerates {
         }
     }
 
-    /// Whether fewer failures of any kind are tolerated than by `other`.
+    /// Whether `self` tolerates fewer failures than `other` in at least one kind of failure domain.
     pub fn falls_short_of(self, other: Tolerates) -> bool {
         self.by_domain()
             .into_iter()
@@ -132,14 +131,14 @@ pub struct Pending {
     /// A shard is missing, or the profile has less parity than the cluster's.
     #[prost(message, required, tag = "1")]
     pub repair: Count,
-    /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as
-    /// the cluster's.
+    /// A shard is on a draining drive, or the remaining drives cannot hold the blob's profile as safely as the
+    /// cluster's profile.
     #[prost(message, required, tag = "2")]
     pub drain: Count,
     /// The shards share more failure domains than necessary.
     #[prost(message, required, tag = "3")]
     pub spread: Count,
-    /// `hamster optimize` asked for the cluster's profile.
+    /// `hamster optimize` has requested that the blobs be re-encoded with the cluster's profile.
     #[prost(message, required, tag = "4")]
     pub optimize: Count,
     /// A shard moves to even out the usage of the drives.
@@ -174,20 +173,20 @@ pub struct Data {
     /// Whether enough drives work and have room for a new blob.
     #[prost(bool, tag = "2")]
     pub accepts_writes: bool,
-    /// The profile of new large blobs without a storage class while all drives work, as `K+M`.
+    /// The profile that new large blobs without a storage class get while all drives work, as `K+M`.
     #[prost(string, tag = "3")]
     pub profile: String,
     /// The profile that an operator has pinned. It differs from `cluster_profile` if the drives
     /// cannot hold it.
     #[prost(string, optional, tag = "4")]
     pub pinned_profile: Option<String>,
-    /// Buckets.
+    /// The number of buckets.
     #[prost(uint64, tag = "5")]
     pub buckets: u64,
-    /// Object versions, without delete markers and open uploads.
+    /// The number of object versions, excluding delete markers and open uploads.
     #[prost(uint64, tag = "6")]
     pub objects: u64,
-    /// Their size, bytes.
+    /// The total size of those versions, bytes.
     #[prost(uint64, tag = "7")]
     pub object_bytes: u64,
     /// The space that all shards take, bytes.
@@ -197,22 +196,22 @@ pub struct Data {
     /// counts once.
     #[prost(uint64, tag = "9")]
     pub free_bytes: u64,
-    /// All shards are available, and spread as well as the drives allow.
+    /// The blobs whose shards are all available, and are spread as well as the drives allow.
     #[prost(message, required, tag = "10")]
     pub healthy: Count,
-    /// All shards are available, but share a failure domain needlessly or are on a draining drive.
+    /// The blobs whose shards are all available, but share a failure domain needlessly or are on a draining drive.
     #[prost(message, required, tag = "11")]
     pub misplaced: Count,
-    /// Not fully redundant, but another shard can be lost.
+    /// The blobs that are not fully redundant, but can lose another shard.
     #[prost(message, required, tag = "12")]
     pub degraded: Count,
-    /// Not fully redundant, and no further shard can be lost.
+    /// The blobs that are not fully redundant, and cannot lose another shard.
     #[prost(message, required, tag = "13")]
     pub critical: Count,
-    /// Unreadable until drives return.
+    /// The blobs that cannot be read until drives return.
     #[prost(message, required, tag = "14")]
     pub unavailable: Count,
-    /// Too few intact shards exist. Repair still succeeds if every stripe has enough intact blocks.
+    /// The blobs that have too few intact shards. Repair still succeeds if every stripe has enough intact blocks.
     #[prost(message, required, tag = "15")]
     pub lost: Count,
     /// The blobs, in any state, whose profile differs from the cluster's.
@@ -228,7 +227,7 @@ pub struct Data {
     /// The work that can be done now.
     #[prost(message, required, tag = "19")]
     pub pending: Pending,
-    /// How long a node or drive is down before its shards are rebuilt elsewhere, milliseconds.
+    /// How long a node or drive must be down before its shards are rebuilt elsewhere, milliseconds.
     #[prost(uint64, tag = "20")]
     pub out_delay_ms: u64,
     /// Whether the links from this node to some drives keep failing. Their shards count as
@@ -242,12 +241,12 @@ pub struct Data {
     /// failures.
     #[prost(string, optional, tag = "23")]
     pub weaker_default: Option<String>,
-    /// An estimate of the large objects that still fit on the active drives, after parity and
-    /// reserves, bytes. If the hard drives have a room of their own, it is the sum over `classes`.
+    /// The estimated size of the large objects that still fit on the active drives, after parity and reserves, bytes.
+    /// If the capacity of the hard drives is estimated separately, this is the sum over `classes`.
     #[prost(uint64, tag = "24")]
     pub usable_bytes: u64,
-    /// The blobs with another profile that repair re-encodes, such as those written while drives
-    /// were down.
+    /// The blobs of `other_profile` that repair re-encodes by itself, such as those that were written while drives were
+    /// down.
     #[prost(message, required, tag = "25")]
     pub too_narrow: Count,
     /// The SSDs and the hard drives; empty unless objects are placed by class.
@@ -258,30 +257,30 @@ pub struct Data {
     #[serde(serialize_with = "by_name::<ClassUse, _, _>")]
     #[schemars(with = "Option<ClassUse>")]
     pub class_use: i32,
-    /// The histories of all buckets; absent if no bucket has one.
+    /// The totals of all buckets' histories; absent if no bucket has a history.
     #[prost(message, optional, tag = "28")]
     pub history: Option<History>,
-    /// The profile that `hamster profile` sets. A class with too few drives for it has fewer data shards.
+    /// The profile that `hamster profile` sets. A class with too few drives for this profile uses fewer data shards.
     #[prost(string, tag = "29")]
     pub cluster_profile: String,
 }
 
-/// The histories of all buckets, a few seconds ago at most. Field numbers are frozen.
+/// The totals of all buckets' histories, which are at most a few seconds old. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct History {
-    /// The buckets that have one.
+    /// The number of buckets that have a history.
     #[prost(uint64, tag = "1")]
     pub buckets: u64,
-    /// Their size without redundancy, bytes.
+    /// The total size of the histories, without redundancy, bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The first buckets whose history has reached its limit.
+    /// The first few buckets whose history has reached its limit.
     #[prost(string, repeated, tag = "3")]
     pub full: Vec<String>,
-    /// The first buckets whose history is dated far ahead of the clock.
+    /// The first few buckets whose history has timestamps that are far ahead of the clock.
     #[prost(string, repeated, tag = "4")]
     pub misdated: Vec<String>,
-    /// The first buckets whose rewind has ended without success, and still holds its view.
+    /// The first few buckets whose rewind has stopped before it was complete, and still keeps its view from expiring.
     #[prost(string, repeated, tag = "5")]
     pub incomplete_rewinds: Vec<String>,
 }
@@ -293,11 +292,11 @@ pub struct History {
 pub enum ClassUse {
     /// The cluster does not have both SSDs and hard drives.
     OneClass = 0,
-    /// It does.
+    /// The cluster has both classes, and places objects by class.
     On = 1,
-    /// The setting is off.
+    /// Placement by class is turned off.
     Off = 2,
-    /// A host has nodes in several zones, so classes could cost fault tolerance.
+    /// A host has nodes in several zones, so placement by class could reduce the fault tolerance.
     HostInSeveralZones = 3,
 }
 
@@ -313,21 +312,21 @@ pub struct Class {
     /// The space that the shards on these drives take, bytes.
     #[prost(uint64, tag = "3")]
     pub used_bytes: u64,
-    /// The free space of the active ones whose nodes have reported it, bytes.
+    /// The free space of the class's active drives whose nodes have reported it, bytes.
     #[prost(uint64, tag = "4")]
     pub free_bytes: u64,
-    /// An estimate of the large objects that still fit on them, bytes; absent if these drives alone cannot
-    /// hold any, because they are too few or too few of them work.
+    /// The estimated size of the large objects that still fit on these drives, bytes; absent if these drives alone
+    /// cannot hold any, because too few of them exist or work.
     #[prost(uint64, optional, tag = "5")]
     pub usable_bytes: Option<u64>,
     /// The profile of the class's new large blobs while all drives work, as `K+M`. Version 0.4 omits it for a class
     /// that is too small.
     #[prost(string, optional, tag = "6")]
     pub profile: Option<String>,
-    /// The blobs that belong on the class, wherever they are.
+    /// The blobs that belong on this class, wherever they are stored now.
     #[prost(message, required, tag = "7")]
     pub blobs: Count,
-    /// Those that are on the other class, and cannot move now because drives are full or down.
+    /// The class's blobs that are stored on the other class, and cannot move now because drives are full or down.
     #[prost(message, required, tag = "8")]
     pub spilled: Count,
     /// The failures that all of the class's blobs tolerate now.
@@ -336,7 +335,7 @@ pub struct Class {
     /// The profile that new large blobs get instead, because drives are full or down; absent if they get `profile`.
     #[prost(string, optional, tag = "10")]
     pub narrowed_profile: Option<String>,
-    /// The profile of the class's small blobs, which are stored as copies; absent in version 0.4.
+    /// The profile of the class's small blobs, of which each shard is a whole copy; absent in version 0.4.
     #[prost(string, optional, tag = "11")]
     pub small_profile: Option<String>,
     /// Whether these drives alone would tolerate fewer failures than the cluster does. The class's large blobs then
@@ -352,7 +351,7 @@ pub struct Class {
 pub enum DriveState {
     /// Holds shards and receives new ones.
     Active = 0,
-    /// Down for so long that the drive's shards are rebuilt elsewhere.
+    /// The drive has been down for so long that its shards are rebuilt elsewhere.
     Out = 1,
     /// The drive's shards are moving elsewhere.
     Draining = 2,
@@ -397,14 +396,13 @@ pub struct Drive {
     /// The free space of the drive's file system, bytes; absent unless its node has reported it.
     #[prost(uint64, optional, tag = "10")]
     pub free_bytes: Option<u64>,
-    /// The number of shards that records place on the drive.
+    /// The number of shards that the metadata places on the drive.
     #[prost(uint64, tag = "11")]
     pub shards: u64,
-    /// Whether the drive takes half a second or more to write one page, or a second for every
-    /// write.
+    /// Whether the drive takes half a second or more to write one page, or takes a second for every write.
     #[prost(bool, tag = "12")]
     pub slow: bool,
-    /// Whether the drive has hung or failed repeatedly, and has not worked for long since.
+    /// Whether the drive has hung or failed repeatedly, and has not yet worked for long enough since.
     #[prost(bool, tag = "13")]
     pub unstable: bool,
     /// Whether the drive keeps corrupting shards, so that it gets no new ones.
@@ -446,7 +444,8 @@ pub struct Drive {
     /// reported it.
     #[prost(uint32, optional, tag = "31")]
     pub opened_percent: Option<u32>,
-    /// Why the drive's unnamed shards are not deleted; absent unless its node has reported that they are held.
+    /// Why the drive keeps the shards that the metadata does not refer to; absent unless its node has reported that its
+    /// orphan sweep is held.
     #[prost(message, optional, tag = "32")]
     pub held_sweep: Option<HeldSweep>,
     /// Whether another drive has replaced this one, which is removed once it holds no shards.
@@ -457,22 +456,22 @@ pub struct Drive {
     pub next_step: Option<String>,
 }
 
-/// The findings for which the orphan sweep of a drive is held. Field numbers are frozen.
+/// The mismatch between a drive and the metadata that has suspended the drive's orphan sweep. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct HeldSweep {
-    /// The number of shards that the metadata names, and that the drive cannot provide.
+    /// The number of shards that the metadata refers to, but that the drive cannot provide.
     #[prost(uint64, tag = "1")]
     pub missing_shards: u64,
-    /// The number of shards on the drive that the metadata does not name.
+    /// The number of shards on the drive that the metadata does not refer to.
     #[prost(uint64, tag = "2")]
     pub unnamed_shards: u64,
-    /// Their size, bytes.
+    /// The total size of the shards that `unnamed_shards` counts, bytes.
     #[prost(uint64, tag = "3")]
     pub unnamed_bytes: u64,
 }
 
 impl HeldSweep {
-    /// Describes the findings, as the rest of a sentence about the drive.
+    /// Describes the mismatch, as the rest of a sentence whose subject is the drive.
     pub fn describe(&self) -> String {
         format!(
             "is missing {}, and holds {} ({}) that the metadata does not name",
@@ -498,9 +497,9 @@ impl From<Mismatch> for HeldSweep {
 #[serde(rename_all = "snake_case")]
 #[repr(i32)]
 pub enum WritePath {
-    /// Through the ring of each core.
+    /// Through each core's io_uring.
     IoUring = 0,
-    /// On threads of the drive.
+    /// Through the drive's own threads.
     Threads = 1,
 }
 
@@ -522,13 +521,13 @@ pub struct DriveCounts {
     /// How often the drive has hung.
     #[prost(uint64, tag = "5")]
     pub hangs: u64,
-    /// The mean duration of the drive's recent reads, µs; absent before the first.
+    /// The mean duration of the drive's recent reads, µs; absent before the first read.
     #[prost(uint64, optional, tag = "6")]
     pub read_latency_us: Option<u64>,
     /// The mean duration of the drive's recent writes and syncs, µs.
     #[prost(uint64, optional, tag = "7")]
     pub write_latency_us: Option<u64>,
-    /// Whether the drive has had a burst of corrupt shards, and no clean scrub since.
+    /// Whether the drive has had a burst of corrupt shards, and has not passed a scrub since.
     #[prost(bool, tag = "8")]
     pub recently_corrupt: bool,
 }
@@ -540,8 +539,7 @@ impl DriveCounts {
     }
 }
 
-/// A background job, summed over the nodes that responded. Counters start at zero with each
-/// process.
+/// A background job, summed over the nodes that responded. A node's counters are reset when it restarts.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Job {
     /// The job's name.
@@ -550,7 +548,7 @@ pub struct Job {
     /// Whether the job has work.
     #[prost(bool, tag = "2")]
     pub running: bool,
-    /// The blobs that the job has completed. The scrub counts shards.
+    /// The number of blobs that the job has completed. For the scrub, the number of shards.
     #[prost(uint64, tag = "3")]
     pub done_blobs: u64,
     /// Their size, bytes.
@@ -562,10 +560,10 @@ pub struct Job {
     /// Bytes of shards that the job has written.
     #[prost(uint64, tag = "6")]
     pub written_bytes: u64,
-    /// The recent growth of `done_bytes`.
+    /// The recent rate at which `done_bytes` grows, per second.
     #[prost(double, tag = "7")]
     pub bytes_per_second: f64,
-    /// The time that the job's pending work takes at that rate, if known.
+    /// The estimated time to finish the job's pending work at that rate, if known.
     #[prost(uint64, optional, tag = "8")]
     pub eta_seconds: Option<u64>,
     /// The completed part of the current pass on the slowest node, from 0 to 1, for a job that
@@ -584,7 +582,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// Adds the same job of another node.
+    /// Adds the counters of the same job on another node. Keeps the smaller `fraction`, and the more recent error.
     pub(crate) fn add(&mut self, other: &Job) {
         self.running |= other.running;
         self.done_blobs += other.done_blobs;
@@ -597,6 +595,7 @@ impl Job {
             .into_iter()
             .chain(other.fraction)
             .reduce(f64::min);
+
         self.errors += other.errors;
         if let Some(age) = other.last_error_age_ms
             && self.last_error_age_ms.is_none_or(|own_age| age < own_age)

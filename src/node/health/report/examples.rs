@@ -2,8 +2,8 @@
 
 use super::{Data, Drive, Member, MemberRole, MemberState, Raft, Status, Tolerates};
 
-/// The report of node 1 of a healthy cluster. Each node votes, and has a host, a zone and one drive
-/// of its own.
+/// Returns the report of node 1 in a healthy cluster of `count` nodes. Each node votes, and has a host, a zone and one
+/// drive of its own.
 pub fn cluster(count: u32) -> Status {
     let member = |number| Member {
         number,
@@ -26,6 +26,7 @@ pub fn cluster(count: u32) -> Status {
         }],
         ..Member::default()
     };
+
     let spare = u32::from(count > 2);
     let tolerates = Tolerates {
         drives: u32::from(count > 1),
@@ -33,6 +34,7 @@ pub fn cluster(count: u32) -> Status {
         hosts: spare,
         zones: spare,
     };
+
     let local = |number| Status {
         number,
         members: (1..=count).map(member).collect(),
@@ -49,6 +51,7 @@ pub fn cluster(count: u32) -> Status {
         },
         ..Status::default()
     };
+
     let mut status = Status {
         asked_peers: true,
         ..local(1)
@@ -66,6 +69,7 @@ pub fn kill(status: &mut Status, position: usize) {
             report.members[position].reachable = false;
         }
     }
+
     let member = &mut status.members[position];
     member.reachable = false;
     member.status = None;
@@ -75,7 +79,7 @@ pub fn kill(status: &mut Status, position: usize) {
     }
 }
 
-/// Returns the own report of the peer at this position.
+/// Returns the report that the peer at this position has sent.
 pub fn report(status: &mut Status, position: usize) -> &mut Status {
     status.members[position]
         .status

@@ -1,4 +1,6 @@
 //! The part of a node's report that says how safe its metadata is.
+//!
+//! The report and its messages call a mirror of the metadata a "copy".
 
 use raft::DurabilityStats;
 use schemars::JsonSchema;
@@ -6,22 +8,22 @@ use serde::Serialize;
 
 use crate::config::master_keys::format_fingerprint;
 
-/// The copies and the checks of one node's metadata. Field numbers are frozen.
+/// The state of one node's metadata: its copies on drives, and its consistency checks. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct MetadataStatus {
     /// The numbers of the drives that hold a current copy, besides the data directory.
     #[prost(uint32, repeated, tag = "1")]
     pub copies: Vec<u32>,
-    /// How many drives should hold one.
+    /// The number of drives that should hold a copy.
     #[prost(uint32, tag = "2")]
     pub wanted_copies: u32,
-    /// On how many different disks the data directory and those copies are.
+    /// The number of different disks that hold the data directory and the current copies.
     #[prost(uint32, tag = "3")]
     pub disks: u32,
-    /// The time since the metadata last passed a check, milliseconds; absent before the first.
+    /// The time since the metadata last passed a check, milliseconds; absent before the first check.
     #[prost(uint64, optional, tag = "4")]
     pub check_age_ms: Option<u64>,
-    /// What the last check found wrong. The node refuses S3 requests and deletes no shard while this lasts.
+    /// The inconsistency that the last check found. While it lasts, the node rejects S3 requests and deletes no shards.
     #[prost(string, optional, tag = "5")]
     pub inconsistency: Option<String>,
     /// Why the last checkpoint could not be written.
@@ -30,17 +32,18 @@ pub struct MetadataStatus {
     /// How often the running node has rebuilt its metadata store after damage.
     #[prost(uint64, tag = "7")]
     pub rebuilds: u64,
-    /// The last request for a scrub that a check has answered.
+    /// The last scrub request for which the metadata has been checked.
     #[prost(uint64, tag = "8")]
     #[serde(skip)]
     pub scrub_request: u64,
-    /// How often the running node has found a copy on a drive damaged, and has written it again.
+    /// How often the running node has found a damaged copy on a drive, and has rewritten it.
     #[prost(uint64, tag = "9")]
     pub damaged_copies: u64,
     /// The fingerprint of the master key with which the copies are written; absent if they are not encrypted.
     #[prost(string, optional, tag = "10")]
     pub master_key: Option<String>,
-    /// How many copies still have files from before that key, or earlier ciphertexts of secrets. The node renews them.
+    /// The number of copies that still contain files from before that master key, or earlier ciphertexts of secrets.
+    /// The node renews these copies by itself.
     #[prost(uint32, tag = "11")]
     pub outdated_copies: u32,
     /// The numbers of the drives whose outdated copy cannot be renewed at present, usually because the drive is full.
@@ -49,7 +52,7 @@ pub struct MetadataStatus {
 }
 
 impl MetadataStatus {
-    /// Describes this node's metadata now.
+    /// Builds the report from the current statistics of this node's metadata.
     pub fn of(stats: &DurabilityStats) -> MetadataStatus {
         let age = |checked_ms| engine::io::unix_ms().saturating_sub(checked_ms);
         MetadataStatus {
@@ -73,18 +76,18 @@ impl MetadataStatus {
         }
     }
 
-    /// Whether a restore from the node's drives may need another master key than the one with this fingerprint.
+    /// Whether a restore from the node's drives may need a master key other than the key with this fingerprint.
     pub fn needs_other_key_than(&self, master_key: &str) -> bool {
         let Some(key) = &self.master_key else {
             return false;
         };
 
-        // If all drives have failed, nobody knows what their copies need.
+        // If all drives have failed, it is unknown which key their mirrors need.
         let has_no_copy = self.copies.is_empty() && self.wanted_copies > 0;
         key != master_key || self.outdated_copies > 0 || has_no_copy
     }
 
-    /// Says what keeps the node from renewing its copies, if anything does.
+    /// Returns the reason why the node cannot renew its mirrors, if there is one.
     pub fn renewal_obstacle(&self) -> Option<String> {
         if let Some(error) = &self.checkpoint_error {
             return Some(format!("it cannot write a checkpoint: {error}"));

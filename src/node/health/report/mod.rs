@@ -36,22 +36,22 @@ pub enum MemberRole {
     Leader = 2,
 }
 
-/// A member's committed state. Whether it is up now is [`Member::reachable`]. Numbers are frozen.
+/// A member's committed state. [`Member::reachable`] says whether the member is up now. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum MemberState {
     /// The reporting node has not read its own metadata yet.
     Unknown = 0,
-    /// Admitted, and has not served yet.
+    /// The member was admitted, but has not started serving yet.
     Joining = 1,
     /// Holds shards and receives new ones.
     Active = 2,
-    /// Down for so long that the member's shards are rebuilt on other nodes.
+    /// The member has been down for so long that its shards are rebuilt on other nodes.
     Out = 3,
     /// The member's shards are moving to other nodes.
     Draining = 4,
-    /// The member is removed once it has given up its vote.
+    /// The member will be removed once it is no longer a voter.
     Leaving = 5,
 }
 
@@ -68,15 +68,15 @@ pub enum DiskFault {
     Missing = 2,
 }
 
-/// The kind of thing that a node waits for. Numbers are frozen.
+/// The kind of condition that keeps a node from being ready, the most serious first. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Wait {
-    /// The end of a problem of its own.
+    /// The node has a problem of its own.
     Fault = 0,
-    /// Contact with a quorum.
+    /// The node has no contact with a quorum.
     Quorum = 1,
-    /// The end of its start, or of catching up.
+    /// The node is starting, or catching up with the leader.
     Start = 2,
 }
 
@@ -160,8 +160,8 @@ pub struct Status {
     #[prost(message, repeated, tag = "29")]
     #[serde(skip)]
     pub warning_checks: Vec<Check>,
-    /// Whether the disk of its data directory has used up most of its reserve, so that the node's
-    /// drives take no new objects.
+    /// Whether the disk of the node's data directory has used up most of its reserve, so that the node's drives accept
+    /// no new objects.
     #[prost(bool, tag = "28")]
     pub lacks_metadata_space: bool,
     // Tag 21 is reserved: it listed the warnings about slower ways of doing I/O.
@@ -169,10 +169,10 @@ pub struct Status {
     #[prost(string, repeated, tag = "24")]
     #[serde(skip)]
     pub drive_notes: Vec<String>,
-    /// The shards that reads could not use, and that this node has not verified yet.
+    /// The number of shards that reads could not use, and that this node has not verified yet.
     #[prost(uint64, tag = "22")]
     pub suspect_shards: u64,
-    /// Whether the other members were asked for their own reports.
+    /// Whether the other members were queried for their own reports.
     #[prost(bool, tag = "23")]
     #[serde(skip)]
     pub asked_peers: bool,
@@ -180,7 +180,7 @@ pub struct Status {
     /// members support.
     #[prost(uint32, tag = "25")]
     pub generation: u32,
-    /// The cluster was recovered, and the operator has not confirmed that yet.
+    /// Whether the cluster was recovered, and the operator has not confirmed the recovery yet.
     #[prost(bool, tag = "26")]
     pub is_recovering: bool,
     /// The certificate authority.
@@ -189,16 +189,17 @@ pub struct Status {
     /// The targets that notifications or replication use.
     #[prost(message, repeated, tag = "30")]
     pub targets: Vec<TargetLoad>,
-    /// The rules of notifications and replication, by bucket. If there are more than 100, those that are furthest behind.
+    /// The rules of notifications and replication, by bucket. If there are more than 100, only the 100 that are
+    /// furthest behind are listed.
     #[prost(message, repeated, tag = "31")]
     pub rules: Vec<Rule>,
-    /// The copies and the checks of this node's metadata; absent while it starts.
+    /// The copies and the checks of this node's metadata; absent during startup.
     #[prost(message, optional, tag = "32")]
     pub metadata: Option<MetadataStatus>,
-    /// `hamster can-stop --reserve` has recently been run at this node, whatever its answer was.
+    /// Whether `hamster can-stop --reserve` has recently been run at this node, whatever its answer was.
     #[prost(bool, tag = "34")]
     pub wants_to_stop: bool,
-    /// Its answer was yes, so no other node may stop.
+    /// Whether `hamster can-stop --reserve` answered yes, so that no other node may stop.
     #[prost(bool, tag = "35")]
     pub has_reserved_stop: bool,
 }
@@ -210,10 +211,10 @@ pub struct CaStatus {
     /// certificate.
     #[prost(string, repeated, tag = "1")]
     pub trusted: Vec<String>,
-    /// What the running rotation waits for; absent if none runs.
+    /// What the running rotation waits for; absent if no rotation is running.
     #[prost(string, optional, tag = "2")]
     pub rotation: Option<String>,
-    /// A node that was removed may hold the CA's key.
+    /// Whether a node that was removed may hold the CA's key.
     #[prost(bool, tag = "3")]
     pub is_exposed: bool,
 }
@@ -299,16 +300,16 @@ pub struct Member {
     /// The member's pinned public key, in hex.
     #[prost(string, tag = "20")]
     pub public_key: String,
-    /// Milliseconds since the reporting node could last reach the member; absent if it has not
-    /// since its start.
+    /// Milliseconds since the reporting node could last reach the member; absent if it has not reached the member since
+    /// startup.
     #[prost(uint64, optional, tag = "21")]
     pub last_contact_ms: Option<u64>,
     #[prost(message, repeated, tag = "22")]
     pub drives: Vec<Drive>,
-    /// The latest generation that the version of the member's last start supports.
+    /// The latest generation that the member supported when it last started.
     #[prost(uint32, tag = "23")]
     pub generation: u32,
-    /// The cluster was recovered without the member, and it was not readmitted.
+    /// Whether the cluster was recovered without the member, and the member has not been readmitted.
     #[prost(bool, tag = "24")]
     pub detached: bool,
     /// `unstable` or `slow` while the reporting node's links to the member keep failing.
@@ -332,7 +333,7 @@ pub enum LinkFault {
 }
 
 impl Member {
-    /// Whether the member has served, and is not being removed.
+    /// Whether the member has finished joining, and is not being removed.
     pub fn is_counted(&self) -> bool {
         matches!(
             self.state(),
@@ -340,8 +341,8 @@ impl Member {
         )
     }
 
-    /// Whether a drive has the fault of the member's data directory. Every drive reports that
-    /// fault, even if its own disk works.
+    /// Whether a drive reports the same fault as the member's data directory. Every drive reports a fault of the data
+    /// directory, even if the drive's own disk works.
     pub fn shares_fault_with(&self, drive: &Drive) -> bool {
         self.disk_fault.is_some() && self.disk_fault == drive.fault
     }
@@ -387,7 +388,7 @@ pub struct Core {
     /// Bytes that wait to be reclaimed.
     #[prost(uint64, tag = "12")]
     pub dead_bytes: u64,
-    /// Finished requests since the start.
+    /// Finished requests since startup.
     #[prost(uint64, tag = "13")]
     pub requests_total: u64,
     /// Latency by class of operation.
@@ -449,8 +450,8 @@ pub struct Raft {
     /// The numbers of the members that vote.
     #[prost(uint32, repeated, tag = "8")]
     pub voters: Vec<u32>,
-    /// The numbers of the next voters while the voters change; otherwise empty. Both sets then need
-    /// a quorum.
+    /// The numbers of the next voters while the voters change; otherwise empty. During a change, the old and the new
+    /// voters must each have a quorum.
     #[prost(uint32, repeated, tag = "9")]
     pub incoming_voters: Vec<u32>,
 }
@@ -466,8 +467,8 @@ impl Status {
             .unwrap_or(0)
     }
 
-    /// Returns the name and the report of each member that has answered, and whose drives may hold copies of the metadata
-    /// that need another master key than the one with this fingerprint.
+    /// Returns the members whose mirrors of the metadata may need a master key other than the key with this
+    /// fingerprint. Each entry has the member's name and report. Members that did not respond are omitted.
     pub fn copies_without_key(&self, master_key: &str) -> Vec<(&str, &MetadataStatus)> {
         let mut found = Vec::new();
         for member in &self.members {
@@ -499,19 +500,19 @@ impl Status {
         self.members.iter().find(|member| member.number == number)
     }
 
-    /// Returns the members that have served, and are not being removed.
+    /// Returns the members that have finished joining, and are not being removed.
     pub fn counted_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.is_counted())
     }
 
-    /// Whether a node was admitted, and has not served yet.
+    /// Whether a node was admitted, but has not started serving yet.
     pub(crate) fn has_joining_member(&self) -> bool {
         let mut members = self.members.iter();
         members.any(|member| member.state() == MemberState::Joining)
     }
 
-    /// Whether a cluster whose recovery is not confirmed waits for a member to be readmitted or
-    /// removed. No shard is rebuilt or moved until then.
+    /// Whether an unconfirmed recovery has left out a member that must still be readmitted or removed. No shard is
+    /// rebuilt or moved until that is done.
     pub fn awaits_readmission(&self) -> bool {
         self.is_recovering && self.counted_members().any(|member| member.detached)
     }
@@ -522,7 +523,7 @@ impl Status {
         drives.iter().find(|drive| drive.number == number)
     }
 
-    /// Returns a member's own report; `None` if it was not asked or did not respond.
+    /// Returns a member's own report, or `None` if the member was not queried or did not respond.
     pub fn of<'a>(&'a self, member: &'a Member) -> Option<&'a Status> {
         if member.number == self.number {
             Some(self)
@@ -531,7 +532,7 @@ impl Status {
         }
     }
 
-    /// Whether a member serves, as far as this report knows.
+    /// Whether a member can serve requests, as far as this report shows.
     pub fn is_ready(&self, member: &Member) -> bool {
         let reports_ready = self
             .of(member)
@@ -539,8 +540,7 @@ impl Status {
         member.reachable && member.disk_fault.is_none() && reports_ready
     }
 
-    /// Returns the members on whose shards the reporting node counts. They need not be ready or
-    /// active.
+    /// Returns the members whose shards the reporting node relies on. These members need not be ready or active.
     pub fn shard_holders(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| {
             member.reachable

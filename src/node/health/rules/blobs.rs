@@ -13,7 +13,7 @@ pub struct Obstacle {
     pub cause: String,
     /// What the operator should do.
     pub next_step: &'static str,
-    /// The kinds of checks that name the nodes, drives or links at fault.
+    /// The kinds of checks that identify the nodes, drives or links that cause the obstacle.
     pub(super) reported_by: &'static [CheckKind],
 }
 
@@ -23,6 +23,8 @@ const OUTAGES: &[CheckKind] = &[CheckKind::NodeDown, CheckKind::DriveFault];
 pub(super) fn check(found: &mut Observations, status: &Status) {
     let first = found.all.len();
     check_counts(found, status);
+
+    // If repair cannot run at all, that advice replaces the next step of every check that was just added.
     if let Some(first_step) = step_before_repair(status) {
         for observation in &mut found.all[first..] {
             first_step.clone_into(&mut observation.check.next_step);
@@ -49,6 +51,7 @@ fn check_counts(found: &mut Observations, status: &Status) {
     if data.unavailable.blobs > 0 {
         check_unavailable(found, status);
     }
+
     let await_repair = "wait for repair: `hamster jobs` shows its progress";
     if data.critical.blobs > 0 {
         let message = format!("critical: {} with no redundancy left", data.critical);
@@ -65,6 +68,7 @@ fn check_counts(found: &mut Observations, status: &Status) {
         );
         found.add(CheckKind::Misplaced, message, "wait for the shards to move");
     }
+
     if data.stuck.blobs > 0 {
         let Obstacle {
             cause, next_step, ..
@@ -113,6 +117,7 @@ fn check_unavailable(found: &mut Observations, status: &Status) {
         );
         return;
     }
+
     if has_opening_drive(status) && !status.counted_members().any(is_partly_down) {
         found.add(
             CheckKind::Unavailable,
@@ -121,6 +126,7 @@ fn check_unavailable(found: &mut Observations, status: &Status) {
         );
         return;
     }
+
     let mut drives = status.members.iter().flat_map(|member| &member.drives);
     let has_faulty_drive =
         drives.any(|drive| drive.fault.is_some() && drive.fault() != DiskFault::Missing);
@@ -150,6 +156,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
             }
         }
     }
+
     if status.counted_members().any(|member| member.detached) {
         Obstacle {
             cause: "nodes that the recovery left out have the shards, or would have to take them"
@@ -200,12 +207,13 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     }
 }
 
-/// Explains what will happen when a node or drive that is down is marked out.
+/// Explains why blobs are stuck while a node or drive is down, and whether marking it out will help.
 fn outage_obstacle(data: &Data) -> Obstacle {
     let delay = duration(Duration::from_millis(data.out_delay_ms));
     let repairable = data.awaiting_out_delay;
     let replace = "bring back the node or drive that is down, replace it with `hamster join --replaces` or \
                    `hamster drive replace`, or add a drive or a node";
+
     let (cause, next_step) = if repairable.blobs == 0 {
         (
             "no other drive may take the missing shards".to_owned(),
@@ -222,6 +230,7 @@ fn outage_obstacle(data: &Data) -> Obstacle {
             "bring back the node or drive that is down, or run `hamster drain` on it to rebuild them now",
         )
     };
+
     Obstacle {
         cause,
         next_step,

@@ -1,7 +1,7 @@
 //! Decides which checks are consequences of which others.
 //!
-//! Every relation is an arm of [`Situation::relation`]. It must follow from the report, not merely be
-//! likely: a check without a known cause stays a finding of its own, with its own next step.
+//! Every relation is an arm of [`Situation::relation`]. Add a relation only if the report proves it, and not if it is
+//! merely likely. A check without a known cause stays a finding of its own, with its own next step.
 
 use super::blobs::why_stuck;
 use super::{Observation, Subject};
@@ -11,9 +11,9 @@ use crate::health::report::{Drive, DriveState, Member, Status, Wait};
 /// How a check depends on another.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Relation {
-    /// It results from the other check, or lasts because of it.
+    /// The check results from the other check, or persists because of it.
     Follows,
-    /// It says nothing that the other check does not, so it is not shown.
+    /// The check adds nothing to the other check, so it is not shown.
     Repeats,
 }
 
@@ -46,6 +46,7 @@ impl<'a> Situation<'a> {
         if self.repeats(effect, cause) {
             return Some(Relation::Repeats);
         }
+
         let status = self.status;
         let pending = &status.data.pending;
         let is_same_node = || effect.subject.shares_node_with(&cause.subject);
@@ -125,18 +126,19 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// Whether the reporting node would be current if it could reach a quorum.
+    /// Whether a missing quorum, rather than its own startup or fault, is what keeps the reporting node from being
+    /// current.
     fn has_lost_quorum(&self) -> bool {
         !is_reporter_kept_out_of_raft(self.status)
     }
 
-    /// Whether a check is about a voter, while too few voters are left.
+    /// Whether a check is about a voter, and too few voters work for a quorum.
     fn is_missing_voter(&self, observation: &Observation) -> bool {
         let mut voters = self.voters_without_quorum.iter();
         voters.any(|voter| observation.subject.involves(&voter.name))
     }
 
-    /// Returns the own report of the node that a check is about.
+    /// Returns the report that was sent by the node that a check is about.
     fn report<'b>(&'b self, observation: &'b Observation) -> Option<&'b Status> {
         self.status.of(observation.subject.member()?)
     }
@@ -159,6 +161,7 @@ fn is_kept_out_of_raft(status: &Status, member: &Member) -> bool {
     if report.waits_for.is_empty() {
         return false;
     }
+
     let metadata = report.metadata.as_ref();
     let is_inconsistent = metadata.is_some_and(|metadata| metadata.inconsistency.is_some());
     match report.wait() {
@@ -174,6 +177,7 @@ fn voters_without_quorum(status: &Status) -> Vec<&Member> {
             .iter()
             .filter_map(|number| status.member(*number))
             .collect();
+
         let mut working = voters.clone();
         working.retain(|voter| voter.reachable && !is_kept_out_of_raft(status, voter));
         if 2 * status.count_linked(&working) <= numbers.len() {
@@ -183,7 +187,7 @@ fn voters_without_quorum(status: &Status) -> Vec<&Member> {
     Vec::new()
 }
 
-/// Whether a check reports a fault because of which objects lack shards.
+/// Whether a check reports a fault that explains why objects are missing shards.
 fn costs_shards(status: &Status, observation: &Observation) -> bool {
     // An empty drive matters only if shards have nowhere else to go.
     let is_needed = |drive: &Drive| {
@@ -212,7 +216,7 @@ fn is_own_link(status: &Status, observation: &Observation) -> bool {
     own_member.is_some_and(|member| observation.subject.involves(&member.name))
 }
 
-/// Whether a target's failed copy has failed with the same error as every other attempt.
+/// Whether the example of a target's failed versions has the same error as the target's outage.
 fn has_error_of_outage(observation: &Observation) -> bool {
     let Subject::Target(target) = observation.subject else {
         return false;

@@ -21,6 +21,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
             "correct the labels with `hamster tune --node`",
         ),
     }
+
     for class in &data.classes {
         let name = &class.name;
         if class.spilled.blobs > 0 {
@@ -34,6 +35,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                 format!("bring back or replace the drives that are down, or add {name} drives"),
             );
         }
+
         if class.is_too_small {
             found.add(
                 CheckKind::ClassTooSmall,
@@ -44,7 +46,8 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                 format!("add {name} drives on other nodes or disks"),
             );
         }
-        // Only the hard drives get large objects without being asked.
+
+        // Only the hard drives get large objects by default, so only their profile is worth a note.
         if let Some(profile) = &class.profile
             && *profile != data.cluster_profile
             && name == DriveClass::Hdd.name()
@@ -60,6 +63,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
             );
         }
     }
+
     if data.pending.transition.blobs > 0 {
         found.add(
             CheckKind::Transition,

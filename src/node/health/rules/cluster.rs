@@ -1,5 +1,5 @@
-//! Checks the cluster as a whole: whether it serves, its jobs, unfinished maintenance and its
-//! shape.
+//! Checks the cluster as a whole: whether it serves requests, its jobs, unfinished maintenance, its size and its
+//! profile.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,7 @@ pub(super) fn check_service(found: &mut Observations, status: &Status) {
             "see what each node waits for, and provide it",
         );
     }
+
     if !status.data.accepts_writes {
         found.add(
             CheckKind::WritesImpossible,
@@ -53,6 +54,7 @@ pub(super) fn check_recovery(found: &mut Observations, status: &Status) {
     if !status.is_recovering {
         return;
     }
+
     if status.awaits_readmission() {
         found.add(
             CheckKind::RecoveryUnconfirmed,
@@ -78,6 +80,7 @@ pub(super) fn check_upgrade(found: &mut Observations, status: &Status) {
         .filter(|member| Some(member.generation) < latest_generation)
         .map(|member| member.name.as_str())
         .collect();
+
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in status.counted_members() {
         versions
@@ -85,6 +88,7 @@ pub(super) fn check_upgrade(found: &mut Observations, status: &Status) {
             .or_default()
             .push(&member.name);
     }
+
     if !outdated_nodes.is_empty() {
         found.add(
             CheckKind::Upgrade,
@@ -131,6 +135,7 @@ pub(super) fn check_size(found: &mut Observations, status: &Status) {
         .counted_members()
         .filter(|member| member.state() != MemberState::Draining)
         .collect();
+
     match staying_members[..] {
         [only] if only.drives.len() > 1 => found.add(
             CheckKind::SingleNode,
@@ -157,10 +162,11 @@ pub(super) fn check_size(found: &mut Observations, status: &Status) {
 
 /// Notes an unexpected profile, and blobs that may still be re-encoded or moved.
 pub(super) fn check_profile(found: &mut Observations, status: &Status) {
-    // The profile is only that of the nodes that are back.
+    // Until all nodes are readmitted or removed, the profile reflects only the nodes that are back.
     if status.awaits_readmission() {
         return;
     }
+
     let data = &status.data;
     let profile = &data.cluster_profile;
     if let Some(pinned) = &data.pinned_profile
@@ -172,6 +178,7 @@ pub(super) fn check_profile(found: &mut Observations, status: &Status) {
             "add drives or nodes, or run `hamster profile auto`",
         );
     }
+
     if let Some(default) = &data.weaker_default {
         found.add(
             CheckKind::KeptProfile,
@@ -183,6 +190,7 @@ pub(super) fn check_profile(found: &mut Observations, status: &Status) {
              auto`",
         );
     }
+
     if data.other_profile.blobs > 0 {
         let profile = if data.classes.is_empty() {
             profile
@@ -195,6 +203,7 @@ pub(super) fn check_profile(found: &mut Observations, status: &Status) {
             "run `hamster optimize` to re-encode those that repair leaves unchanged",
         );
     }
+
     if data.pending.rebalance.blobs > 0 {
         found.add(
             CheckKind::Rebalance,

@@ -11,12 +11,12 @@ use crate::text::{bytes, counted};
 
 /// A drive is almost full when less than one twentieth of the space for its shards is free.
 const ALMOST_FULL_DIVISOR: u64 = 20;
-/// A drive is also almost full when it has less room than this, bytes, unless it is so small that this is much of its space.
+/// A drive is also almost full when it has less than this many bytes of room, unless the drive is very small.
 const ALMOST_FULL_BYTES: u64 = 64 << 20;
-/// Such a drive is almost full when less than one quarter of the space for its shards is free.
+/// A very small drive is almost full when less than one quarter of the space for its shards is free.
 const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 
-/// Reports a drive's past corruption, a hold on its sweep, and its most serious current problem.
+/// Reports a drive's past corruption, a hold on its orphan sweep, and its most serious current problem.
 pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, drive: &Drive) {
     let name = drive_name(member, drive);
     let make_room = "add a drive or a node, enlarge it, or delete objects";
@@ -68,7 +68,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
             "wait: its shards do not count until the check is complete. If this lasts, read the log of its node \
              before you stop it",
         );
-        // The records of a removed log cannot be copied on a full drive.
+        // Report a full drive too, because the records of a removed log cannot be copied on it.
         if drive.full {
             found.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
         }
@@ -166,8 +166,8 @@ fn is_almost_full(drive: &Drive, free_bytes: u64) -> bool {
     room < least_room.max(shard_space / ALMOST_FULL_DIVISOR)
 }
 
-/// Whether a drive has yet to check its contents. The report of its own node is preferred, because
-/// a failing link may keep the news from reaching this node.
+/// Whether a drive has not checked its contents yet. Prefers the report of the drive's own node, because a failing link
+/// may keep this node from learning that the check has finished.
 fn is_unverified(status: &Status, member: &Member, drive: &Drive) -> bool {
     match status.of(member) {
         Some(report) => report

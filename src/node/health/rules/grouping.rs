@@ -1,9 +1,9 @@
 //! Groups the checks into findings, so that each cause is shown once, with one next step.
 //!
-//! 1. Checks without a cause form one finding if they have the same next step, as two dead nodes do.
-//! 2. Any other check is a consequence in the finding from which it results, however indirectly.
-//! 3. The checks that result from several findings form one more finding, which follows those. The
-//!    counts of objects do not say how much each fault has contributed, so none takes the blame.
+//! 1. Checks without a cause form one finding if they have the same next step. Two nodes that are down are an example.
+//! 2. A check that results from one finding, directly or indirectly, is a consequence in that finding.
+//! 3. The checks that result from several findings form one *joint* finding, which is listed after those findings. The
+//!    counts of objects do not show how much each fault has contributed, so no single fault is blamed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,7 +30,8 @@ struct Group<'a> {
     repetitions: Vec<usize>,
 }
 
-/// The order of findings. Within each place, the worst come first.
+/// The order of findings: those that cause the joint finding, the joint finding, and then all others. Within each
+/// place, the worst findings come first.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     BeforeJoint,
@@ -45,10 +46,12 @@ pub(super) fn judge(status: &Status, mut observations: Vec<Observation>) -> Heal
     let dependencies = find_dependencies(status, &observations);
     let mut groups = group(&observations, &dependencies);
     groups.sort_by_cached_key(|group| (group.place, Reverse(group.severity(&observations))));
+
     let mut health = Health::default();
     for group in &groups {
         group.add_to(&mut health, status, &observations);
     }
+
     let worst = health.checks.iter().map(Check::status).max();
     health.set_status(worst.unwrap_or(Severity::Ok));
     health
@@ -72,6 +75,8 @@ fn find_dependencies(status: &Status, observations: &[Observation]) -> Vec<Depen
 fn group<'a>(observations: &'a [Observation], dependencies: &[Dependencies]) -> Vec<Group<'a>> {
     let (causes, effects): (Vec<usize>, Vec<usize>) =
         (0..observations.len()).partition(|position| dependencies[*position].is_empty());
+
+    // Checks without a cause share a group if they have the same next step.
     let mut groups: Vec<Group> = Vec::new();
     for cause in causes {
         let step = &observations[cause].check.next_step;
@@ -84,6 +89,8 @@ fn group<'a>(observations: &'a [Observation], dependencies: &[Dependencies]) -> 
             }),
         }
     }
+
+    // Every other check joins the group from which it results, or the joint group if it results from several.
     let mut joint = Group {
         step: JOINT_STEP,
         place: Place::Joint,
@@ -97,6 +104,7 @@ fn group<'a>(observations: &'a [Observation], dependencies: &[Dependencies]) -> 
             .collect();
         let mut relations = dependencies[effect].iter().map(|(_, relation)| *relation);
         let is_repetition = relations.any(|relation| relation == Relation::Repeats);
+
         match &mut origins[..] {
             [first, ..] if is_repetition => first.repetitions.push(effect),
             [only] => only.consequences.push(effect),
@@ -108,6 +116,7 @@ fn group<'a>(observations: &'a [Observation], dependencies: &[Dependencies]) -> 
             }
         }
     }
+
     if !joint.causes.is_empty() {
         groups.push(joint);
     }
@@ -141,8 +150,8 @@ impl Group<'_> {
         severities.max().unwrap_or(Severity::Ok)
     }
 
-    /// Appends the finding and its checks. A cause keeps the next step that names its own node or
-    /// drive, and the other checks get the finding's.
+    /// Appends the finding and its checks to `health`. Each cause keeps a next step that is filled in with its own node
+    /// or drive. The other checks get the finding's next step.
     fn add_to(&self, health: &mut Health, status: &Status, observations: &[Observation]) {
         let caution = self.caution(status, observations);
         let mut own_steps = Vec::new();
@@ -164,6 +173,7 @@ impl Group<'_> {
                 ..observations[position].check.clone()
             });
         }
+
         health.findings.push(Finding {
             status: self.severity(observations).into(),
             causes: (first_cause..first_consequence).collect(),
@@ -172,14 +182,14 @@ impl Group<'_> {
         });
     }
 
-    /// Returns the sentence that follows the next step while objects are at risk.
+    /// Returns the warning that is appended to the next step while objects are at risk, or an empty string.
     fn caution(&self, status: &Status, observations: &[Observation]) -> &'static str {
         let has = |kind| {
             self.all()
                 .any(|position| observations[position].kind == kind)
         };
         if !status.data.is_current {
-            // The counts may be stale, and a recovery needs nodes to be stopped.
+            // Give no warning: the counts may be stale, and a recovery requires stopping nodes.
             ""
         } else if has(CheckKind::Unavailable) {
             ". Do not stop another node. `hamster damaged` lists the objects"

@@ -1,4 +1,4 @@
-//! Checks the histories of buckets.
+//! Checks the buckets' histories, which provide point-in-time recovery.
 
 use super::Observations;
 use crate::health::CheckKind;
@@ -9,6 +9,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
     let Some(history) = &status.data.history else {
         return;
     };
+
     for bucket in &history.full {
         found.add(
             CheckKind::HistoryFull,
@@ -22,6 +23,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
             ),
         );
     }
+
     for bucket in &history.misdated {
         found.add(
             CheckKind::HistoryMisdated,
@@ -36,6 +38,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
             ),
         );
     }
+
     for bucket in &history.incomplete_rewinds {
         found.add(
             CheckKind::RewindIncomplete,
@@ -51,11 +54,12 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
     }
 }
 
-/// Adds to the advice about full drives that a deletion may free nothing.
+/// Extends the next step for full drives: while buckets have a history, deleting objects may free no space.
 pub(super) fn explain_space(found: &mut Observations, status: &Status) {
     let Some(history) = &status.data.history else {
         return;
     };
+
     for observation in &mut found.all {
         if matches!(
             observation.kind,

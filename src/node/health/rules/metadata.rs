@@ -1,11 +1,12 @@
-//! Checks the copies and the consistency of each node's metadata.
+//! Checks the mirrors and the consistency of each node's metadata.
 
 use super::Observations;
 use crate::health::CheckKind;
 use crate::health::report::MetadataStatus;
 use crate::text::counted;
 
-/// Reports the problems with the metadata of the node called `name`, which has the master keys with these fingerprints.
+/// Reports the problems with the metadata of the node called `name`. `master_keys` lists the fingerprints of that
+/// node's master keys.
 pub(super) fn check(
     found: &mut Observations,
     name: &str,

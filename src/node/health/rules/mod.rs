@@ -1,13 +1,13 @@
 //! The health verdict: a pure function of a status report. `status`, the metrics and the event log
 //! all show its result.
 //!
-//! ERROR means that requests fail, that one more failure loses data which should be redundant, or
-//! that the metadata may be wrong.
-//! WARN means that something is down, faulty or not fully redundant. A check with the status OK is
-//! a note, and needs no action.
+//! - ERROR means that requests fail, that one more failure would lose data which should be redundant, or that the
+//!   metadata may be wrong.
+//! - WARN means that something is down, faulty or not fully redundant.
+//! - A check with the status OK is a note, and needs no action.
 //!
-//! Each rule reports what it sees, with the next step that would apply if nothing else were wrong.
-//! `causes` knows which checks result from which, and `grouping` makes one finding of each cause.
+//! Each rule reports what it sees, with the next step that would apply if nothing else were wrong. `causes` then
+//! decides which checks result from which, and `grouping` combines each cause and its consequences into one finding.
 
 mod blobs;
 mod causes;
@@ -34,7 +34,7 @@ use crate::text::shell_word;
 /// A job's error is reported for this long. A job that keeps failing fails again within this time.
 pub const RECENT_ERROR: Duration = JOB_BACKOFF.longest.saturating_mul(2);
 
-/// Judges the cluster by everything that the report holds, including the reports of peers.
+/// Returns the verdict on the cluster, based on the whole report, including the reports of peers.
 pub fn verdict(status: &Status) -> Health {
     let mut found = Observations::default();
     cluster::check_service(&mut found, status);
@@ -47,7 +47,9 @@ pub fn verdict(status: &Status) -> Health {
     cluster::check_profile(&mut found, status);
     classes::check(&mut found, status);
     history::check(&mut found, status);
+
     nodes::check_links(&mut found, status);
+
     for member in &status.members {
         found.subject = Subject::Node(member);
         nodes::check_state(&mut found, status, member);
@@ -65,19 +67,22 @@ pub fn verdict(status: &Status) -> Health {
             }
         }
     }
+
     for target in &status.targets {
         found.subject = Subject::Target(target);
         targets::check(&mut found, target);
     }
+
+    // This step extends the checks of full drives, so it must run after them.
     history::explain_space(&mut found, status);
     grouping::judge(status, found.all)
 }
 
-/// The checks so far.
+/// The checks that the rules have reported so far.
 #[derive(Default)]
 struct Observations<'a> {
     all: Vec<Observation<'a>>,
-    /// What the next checks are about.
+    /// The subject that is attached to the checks that are added next.
     subject: Subject<'a>,
 }
 
@@ -89,8 +94,8 @@ struct Observation<'a> {
 }
 
 impl Observations<'_> {
-    /// Adds a check. Its next step names the subject only as [`Subject::fill_in`] describes, so
-    /// that the same problem of several subjects becomes one finding.
+    /// Adds a check. The next step must refer to the subject only by the placeholders of [`Subject::fill_in`], so that
+    /// several subjects with the same problem form one finding.
     fn add(&mut self, kind: CheckKind, message: impl Into<String>, next_step: impl Into<String>) {
         self.add_check(kind, Check::new(kind, message, next_step));
     }
@@ -138,7 +143,7 @@ impl Subject<'_> {
         }
     }
 
-    /// Whether this is the node with this name, one of its drives, or one of its links.
+    /// Whether the subject is the named node, one of its drives, or one of its links.
     fn involves(&self, node: &str) -> bool {
         match self {
             Subject::Links(nodes) => nodes.contains(&node),
@@ -146,7 +151,7 @@ impl Subject<'_> {
         }
     }
 
-    /// Whether `other` involves this node, or the node of this drive.
+    /// Whether `other` involves the subject's node. The node of a drive is the member that has the drive.
     fn shares_node_with(&self, other: &Subject) -> bool {
         self.member()
             .is_some_and(|member| other.involves(&member.name))

@@ -9,7 +9,7 @@ use crate::health::report::{LinkFault, Member, MemberState, Status, Wait};
 use crate::health::{Check, CheckKind};
 use crate::text::{counted, duration};
 
-/// What to check in a network.
+/// The usual causes of a network fault, which a next step tells the operator to check.
 const NETWORK_FAULTS: &str = "routes, firewalls, MTU, packet loss, cables and bandwidth";
 
 /// Reports a member that is not both up and active.
@@ -17,7 +17,7 @@ pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Me
     let name = &member.name;
     match member.state() {
         MemberState::Unknown => {}
-        // A member that has lost its metadata sees itself in this state too.
+        // A member that has lost its metadata also sees itself as joining.
         MemberState::Joining if member.reachable => found.add(
             CheckKind::NodeJoining,
             format!("{name} is running, and has yet to catch up with the cluster's metadata"),
@@ -65,6 +65,7 @@ fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
     if member.state() == MemberState::Out {
         message += ", and marked out";
     }
+
     let witnesses = peers_that_see(status, member, |view| view.reachable);
     let next_step = if !witnesses.is_empty() {
         message += &format!(", although {} can reach it", witnesses.join(", "));
@@ -81,7 +82,7 @@ fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
     found.add(CheckKind::NodeDown, message, next_step);
 }
 
-/// Returns the names of the members whose own view of `member` meets a condition.
+/// Returns the names of the members in whose own reports `member` meets a condition.
 fn peers_that_see<'a>(
     status: &'a Status,
     member: &Member,
@@ -109,6 +110,7 @@ pub(super) fn check_contact(found: &mut Observations, status: &Status, member: &
             "check its load and its log",
         );
     }
+
     let cut_off_peers = peers_that_see(status, member, |view| !view.reachable);
     if !cut_off_peers.is_empty() {
         found.add(
@@ -119,8 +121,8 @@ pub(super) fn check_contact(found: &mut Observations, status: &Status, member: &
     }
 }
 
-/// Reports the faulty links. The links of one node are reported together, since its own network is
-/// their likely cause.
+/// Reports the faulty links. All faulty links of one node form one check, because that node's own network is their
+/// likely cause.
 pub(super) fn check_links<'a>(found: &mut Observations<'a>, status: &'a Status) {
     let mut links = faulty_links(status);
     while let Some(node) = most_frequent_end(&links) {
@@ -132,6 +134,7 @@ pub(super) fn check_links<'a>(found: &mut Observations<'a>, status: &'a Status) 
                 problem = "connections break or time out";
             }
         }
+
         found.subject = Subject::Links([&[node], &others[..]].concat());
         if let [other] = others[..] {
             found.add(
@@ -168,6 +171,7 @@ pub(super) fn check_own_report(found: &mut Observations, member: &Member, report
             next_step,
         );
     }
+
     for check in &report.warning_checks {
         let named_check = Check {
             message: format!("{name}: {}", check.message),
@@ -175,6 +179,7 @@ pub(super) fn check_own_report(found: &mut Observations, member: &Member, report
         };
         found.add_check(CheckKind::NodeWarning, named_check);
     }
+
     for note in &report.drive_notes {
         found.add(
             CheckKind::SharedFileSystem,
@@ -182,6 +187,7 @@ pub(super) fn check_own_report(found: &mut Observations, member: &Member, report
             "give each drive its own disk",
         );
     }
+
     if report.suspect_shards > 0 {
         let shards = counted(report.suspect_shards, "shard");
         found.add(

@@ -1,8 +1,11 @@
-//! Tells an operator what to do about a drive that is dead or dying.
+//! Tells an operator what to do about a drive that has failed or is failing.
 //!
-//! Every command in this advice is accepted in the state for which it is given. `drive replace` refuses a drive that
-//! was already replaced, and the path of a drive that is still open. A drain ends only if other drives can take the
-//! shards. The steps have the placeholders of [`Subject::fill_in`].
+//! Every command that the advice suggests must work in the state for which it is suggested. Three limits matter:
+//! - `drive replace` rejects a drive that was already replaced.
+//! - `drive replace` rejects the path of a drive that is still open.
+//! - A drain finishes only if other drives can take the shards.
+//!
+//! The steps contain the placeholders of [`Subject::fill_in`].
 
 use super::Subject;
 use crate::health::report::{DiskFault, Drive, DriveState, Member, Status, json_name};
@@ -19,13 +22,14 @@ pub(super) const AWAIT_REMOVAL: &str = "wait: it has been replaced, and disappea
 pub(super) const CHECK_DATA_DIR: &str =
     "check dmesg, and the disk of its data directory; if that disk is lost, replace the node";
 
-/// Returns the next step for a drive that has a fault or keeps corrupting shards; `None` for any other.
+/// Returns the next step for a drive that has a fault or keeps corrupting shards, or `None` for any other drive.
 pub fn dead_drive_step(status: &Status, member: &Member, drive: &Drive) -> Option<String> {
     is_dead(member, drive)
         .then(|| Subject::Drive(member, drive).fill_in(&cure(status, member, drive)))
 }
 
-/// Names a dead drive outside the member `except` and says how to replace it.
+/// Describes the dead drive with the most shards, and says how to replace it. Ignores the drives of the member
+/// `except`, drives that were already replaced, and drives that only report a fault of their node's data directory.
 pub fn awaited_replacement(status: &Status, except: &Member) -> Option<String> {
     let others = status
         .counted_members()
@@ -78,7 +82,8 @@ pub(super) fn cure(status: &Status, member: &Member, drive: &Drive) -> String {
         format!("check dmesg. If its disk is lost, {replacement}")
     };
 
-    // Shards that must stay on a corrupting drive count as healthy, and so never as stuck.
+    // Shards that cannot leave a corrupting drive count as healthy and never as stuck, so look at the pending drain for
+    // such a drive.
     let data = &status.data;
     let others_can_take_shards = match drive.fault {
         Some(_) => data.stuck.blobs <= data.awaiting_out_delay.blobs,
@@ -93,7 +98,7 @@ pub(super) fn cure(status: &Status, member: &Member, drive: &Drive) -> String {
     step
 }
 
-/// Returns the next step for a drive that works, and shows signs of dying.
+/// Returns the next step for a drive that still works, but shows signs of failing.
 pub(super) fn inspection(drive: &Drive) -> String {
     if drive.replaced {
         AWAIT_REMOVAL.to_owned()
@@ -104,12 +109,13 @@ pub(super) fn inspection(drive: &Drive) -> String {
 
 /// Says where to mount the new disk, and which command to run then.
 fn replacement(status: &Status, drive: &Drive) -> String {
-    // A hung drive cannot be closed, a corrupting one has shards that are intact, and drive 0 is the data directory.
+    // Three kinds of drive cannot be replaced at their own path: a hung drive cannot be closed, a corrupting drive
+    // still has intact shards, and drive 0 is the data directory.
     match drive.fault.map(|_| drive.fault()) {
         Some(DiskFault::Missing) if drive.number != 0 => {
             format!("mount an empty disk in its place, and {REPLACE_IN_PLACE}")
         }
-        // Reads may still work, so the disk stays for as long as any object may depend on it.
+        // A failing disk may still serve reads, so it stays mounted while any object may depend on it.
         Some(DiskFault::Failing) if drive.number != 0 && !has_unreadable_objects(status) => {
             format!(
                 "unmount it with --lazy, mount an empty disk in its place, and {REPLACE_IN_PLACE}"

@@ -7,9 +7,10 @@ use crate::health::CheckKind;
 use crate::health::report::{FailedCopy, Outage, TargetLoad};
 use crate::text::{counted, duration, quoted};
 
-/// A target that lacks an older notification is behind.
+/// A target is behind if a notification has waited for longer than this.
 const NOTIFICATION_AGE_MAX: Duration = Duration::from_secs(60);
-/// A target that lacks an older version is behind. AWS promises this time with "S3 Replication Time Control".
+/// A target is behind if a version has waited for longer than this to be replicated. AWS promises this time with "S3
+/// Replication Time Control".
 const REPLICA_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 pub(super) fn check(found: &mut Observations, target: &TargetLoad) {
@@ -28,6 +29,7 @@ fn check_progress(found: &mut Observations, target: &TargetLoad) {
     } else {
         NOTIFICATION_AGE_MAX
     };
+
     if let Some(Outage {
         bucket,
         duration_ms,
@@ -57,6 +59,7 @@ fn check_gaps(found: &mut Observations, target: &TargetLoad) {
         "have the receiver compare its state with a listing of the buckets"
     };
     let next_step = format!("{remedy}, then run `hamster target acknowledge TARGET`");
+
     if target.missed > 0 {
         let count = counted(target.missed, "change");
         let message = if target.is_s3 {
@@ -70,6 +73,7 @@ fn check_gaps(found: &mut Observations, target: &TargetLoad) {
         };
         found.add(CheckKind::ChangesMissed, message, &next_step);
     }
+
     if let Some(example) = &target.lost_example {
         found.add(
             CheckKind::ChangesMissed,
@@ -78,6 +82,7 @@ fn check_gaps(found: &mut Observations, target: &TargetLoad) {
              deleted on purpose, run `hamster target acknowledge TARGET`",
         );
     }
+
     if target.was_recovered {
         found.add(
             CheckKind::ChangesMissed,
@@ -92,6 +97,7 @@ fn check_failures(found: &mut Observations, target: &TargetLoad) {
     let Some(example) = &target.failed_example else {
         return;
     };
+
     let FailedCopy { bucket, error, .. } = example;
     let key = quoted(&example.key);
     match &example.event {
