@@ -435,8 +435,8 @@ def test_the_commands_for_troubleshooting_name_the_cause(site):
     with Page("how-to/troubleshooting.md") as page:
         node.run("chmod 600 /etc/hamster/s3.key; systemctl restart hamster")
         until(lambda: node.service("ActiveState") == "failed", 120, "the node to refuse")
-        until(lambda: "node-3 is down for" in site.checks(), 60)
-        assert_shown(page, run_section(site, page, "Ask the cluster", on=["node-1"]), "node-3 is down for")
+        until(lambda: "node-3 has been down for" in site.checks(), 60)
+        assert_shown(page, run_section(site, page, "Ask the cluster", on=["node-1"]), "node-3 has been down for")
         log, ready = page.blocks("Read the log")
         assert_shown(page, site.run(log, on=["node-3"]), "/etc/hamster/s3.key")
         site["node-2"].run("systemctl stop hamster")

@@ -108,7 +108,7 @@ def test_a_reader_kills_one_of_three_nodes_and_keeps_the_data(desk):
         kill, use, status = page.blocks("Kill a node")
         terminal.run(kill)
         terminal.run(use)
-        terminal.repeat(status, lambda output: "n2 is down" in output)
+        terminal.repeat(status, lambda output: "n2 has been down for" in output)
 
         restart, status, download = page.blocks("Bring it back")
         terminal.run(restart)

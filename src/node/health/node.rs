@@ -17,8 +17,8 @@ use crate::telemetry::metrics::Readiness;
 use crate::text::bytes;
 
 /// The next step while the disk of a data directory is full.
-pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk. It must keep \
-     free up to 256 MiB, plus the size of the metadata store and of one checkpoint";
+pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk. The node needs up to \
+     256 MiB of free space on that disk, plus the size of the metadata store and of one checkpoint";
 
 /// The stage of a node's process, from startup to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -134,18 +134,18 @@ impl fmt::Display for Need {
             Need::WorkingDisk(fault) => write!(out, "{subject} ({fault})"),
             Need::RootCredential => write!(
                 out,
-                "{subject} (restart this node with the credentials that all members last shared, \
-                 either as its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
-                 HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use those of the recovered \
-                 metadata; if they are lost, restart every member with the same new ones)"
+                "{subject} (restart this node with the credentials that all members last shared, either as its root \
+                 credential or in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use \
+                 the credentials of the recovered metadata; if the credentials are lost, restart every member with \
+                 the same new credentials)"
             ),
             Need::PreviousRootCredential(key) => write!(
                 out,
-                "{subject} (it decrypts the secrets of access keys such as {key}: restart this node \
-                 with it in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or correct those if they \
-                 are set; if it is lost, \
-                 run `hamster key rotate` or `hamster key revoke` for each key that `hamster key list` \
-                 shows as unusable, but replace the access keys of an IAM user through the IAM API)"
+                "{subject} (it decrypts the secrets of access keys such as {key}. Restart this node with the \
+                 previous credential in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or correct \
+                 these variables if they are already set. If the previous credential is lost, run `hamster key \
+                 rotate` or `hamster key revoke` for each key that `hamster key list` shows as unusable. For an IAM \
+                 user, replace the access keys through the IAM API instead)"
             ),
             Need::Region(region) => {
                 write!(out, "{subject} (restart this node with --region {region})")
@@ -268,8 +268,8 @@ impl Warning {
             }
             Warning::DataDirFull => "the disk of the data directory is full".to_owned(),
             Warning::LogFull => {
-                "the disk of the data directory is too full for the Raft log, so deletes and \
-                                 the starts of other nodes may have to wait"
+                "the disk of the data directory is too full for the Raft log, so deletes and the startup of other \
+                 nodes may have to wait"
                     .to_owned()
             }
             Warning::IndexMemory {
@@ -283,13 +283,13 @@ impl Warning {
                 };
                 let limit = bytes(*limit_bytes);
                 format!(
-                    "the index of the shards takes {share} the {limit} of memory that it can have"
+                    "the index of the shards takes {share} the {limit} of memory that it may use"
                 )
             }
             Warning::IgnoredDriveFlag(reason) => reason.clone(),
             Warning::SkippedChanges(count) => {
                 format!(
-                    "the start has skipped {} of --apply",
+                    "startup skipped {} from the --apply files",
                     crate::text::counted(*count, "change")
                 )
             }
@@ -305,16 +305,17 @@ impl Warning {
                 "restart without HAMSTER_OLD_* once all clients use the new credential"
             }
             Warning::CredentialDiffers(_) => {
-                "restart all nodes with the same credentials before clients use them"
+                "restart all nodes with the same credentials before clients use the new credentials"
             }
             Warning::ZoneDiffers { .. } => {
-                "run `hamster tune --node NODE --zone ZONE` with the zone of the flag, or correct the flag"
+                "if the flag is right, run `hamster tune --node NODE --zone ZONE` with its value; otherwise correct \
+                 the flag"
             }
             Warning::DataDirFull => FREE_DATA_DIR,
             Warning::LogFull => "delete other files on that disk, or enlarge it",
             Warning::IndexMemory { .. } => {
-                "raise --memory if the node has that flag, and otherwise give the machine more \
-                 memory; or add nodes, or delete objects"
+                "raise --memory, or add memory to the machine if the node runs without that flag. Alternatively, add \
+                 nodes or delete objects"
             }
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
             Warning::SkippedChanges(_) => {

@@ -501,7 +501,7 @@ impl PeerCondition {
 impl fmt::Display for PeerCondition {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
-            Self::Joining => "was admitted, and has not served yet",
+            Self::Joining => "was admitted, but has not started serving yet",
             Self::Up => "is up",
             Self::UnstableLink => "has a faulty link: connections break or time out",
             Self::SlowLink => "has a faulty link: data moves slowly",

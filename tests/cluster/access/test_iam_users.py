@@ -68,7 +68,7 @@ def test_a_user_keeps_its_policies_when_the_previous_root_credential_is_lost(lab
     node.spawn()
 
     # The operator follows the advice of each message.
-    node.wait_unready("replace the access keys of an IAM user through the IAM API")
+    node.wait_unready("For an IAM user, replace the access keys through the IAM API")
     assert "hamster key disable tenant" in node.refuses("key", "rotate", "tenant")
     node.does("key", "disable", "tenant")
     until(node.is_ready)

@@ -398,7 +398,7 @@ def test_a_gap_beyond_the_logs_bound_is_counted_until_it_is_acknowledged(lab, re
     assert caught_up(node)[0]["missed"] == 500 and len(receiver.events()) == 1000
     with lab.without(lab.leader()) as survivor:
         survivor.shows(
-            lambda status: any("dropped 500 changes" in check["message"] for check in status["health"]["checks"])
+            lambda status: any("of 500 changes" in check["message"] for check in status["health"]["checks"])
         )
     assert node.report("target", "acknowledge", "hook")["changes"] == 500
     node.shows(lambda status: status["health"]["status"] == "OK")

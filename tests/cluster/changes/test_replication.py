@@ -300,7 +300,7 @@ def test_an_outage_beyond_the_logs_bound_ends_with_a_listing(lab, remote):
     copied = history(replica, BOX)
     assert copied.pop(("doomed", doomed)) and copied == history(source, BOX)
     assert "do not verify from here, but run `hamster target acknowledge b`" in node.refuses("replication", "wait", BOX)
-    assert "deletions among them" in node.checks()["changes_missed"] and verify(node)["surplus_keys"] == ["doomed"]
+    assert "missed deletions" in node.checks()["changes_missed"] and verify(node)["surplus_keys"] == ["doomed"]
 
 
 @pytest.mark.parametrize("recovered", ["source", "replica"])
@@ -636,7 +636,7 @@ def test_a_retention_that_the_copy_cannot_get_and_a_deletion_that_an_edit_drops_
     site.kill()
     source.delete_object(Bucket=BOX, Key="key 2", VersionId=doomed)
     replicate(node, name="all+delete-versions", prefix="key")
-    until(lambda: "changed rule" in node.checks().get("changes_missed", ""))
+    until(lambda: "rule was changed" in node.checks().get("changes_missed", ""))
 
 
 def test_a_page_that_answers_everything_with_200_is_no_replica(lab, remote):

@@ -161,7 +161,8 @@ def test_single_sign_on(fresh, cluster, bucket):
 
 def test_overview(console, cluster, s3):
     if cluster.down:
-        console.sees(f"{cluster.down.name} is down", console.card("Health").get_by_role("listitem").first)
+        outage = re.compile(f"{cluster.down.name} (is|has been) down")
+        console.sees(outage, console.card("Health").get_by_role("listitem").first)
         console.sees(re.compile("no redundancy left|needs attention"), console.card("Health").get_by_role("heading"))
     else:
         console.sees("The cluster is healthy", console.card("Health"))

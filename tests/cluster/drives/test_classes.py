@@ -191,7 +191,7 @@ def test_classes_can_be_turned_off_and_on(lab):
     objects = node.fill("k", 20, LARGE)
     lab.healed()
     assert set.union(*(classes_of(node, key) for key in objects)) == {"ssd", "hdd"}
-    assert "uses them alike" in node.checks()["classes_unused"]
+    assert "treats them the same" in node.checks()["classes_unused"]
     node.does("tune", "--drive-classes", "on")
     until(lambda: all(classes_of(node, key) == {"hdd"} for key in objects), 120, "the objects to move")
     node.check(objects)

@@ -301,7 +301,7 @@ def test_quickstart_is_ready_only_once_the_file_is_applied(lab):
 
 
 def warns_of_skipped_changes(node):
-    return until(lambda: "the start has skipped" in json.dumps(node.status()), what="the warning")
+    return until(lambda: "startup skipped" in json.dumps(node.status()), what="the warning")
 
 
 def test_a_restart_does_not_bring_back_revoked_or_rotated_credentials(lab):

@@ -474,7 +474,7 @@ impl HeldSweep {
     /// Describes the mismatch, as the rest of a sentence whose subject is the drive.
     pub fn describe(&self) -> String {
         format!(
-            "is missing {}, and holds {} ({}) that the metadata does not name",
+            "is missing {}, and holds {} ({}) that the metadata does not refer to",
             counted(self.missing_shards, "shard"),
             counted(self.unnamed_shards, "shard"),
             bytes(self.unnamed_bytes)

@@ -37,7 +37,9 @@ fn step_before_repair(status: &Status) -> Option<&'static str> {
     if !status.data.is_current {
         Some("first restore the quorum: nothing is repaired without it")
     } else if status.awaits_readmission() {
-        Some("first readmit or remove the nodes that the recovery left out: repair waits for that")
+        Some(
+            "first readmit or remove the nodes that the recovery left out: repair is paused until then",
+        )
     } else {
         None
     }
@@ -88,7 +90,7 @@ fn check_lost(found: &mut Observations, status: &Status) {
         "first bring back the nodes or drives that are down, because repair may be able to use \
          their shards; `hamster damaged` lists the objects"
     } else {
-        "check that the right disks are mounted, and not older copies of them. If so, `hamster \
+        "check that the right disks are mounted, and not older copies of them. If the disks are right, `hamster \
          damaged` lists the objects that repair cannot rebuild: upload them again, or delete them"
     };
     let message = format!("lost: {} with too few intact shards", status.data.lost);
@@ -159,7 +161,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
 
     if status.counted_members().any(|member| member.detached) {
         Obstacle {
-            cause: "nodes that the recovery left out have the shards, or would have to take them"
+            cause: "nodes that the recovery left out hold the shards, or are needed to store them"
                 .to_owned(),
             next_step: "readmit or remove those nodes",
             reported_by: &[CheckKind::NodeDetached],
@@ -181,7 +183,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     } else if any_corrupting {
         Obstacle {
             cause: "a drive keeps corrupting shards, and no other drive may take them".to_owned(),
-            next_step: "replace it with `hamster drive replace`, or add a drive or a node",
+            next_step: "replace that drive with `hamster drive replace`, or add a drive or a node",
             reported_by: &[CheckKind::DriveCorrupting],
         }
     } else if any_full {
@@ -192,16 +194,16 @@ pub fn why_stuck(status: &Status) -> Obstacle {
         }
     } else if status.has_joining_member() {
         Obstacle {
-            cause: "the new node has not served yet".to_owned(),
+            cause: "the new node has not started serving yet".to_owned(),
             next_step: "start the new node",
             reported_by: &[],
         }
     } else {
         Obstacle {
             cause: "no drive is left that may take the shards".to_owned(),
-            next_step: "bring back the nodes or drives that are out, replace them with `hamster join --replaces` or \
-                        `hamster drive replace`, run `hamster drain` on them to lower the profile, or add a drive \
-                        or a node",
+            next_step: "bring back the nodes or drives that are out, or replace them with `hamster join --replaces` \
+                        or `hamster drive replace`. Alternatively, run `hamster drain` on them to lower the profile, \
+                        or add a drive or a node",
             reported_by: OUTAGES,
         }
     }
@@ -221,13 +223,13 @@ fn outage_obstacle(data: &Data) -> Obstacle {
         )
     } else if repairable.blobs < data.stuck.blobs {
         let cause = format!(
-            "after {delay} of downtime, other drives can take the missing shards of only {repairable}"
+            "even after {delay} of downtime, other drives can take the missing shards of only {repairable}"
         );
         (cause, replace)
     } else {
         (
             format!("missing shards are rebuilt elsewhere only after {delay} of downtime"),
-            "bring back the node or drive that is down, or run `hamster drain` on it to rebuild them now",
+            "bring back the node or drive that is down, or run `hamster drain` on it to rebuild its shards now",
         )
     };
 

@@ -11,14 +11,14 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
         ClassUse::OneClass | ClassUse::On => {}
         ClassUse::Off => found.add(
             CheckKind::ClassesUnused,
-            "the cluster has SSDs and hard drives, but uses them alike",
+            "the cluster has SSDs and hard drives, but treats them the same",
             "run `hamster tune --drive-classes on` to move small objects to the SSDs, and large \
              ones to the hard drives",
         ),
         ClassUse::HostInSeveralZones => found.add(
             CheckKind::ClassesUnused,
-            "SSDs and hard drives are used alike, because a host has nodes in several zones",
-            "correct the labels with `hamster tune --node`",
+            "SSDs and hard drives are treated the same, because a host has nodes in several zones",
+            "correct the nodes' hosts or zones with `hamster tune --node`",
         ),
     }
 
@@ -71,7 +71,7 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                 "moving {} to their class of drives",
                 data.pending.transition
             ),
-            "none: it yields to repair and drains",
+            "none: this runs at a lower priority than repair and drains",
         );
     }
 }

@@ -18,8 +18,8 @@ pub(super) fn check_service(found: &mut Observations, status: &Status) {
         found.add(
             CheckKind::NoQuorum,
             message,
-            "if this lasts, check the network and the logs of the voters. If another node was \
-             recovered, see `hamster help recover`",
+            "if this lasts, check the network and the logs of the voters. If the cluster was recovered from another \
+             node, see `hamster help recover`",
         );
     } else if !status.members.iter().any(|member| status.is_ready(member)) {
         found.add(
@@ -44,7 +44,7 @@ pub(super) fn check_jobs(found: &mut Observations, status: &Status) {
             found.add(
                 CheckKind::JobFailing,
                 format!("the job {} failed and will be retried: {error}", job.name),
-                "see `hamster jobs` and that node's log",
+                "see `hamster jobs`, and the log of the node that reported the error",
             );
         }
     }
@@ -140,7 +140,7 @@ pub(super) fn check_size(found: &mut Observations, status: &Status) {
         [only] if only.drives.len() > 1 => found.add(
             CheckKind::SingleNode,
             "this is a single node: requests fail while it is down",
-            "to tolerate that too, grow to three nodes",
+            "to tolerate the loss of a node, grow to three nodes",
         ),
         [_] => found.add(
             CheckKind::SingleDrive,
@@ -211,7 +211,7 @@ pub(super) fn check_profile(found: &mut Observations, status: &Status) {
                 "rebalancing {} to even out the drives",
                 data.pending.rebalance
             ),
-            "none: it runs at the lowest priority",
+            "none: rebalancing runs at the lowest priority",
         );
     }
 }

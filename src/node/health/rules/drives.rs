@@ -19,7 +19,7 @@ const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 /// Reports a drive's past corruption, a hold on its orphan sweep, and its most serious current problem.
 pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, drive: &Drive) {
     let name = drive_name(member, drive);
-    let make_room = "add a drive or a node, enlarge it, or delete objects";
+    let make_room = "add a drive or a node, enlarge this drive, or delete objects";
 
     if let Some(counts) = drive.counts
         && counts.recently_corrupt
@@ -51,7 +51,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         found.add(
             CheckKind::DriveOpening,
             format!("{name} is opening{progress}"),
-            "wait: its shards can be read once it has loaded its index, and need no repair",
+            "wait: its shards need no repair, and can be read once the drive has loaded its index",
         );
     } else if drive.corrupting {
         found.add(
@@ -65,8 +65,8 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         found.add(
             CheckKind::DriveUnverified,
             format!("{name} has not checked its contents since it was opened or lost a file"),
-            "wait: its shards do not count until the check is complete. If this lasts, read the log of its node \
-             before you stop it",
+            "wait: its shards do not count towards redundancy until the check is complete. If this lasts, read its \
+             node's log before you stop that node",
         );
         // Report a full drive too, because the records of a removed log cannot be copied on it.
         if drive.full {
@@ -84,7 +84,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
                 if drive.replaced {
                     AWAIT_REMOVAL
                 } else {
-                    "run `hamster remove --node NODE --drive DRIVE` once it holds none"
+                    "run `hamster remove --node NODE --drive DRIVE` once it holds no shards"
                 },
             );
         }
@@ -113,7 +113,9 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
     {
         found.add(
             CheckKind::DriveFull,
-            format!("{name} takes no new objects, because the disk of the data directory is full"),
+            format!(
+                "{name} accepts no new objects, because the disk of the data directory is full"
+            ),
             FREE_DATA_DIR,
         );
     } else if drive.full {
@@ -128,7 +130,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
 
 fn report_held_sweep(found: &mut Observations, status: &Status, held: &HeldSweep, name: &str) {
     let message = format!(
-        "{name} {}. That looks like a mistake, so they are kept",
+        "{name} {}. That suggests a wrong disk or outdated metadata, so the unreferenced shards are kept",
         held.describe()
     );
     let release = if status.is_recovering {
@@ -137,8 +139,8 @@ fn report_held_sweep(found: &mut Observations, status: &Status, held: &HeldSweep
         "run `hamster recover --confirm` on the drive's node"
     };
     let next_step = format!(
-        "check that the right disk is mounted, and that neither it nor the metadata is an old copy. This ends by \
-         itself once the missing shards are rebuilt. To delete the unnamed shards before that, {release}"
+        "check that the right disk is mounted, and that neither the disk nor the metadata is an old copy. This \
+         clears by itself once the missing shards are rebuilt. To delete the unreferenced shards sooner, {release}"
     );
     found.add(CheckKind::SweepHeld, message, next_step);
 }

@@ -18,8 +18,8 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                  be replaced or deleted"
             ),
             format!(
-                "find out with `hamster history {bucket} --changes` who changes so much, and then \
-                 wait, or run `hamster history {bucket} --limit` on a node"
+                "run `hamster history {bucket} --changes` to see who is making so many changes. Then wait for older \
+                 changes to expire, or raise the limit with `hamster history {bucket} --limit` on a node"
             ),
         );
     }
@@ -28,12 +28,12 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
         found.add(
             CheckKind::HistoryMisdated,
             format!(
-                "the bucket {bucket} was changed while the clock was ahead, so its history dates \
-                 all later changes too late"
+                "the bucket {bucket} was changed while the clock was ahead, so its history gives all later changes \
+                 a timestamp that is too late"
             ),
             format!(
-                "check the clock. If it is right, this passes within twice its error. After an \
-                 error of days, restore what you need, run `hamster history {bucket} --window \
+                "check the clock. Once it is right, this clears by itself within twice the time by which it was \
+                 ahead. If the clock was days ahead, restore what you need, run `hamster history {bucket} --window \
                  off`, and set the window again once the history is empty"
             ),
         );
@@ -43,12 +43,12 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
         found.add(
             CheckKind::RewindIncomplete,
             format!(
-                "a rewind of the bucket {bucket} has not restored all its keys, so the history \
-                 from the rewind's target time on does not expire"
+                "a rewind of the bucket {bucket} has not restored all its keys, so the history since the rewind's \
+                 target time does not expire"
             ),
             format!(
-                "run `hamster rewind {bucket}`, which names the cause and the command that \
-                 completes it, or give it up on a node with `hamster rewind {bucket} --cancel`"
+                "run `hamster rewind {bucket}`, which shows the cause and the command that completes the rewind. To \
+                 abandon the rewind instead, run `hamster rewind {bucket} --cancel` on a node"
             ),
         );
     }
@@ -66,9 +66,9 @@ pub(super) fn explain_space(found: &mut Observations, status: &Status) {
             CheckKind::DriveFull | CheckKind::DriveAlmostFull
         ) {
             observation.check.next_step += &format!(
-                ". Deleted objects stay in a bucket's history until you shorten its window with \
-                 `hamster history`. That frees at most {}, and nothing for objects that a rewind \
-                 has restored or that have copies",
+                ". Deleted objects stay in a bucket's history until you shorten its window with `hamster history`. \
+                 That frees at most {}. It does not free data that a copied object, or an object restored by a \
+                 rewind, still uses",
                 bytes(history.bytes)
             );
         }

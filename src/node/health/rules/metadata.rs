@@ -41,7 +41,7 @@ pub(super) fn check(
         found.add(
             CheckKind::MetadataCopies,
             format!(
-                "{name} has a current copy of its metadata on {}, and should have one on {}",
+                "{name} has a current copy of its metadata on {}, but should have one on {}",
                 counted(metadata.copies.len() as u64, "drive"),
                 metadata.wanted_copies
             ),
@@ -53,10 +53,10 @@ pub(super) fn check(
         found.add(
             CheckKind::MetadataCopies,
             format!(
-                "{name} cannot renew the copy of its metadata on drive {drive}, which may be unencrypted, or need the \
-                 previous master key"
+                "{name} cannot renew the copy of its metadata on drive {drive}. That copy may be unencrypted, or may \
+                 need the previous master key"
             ),
-            "make room on that drive, and keep the previous master key until then",
+            "make room on that drive, and keep the previous master key until the copy is renewed",
         );
     }
 

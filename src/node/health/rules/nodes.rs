@@ -25,7 +25,7 @@ pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Me
         ),
         MemberState::Joining => found.add(
             CheckKind::NodeJoining,
-            format!("{name} was admitted, and has not served yet"),
+            format!("{name} was admitted, but has not started serving yet"),
             "start it, or run `hamster remove --node NODE`",
         ),
         MemberState::Leaving => found.add(
@@ -50,7 +50,7 @@ pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Me
             found.add(
                 CheckKind::NodeDraining,
                 format!("{name} is draining, and holds {}", counted(shards, "shard")),
-                "run `hamster remove --node NODE` once it holds none",
+                "run `hamster remove --node NODE` once it holds no shards",
             );
         }
         MemberState::Active => {}
@@ -58,12 +58,16 @@ pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Me
 }
 
 fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
-    let mut message = format!("{} is down", member.name);
-    if let Some(ms) = member.last_contact_ms.filter(|ms| *ms >= 1000) {
-        message += &format!(" for {}", duration(Duration::from_millis(ms)));
-    }
+    let name = &member.name;
+    let mut message = match member.last_contact_ms.filter(|ms| *ms >= 1000) {
+        Some(ms) => {
+            let downtime = duration(Duration::from_millis(ms));
+            format!("{name} has been down for {downtime}")
+        }
+        None => format!("{name} is down"),
+    };
     if member.state() == MemberState::Out {
-        message += ", and marked out";
+        message += ", and is marked out";
     }
 
     let witnesses = peers_that_see(status, member, |view| view.reachable);
@@ -76,8 +80,8 @@ fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
         "start it; if it is lost, replace it with `hamster join --replaces`, or drain it and run \
          `hamster remove --node NODE`"
     } else {
-        "start the nodes that are down, and check the network. If most voters are permanently \
-         lost, or another node was recovered, see `hamster help recover`"
+        "start the nodes that are down, and check the network. If most voters are permanently lost, or the cluster \
+         was recovered from another node, see `hamster help recover`"
     };
     found.add(CheckKind::NodeDown, message, next_step);
 }

@@ -93,7 +93,7 @@ pub(super) fn cure(status: &Status, member: &Member, drive: &Drive) -> String {
         && !has_unreadable_objects(status)
         && member.drives.iter().any(is_in_use)
     {
-        step += ". To do without it, run `hamster drain --node NODE --drive DRIVE`";
+        step += ". To do without a replacement, run `hamster drain --node NODE --drive DRIVE`";
     }
     step
 }
@@ -128,8 +128,9 @@ fn replacement(status: &Status, drive: &Drive) -> String {
 fn after_replacement(status: &Status, drive: &Drive) -> &'static str {
     if drive.shards > 0 && drive.fault() == DiskFault::Missing && status.data.unavailable.blobs > 0
     {
-        "it has been replaced, but some objects cannot be rebuilt now. Bring back what is down, and mount this disk \
-         again if you can. As a last resort, `hamster remove --node NODE --drive DRIVE --force` gives those objects up"
+        "it has been replaced, but some objects cannot be rebuilt now. Bring back the nodes and drives that are \
+         down, and mount this disk again if you can. As a last resort, `hamster remove --node NODE --drive DRIVE \
+         --force` abandons those objects"
     } else {
         AWAIT_REMOVAL
     }

@@ -64,11 +64,12 @@ fn check_gaps(found: &mut Observations, target: &TargetLoad) {
         let count = counted(target.missed, "change");
         let message = if target.is_s3 {
             format!(
-                "a full change log or a changed rule has dropped {count} for the target {name}: deletions among them, of versions or of delete markers, are not replicated"
+                "the target {name} has missed {count}, because a change log was full or a rule was changed. Any \
+                 missed deletions of versions or delete markers are not replicated"
             )
         } else {
             format!(
-                "a full change log has dropped {count}, whose notifications the target {name} will never get"
+                "the target {name} will never get the notifications of {count}, because a change log was full"
             )
         };
         found.add(CheckKind::ChangesMissed, message, &next_step);
@@ -104,10 +105,11 @@ fn check_failures(found: &mut Observations, target: &TargetLoad) {
         Some(event) => found.add(
             CheckKind::NotificationRefused,
             format!(
-                "the target {name} does not accept {event} of {key} in {bucket}: {error}. Refusals hold up {}",
+                "the target {name} does not accept {event} of {key} in {bucket}: {error}. Rejected events hold up {}",
                 counted(target.failed, "notification")
             ),
-            "make the receiver accept the event, which is retried, or give up all that wait with `hamster target discard TARGET`",
+            "make the receiver accept the event, which is retried, or drop all waiting notifications with `hamster \
+             target discard TARGET`",
         ),
         None => found.add(
             CheckKind::ReplicationFailed,
@@ -115,7 +117,8 @@ fn check_failures(found: &mut Observations, target: &TargetLoad) {
                 "{} cannot be replicated to {name}, such as {key} in {bucket}: {error}",
                 counted(target.failed, "version")
             ),
-            format!("remove the cause, and the copies are retried; `hamster replication status {bucket}` lists them"),
+            format!("fix the cause, and replication retries these versions by itself; `hamster replication status \
+                     {bucket}` lists them"),
         ),
     }
 }
@@ -125,7 +128,8 @@ fn check_replicas(found: &mut Observations, target: &TargetLoad) {
     if target.resynchronising > 0 {
         found.add(
             CheckKind::ReplicationResynchronising,
-            format!("replication to {name} fell further behind than the change log reaches, so it must list the bucket"),
+            format!("replication to {name} fell so far behind that the change log overflowed, and must scan the \
+                     bucket to catch up"),
             "wait; if it happens again, raise `hamster tune --change-log-limit`",
         );
     }

@@ -57,7 +57,7 @@ fn one_of_three_nodes_is_dead() {
     status.data.too_narrow = ALL;
     let expected = "\
 health    ERROR
-  ERROR   n3 is down for 13s
+  ERROR   n3 has been down for 13s
           - critical: 21 objects or parts (21.0 MiB) with no redundancy left
           - nothing can be repaired or moved now: no other drive may take the missing shards
           next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
@@ -112,8 +112,8 @@ fn two_of_seven_nodes_are_dead() {
     status.data.awaiting_out_delay = ALL;
     let expected = "\
 health    ERROR
-  ERROR   n6 is down for 13s
-  and     n7 is down for 13s
+  ERROR   n6 has been down for 13s
+  and     n7 has been down for 13s
           - critical: 21 objects or parts (21.0 MiB) with no redundancy left
           - nothing can be repaired or moved now: missing shards are rebuilt elsewhere only after
             10m of downtime
@@ -135,13 +135,13 @@ fn two_of_three_nodes_are_dead() {
     status.data.unavailable = ALL;
     let expected = "\
 health    ERROR
-  ERROR   n2 is down for 13s
-  and     n3 is down for 13s
+  ERROR   n2 has been down for 13s
+  and     n3 has been down for 13s
           - this node has no quorum, so it serves no requests and its counts may be stale
           - new objects cannot be stored: too few drives work and have room
           - unavailable: 21 objects or parts (21.0 MiB) that cannot be read now
           next: start the nodes that are down, and check the network. If most voters are permanently
-                lost, or another node was recovered, see `hamster help recover`
+                lost, or the cluster was recovered from another node, see `hamster help recover`
 ";
     assert_shows(&status, expected);
 }
@@ -213,7 +213,7 @@ fn a_link_of_this_node_is_down() {
     report(&mut status, 1).members[2].reachable = true;
     let expected = "\
 health    WARN
-  WARN    n3 is down for 13s, although n2 can reach it
+  WARN    n3 has been down for 13s, although n2 can reach it
           next: check the network between it and this node: routes, firewalls, MTU, packet loss,
                 cables and bandwidth
 ";
@@ -245,7 +245,7 @@ health    WARN
   WARN    n4 is draining, and holds 21 shards
           - misplaced: 21 objects or parts (21.0 MiB) with shards that share a failure domain or are
             on a draining drive
-          next: run `hamster remove --node n4` once it holds none
+          next: run `hamster remove --node n4` once it holds no shards
 ";
     assert_shows(&status, expected);
 }
@@ -260,11 +260,11 @@ fn a_drain_lacks_room() {
 health    WARN
   WARN    drive 0 of n1 (/data) is full
           - nothing can be repaired or moved now: the drives that could take the shards are full
-          next: add a drive or a node, enlarge it, or delete objects
+          next: add a drive or a node, enlarge this drive, or delete objects
   WARN    n4 is draining, and holds 21 shards
           - misplaced: 21 objects or parts (21.0 MiB) with shards that share a failure domain or are
             on a draining drive
-          next: run `hamster remove --node n4` once it holds none
+          next: run `hamster remove --node n4` once it holds no shards
 ";
     assert_shows(&status, expected);
 }
@@ -299,7 +299,7 @@ fn a_target_fails_while_a_node_is_dead() {
     });
     let expected = "\
 health    WARN
-  WARN    n6 is down for 13s
+  WARN    n6 has been down for 13s
           - degraded: 21 objects or parts (21.0 MiB) with less than full redundancy
           next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
                 run `hamster remove --node n6`
@@ -319,7 +319,7 @@ fn a_drive_fails_while_a_node_is_dead() {
     status.data.critical = ALL;
     let expected = "\
 health    ERROR
-  WARN    n6 is down for 13s
+  WARN    n6 has been down for 13s
           next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
                 run `hamster remove --node n6`
   WARN    drive 0 of n2 (/data) is failing or read-only
