@@ -98,8 +98,9 @@ impl ClusterMonitor {
             if severity == Severity::Ok {
                 healthy_at = now();
             }
-            let may_pass = severity == Severity::Warn && healthy_at.elapsed() < WARNING_DELAY;
-            if started.elapsed() > START_GRACE && !may_pass {
+            let is_recent_warning =
+                severity == Severity::Warn && healthy_at.elapsed() < WARNING_DELAY;
+            if started.elapsed() > START_GRACE && !is_recent_warning {
                 log_verdict(&status.health, &mut logged_checks);
             }
 

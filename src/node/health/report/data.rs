@@ -259,7 +259,7 @@ pub struct Data {
     pub class_use: i32,
     /// The totals of all buckets' histories; absent if no bucket has a history.
     #[prost(message, optional, tag = "28")]
-    pub history: Option<History>,
+    pub history: Option<HistoryTotals>,
     /// The profile that `hamster profile` sets. A class with too few drives for this profile uses fewer data shards.
     #[prost(string, tag = "29")]
     pub cluster_profile: String,
@@ -267,7 +267,8 @@ pub struct Data {
 
 /// The totals of all buckets' histories, which are at most a few seconds old. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct History {
+#[schemars(rename = "History")]
+pub struct HistoryTotals {
     /// The number of buckets that have a history.
     #[prost(uint64, tag = "1")]
     pub buckets: u64,

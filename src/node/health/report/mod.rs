@@ -7,8 +7,8 @@ pub mod examples;
 mod metadata;
 
 pub use data::{
-    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, HeldSweep, History, Job, Pending,
-    Tolerates, WritePath,
+    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, HeldSweep, HistoryTotals, Job,
+    Pending, Tolerates, WritePath,
 };
 pub use metadata::MetadataStatus;
 use raft::Role;

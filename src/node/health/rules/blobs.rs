@@ -8,7 +8,7 @@ use crate::health::report::{Data, DiskFault, DriveState, Member, Status};
 use crate::text::duration;
 
 /// Why blobs cannot be repaired or moved now.
-pub struct Obstacle {
+pub struct RepairObstacle {
     /// A sentence that gives the reason.
     pub cause: String,
     /// What the operator should do.
@@ -72,7 +72,7 @@ fn check_counts(found: &mut Observations, status: &Status) {
     }
 
     if data.stuck.blobs > 0 {
-        let Obstacle {
+        let RepairObstacle {
             cause, next_step, ..
         } = why_stuck(status);
         let affected = data.critical.blobs + data.degraded.blobs + data.misplaced.blobs;
@@ -145,7 +145,7 @@ fn check_unavailable(found: &mut Observations, status: &Status) {
 }
 
 /// Explains why the stuck blobs cannot be repaired or moved.
-pub fn why_stuck(status: &Status) -> Obstacle {
+pub fn why_stuck(status: &Status) -> RepairObstacle {
     let mut any_down = false;
     let mut any_corrupting = false;
     let mut any_full = false;
@@ -160,7 +160,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     }
 
     if status.counted_members().any(|member| member.detached) {
-        Obstacle {
+        RepairObstacle {
             cause: "nodes that the recovery left out hold the shards, or are needed to store them"
                 .to_owned(),
             next_step: "readmit or remove those nodes",
@@ -169,37 +169,37 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     } else if any_down {
         outage_obstacle(&status.data)
     } else if status.data.skips_drives {
-        Obstacle {
+        RepairObstacle {
             cause: "some drives are behind a failing link".to_owned(),
             next_step: "check the network between the nodes",
             reported_by: &[CheckKind::LinkFaulty],
         }
     } else if has_opening_drive(status) {
-        Obstacle {
+        RepairObstacle {
             cause: "drives are still opening".to_owned(),
             next_step: "wait for the drives to open",
             reported_by: &[CheckKind::DriveOpening],
         }
     } else if any_corrupting {
-        Obstacle {
+        RepairObstacle {
             cause: "a drive keeps corrupting shards, and no other drive may take them".to_owned(),
             next_step: "replace that drive with `hamster drive replace`, or add a drive or a node",
             reported_by: &[CheckKind::DriveCorrupting],
         }
     } else if any_full {
-        Obstacle {
+        RepairObstacle {
             cause: "the drives that could take the shards are full".to_owned(),
             next_step: "add a drive or a node, or delete objects",
             reported_by: &[CheckKind::DriveFull],
         }
     } else if status.has_joining_member() {
-        Obstacle {
+        RepairObstacle {
             cause: "the new node has not started serving yet".to_owned(),
             next_step: "start the new node",
             reported_by: &[],
         }
     } else {
-        Obstacle {
+        RepairObstacle {
             cause: "no drive is left that may take the shards".to_owned(),
             next_step: "bring back the nodes or drives that are out, or replace them with `hamster join --replaces` \
                         or `hamster drive replace`. Alternatively, run `hamster drain` on them to lower the profile, \
@@ -210,7 +210,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
 }
 
 /// Explains why blobs are stuck while a node or drive is down, and whether marking it out will help.
-fn outage_obstacle(data: &Data) -> Obstacle {
+fn outage_obstacle(data: &Data) -> RepairObstacle {
     let delay = duration(Duration::from_millis(data.out_delay_ms));
     let repairable = data.awaiting_out_delay;
     let replace = "bring back the node or drive that is down, replace it with `hamster join --replaces` or \
@@ -233,7 +233,7 @@ fn outage_obstacle(data: &Data) -> Obstacle {
         )
     };
 
-    Obstacle {
+    RepairObstacle {
         cause,
         next_step,
         reported_by: OUTAGES,

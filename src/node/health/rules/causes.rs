@@ -36,8 +36,12 @@ impl<'a> Situation<'a> {
             status,
             voters_without_quorum: voters_without_quorum(status),
             obstacles: why_stuck(status).reported_by,
-            has_outage: observations.iter().any(|any| costs_shards(status, any)),
-            has_drain: observations.iter().any(|any| misplaces_shards(status, any)),
+            has_outage: observations
+                .iter()
+                .any(|any| explains_missing_shards(status, any)),
+            has_drain: observations
+                .iter()
+                .any(|any| explains_misplaced_shards(status, any)),
         }
     }
 
@@ -86,13 +90,13 @@ impl<'a> Situation<'a> {
                 drives.any(|drive| drive.shards > 0)
             }
             (Critical | Degraded, Stuck) => !self.has_outage && pending.repair.blobs == 0,
-            (Unavailable | Critical | Degraded, _) => costs_shards(status, cause),
+            (Unavailable | Critical | Degraded, _) => explains_missing_shards(status, cause),
             (Misplaced, Stuck) => {
                 !self.has_drain && pending.drain.blobs == 0 && pending.spread.blobs == 0
             }
-            (Misplaced, _) => misplaces_shards(status, cause),
+            (Misplaced, _) => explains_misplaced_shards(status, cause),
             (Stuck, kind) if self.obstacles.contains(&kind) => {
-                matches!(kind, DriveFull | DriveOpening) || costs_shards(status, cause)
+                matches!(kind, DriveFull | DriveOpening) || explains_missing_shards(status, cause)
             }
 
             (
@@ -188,7 +192,7 @@ fn voters_without_quorum(status: &Status) -> Vec<&Member> {
 }
 
 /// Whether a check reports a fault that explains why objects are missing shards.
-fn costs_shards(status: &Status, observation: &Observation) -> bool {
+fn explains_missing_shards(status: &Status, observation: &Observation) -> bool {
     // An empty drive matters only if shards have nowhere else to go.
     let is_needed = |drive: &Drive| {
         drive.shards > 0 || (status.data.stuck.blobs > 0 && drive.state() != DriveState::Draining)
@@ -203,7 +207,7 @@ fn costs_shards(status: &Status, observation: &Observation) -> bool {
 }
 
 /// Whether a check reports a drain, and no shards are misplaced for another reason.
-fn misplaces_shards(status: &Status, observation: &Observation) -> bool {
+fn explains_misplaced_shards(status: &Status, observation: &Observation) -> bool {
     let mut drives = observation.subject.drives().iter();
     matches!(observation.kind, NodeDraining | DriveDraining)
         && drives.any(|drive| drive.shards > 0)

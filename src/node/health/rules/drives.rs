@@ -3,7 +3,7 @@
 use engine::limits::RESERVE_BYTES;
 
 use super::Observations;
-use super::replacement::{AWAIT_REMOVAL, cure, inspection};
+use super::replacement::{AWAIT_REMOVAL, inspection, remedy};
 use crate::health::CheckKind;
 use crate::health::node::FREE_DATA_DIR;
 use crate::health::report::{DiskFault, Drive, DriveState, HeldSweep, Member, MemberState, Status};
@@ -41,7 +41,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         found.add(
             CheckKind::DriveFault,
             describe_fault(drive, &name),
-            cure(status, member, drive),
+            remedy(status, member, drive),
         );
     } else if drive.opening {
         let progress = match drive.opened_percent {
@@ -59,7 +59,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
             format!(
                 "{name} keeps corrupting shards, so they move to other drives where there is room"
             ),
-            cure(status, member, drive),
+            remedy(status, member, drive),
         );
     } else if is_unverified(status, member, drive) {
         found.add(

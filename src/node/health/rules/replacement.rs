@@ -25,7 +25,7 @@ pub(super) const CHECK_DATA_DIR: &str =
 /// Returns the next step for a drive that has a fault or keeps corrupting shards, or `None` for any other drive.
 pub fn dead_drive_step(status: &Status, member: &Member, drive: &Drive) -> Option<String> {
     is_dead(member, drive)
-        .then(|| Subject::Drive(member, drive).fill_in(&cure(status, member, drive)))
+        .then(|| Subject::Drive(member, drive).fill_in(&remedy(status, member, drive)))
 }
 
 /// Describes the dead drive with the most shards, and says how to replace it. Ignores the drives of the member
@@ -53,7 +53,7 @@ pub fn awaited_replacement(status: &Status, except: &Member) -> Option<String> {
 }
 
 /// Returns the next step for a drive that has a fault or keeps corrupting shards.
-pub(super) fn cure(status: &Status, member: &Member, drive: &Drive) -> String {
+pub(super) fn remedy(status: &Status, member: &Member, drive: &Drive) -> String {
     if member.shares_fault_with(drive) {
         return CHECK_DATA_DIR.to_owned();
     }

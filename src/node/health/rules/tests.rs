@@ -5,7 +5,7 @@ use super::*;
 use crate::health::Severity::{Error, Warn};
 use crate::health::report::examples::{cluster, kill, report};
 use crate::health::report::{
-    Count, Data, DiskFault, DriveState, HeldSweep, History, Job, LinkFault, MemberState,
+    Count, Data, DiskFault, DriveState, HeldSweep, HistoryTotals, Job, LinkFault, MemberState,
 };
 use crate::health::{Finding, Need, Severity, Warning};
 
@@ -103,9 +103,9 @@ fn each_warning_has_a_named_check_with_a_next_step() {
         status.members[1].drives[0].used_bytes = 20 << 40
     });
     assert_finds(Warn, "rewind_incomplete", |status| {
-        status.data.history = Some(History {
+        status.data.history = Some(HistoryTotals {
             incomplete_rewinds: vec!["photos".into()],
-            ..History::default()
+            ..HistoryTotals::default()
         })
     });
     assert_finds(Warn, "job_failing", |status| {

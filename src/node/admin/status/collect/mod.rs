@@ -22,9 +22,9 @@ use crate::admin::{Admin, Monitoring};
 use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
-    ClassUse, Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, History, IoBackend, Job,
-    LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status,
-    TargetLoad, Tolerates, WritePath,
+    ClassUse, Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, HistoryTotals,
+    IoBackend, Job, LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft,
+    Rule, Status, TargetLoad, Tolerates, WritePath,
 };
 use crate::health::{StopIntent, dead_drive_step, verdict};
 use crate::telemetry::metrics::HistoryStats;
@@ -606,7 +606,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     }
 }
 
-fn history(histories: &[HistoryStats]) -> Option<History> {
+fn history(histories: &[HistoryStats]) -> Option<HistoryTotals> {
     const NAMES_MAX: usize = 10;
     let now_s = engine::io::unix_ms() / 1000;
     let names = |applies: &dyn Fn(&HistoryStats) -> bool| {
@@ -617,7 +617,7 @@ fn history(histories: &[HistoryStats]) -> Option<History> {
                 .map(|history| history.bucket.clone()),
         )
     };
-    (!histories.is_empty()).then(|| History {
+    (!histories.is_empty()).then(|| HistoryTotals {
         buckets: histories.len() as u64,
         bytes: histories.iter().map(|history| history.record.bytes).sum(),
         full: names(&|history| history.record.is_full()),
