@@ -5,7 +5,7 @@
 # cause explains it. All rules are in one group, because each needs the results of those above it.
 #
 # A target is identified by `instance` and, under Kubernetes, by `namespace`. A node is identified by `cluster_id` and
-# `node_name`. src/node/telemetry/metrics/monitoring_tests.rs checks this file against the exported metrics.
+# `node_name`. src/node/metrics/monitoring_tests.rs checks this file against the exported metrics.
 
 groups:
   - name: hamster

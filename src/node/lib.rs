@@ -3,9 +3,9 @@
 //! [`startup`] runs a node from a validated [`config::Config`]. This crate has no HTTP client and no web framework: the binary
 //! passes in the admin port and the clients of other servers ([`startup::Outside`]).
 //!
-//! Each module imports only those listed after it: `startup`, `admin`, `health`, `changes`, `jobs`, `cluster`, `recovery`,
-//! `identity`, `checks`, `tls`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`,
-//! `limits`, `minio`, `secret` and `text`.
+//! Each module imports only those listed after it: `startup`, `admin`, `metrics`, `health`, `changes`, `jobs`,
+//! `cluster`, `recovery`, `identity`, `checks`, `tls`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves
+//! `endpoint`, `error`, `json`, `latch`, `limits`, `minio`, `secret` and `text`.
 
 #![forbid(unsafe_code)]
 
@@ -26,6 +26,7 @@ mod jobs;
 mod json;
 pub mod latch;
 pub mod limits;
+pub mod metrics;
 pub mod minio;
 pub mod recovery;
 mod secret;

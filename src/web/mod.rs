@@ -46,7 +46,7 @@ use hamster_node::config::sso::SsoConfig;
 use hamster_node::data_dir::Addresses;
 use hamster_node::error::Result;
 use hamster_node::health::NodeHealth;
-use hamster_node::telemetry::metrics;
+use hamster_node::metrics;
 use hamster_node::telemetry::metrics::StatsRegistry;
 use hamster_node::tls::FileTls;
 use keyed_semaphore::KeyedSemaphore;
@@ -288,7 +288,7 @@ async fn serve_metrics(
         header::CONTENT_TYPE,
         "text/plain; version=0.0.4; charset=utf-8",
     )];
-    let body = metrics::render(&registry, health.readiness());
+    let body = metrics::render(&registry, &health);
     (content_type, text(StatusCode::OK, body))
 }
 

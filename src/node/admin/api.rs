@@ -87,9 +87,9 @@ pub use crate::changes::targets::{
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Encryption, Status};
+use crate::metrics::render;
 pub use crate::secret::SecretText;
 use crate::telemetry::event_log::{AUDIT, REFUSAL};
-use crate::telemetry::metrics::render;
 use crate::text::quoted;
 
 /// The service for which requests to the admin API are signed.
@@ -509,7 +509,7 @@ operations! {
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
     Ok(Metrics {
-        text: render(&admin.monitoring.stats, admin.monitoring.health.readiness()),
+        text: render(&admin.monitoring.stats, &admin.monitoring.health),
     })
 }
 

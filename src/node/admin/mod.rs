@@ -126,7 +126,7 @@ impl Admin {
         let monitor = ClusterMonitor {
             metadata: self.metadata.clone(),
             peers: self.peers.clone(),
-            registry: self.monitoring.stats.clone(),
+            health: self.monitoring.health.clone(),
             last_contacts: self.monitoring.last_contacts.clone(),
         };
         monitor.run(|| status::local(&self)).await;

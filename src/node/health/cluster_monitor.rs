@@ -7,17 +7,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::{DiskFault, FaultCounts};
+use engine::drives::DiskFault;
 use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use raft::Metadata;
 use raft::state::read;
 
-use super::report::{Class, Drive, Status, Wait, json_name};
-use super::{Health, Severity};
+use super::report::{Status, json_name};
+use super::{Health, LocalReport, NodeHealth, Severity};
 use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
-use crate::telemetry::metrics::{ClassStats, ClusterStats, DriveStats, Identity, StatsRegistry};
 
 /// The verdict is not logged for this long after the monitor starts, because the node is still connecting to its peers
 /// and checking its drives.
@@ -56,8 +55,8 @@ pub struct ClusterMonitor {
     pub metadata: Metadata,
     /// The Raft core's connections to the other members.
     pub peers: Rc<PeerPool>,
-    /// Receives the values of the metrics.
-    pub registry: Arc<StatsRegistry>,
+    /// Receives each report, from which the metrics are rendered.
+    pub health: Arc<NodeHealth>,
     /// Receives the times at which members were reachable.
     pub last_contacts: Rc<LastContacts>,
 }
@@ -86,11 +85,6 @@ impl ClusterMonitor {
             }
 
             let status = local_status();
-            self.registry.publish_cluster(ClusterStats {
-                scrub_finished_ms,
-                scrub_interval: self.metadata.settings().scrub_interval(),
-                ..cluster_stats(&status)
-            });
 
             log_drive_faults(&self.peers, &mut logged_faults);
 
@@ -104,107 +98,14 @@ impl ClusterMonitor {
                 log_verdict(&status.health, &mut logged_checks);
             }
 
+
+            self.health.set_report(LocalReport {
+                status,
+                scrub_finished_ms,
+                scrub_interval: self.metadata.settings().scrub_interval(),
+            });
             sleep(REPORT_INTERVAL).await;
         }
-    }
-}
-
-fn class_stats(class: &Class, own_drives: &[&Drive]) -> ClassStats {
-    let drives = own_drives
-        .iter()
-        .filter(|drive| drive.class.as_ref() == Some(&class.name));
-    ClassStats {
-        name: class.name.clone(),
-        blob_bytes: class.blobs.bytes,
-        spilled_bytes: class.spilled.bytes,
-        tolerates: class.tolerates.by_domain().into(),
-        own_used_bytes: drives.clone().map(|drive| drive.used_bytes).sum(),
-        own_room_bytes: drives.filter_map(|drive| drive.room_bytes).sum(),
-    }
-}
-
-fn drive_stats(drive: &Drive) -> DriveStats {
-    let counts = drive.counts.unwrap_or_default();
-    let mut history = FaultCounts::default();
-    history.read_errors = counts.read_errors;
-    history.write_errors = counts.write_errors;
-    history.corrupt_shards = counts.corrupt_shards;
-    history.slow_operations = counts.slow_operations;
-    history.hangs = counts.hangs;
-
-    DriveStats {
-        number: drive.number,
-        path: drive.path.clone(),
-        device: drive.device.clone(),
-        serial: drive.serial.clone(),
-        state: json_name(drive.state()),
-        has_fault: drive.fault.is_some(),
-        is_slow: drive.slow,
-        is_unstable: drive.unstable,
-        is_corrupting: drive.corrupting,
-        is_full: drive.full,
-        used_bytes: drive.used_bytes,
-        free_bytes: drive.free_bytes,
-        room_bytes: drive.room_bytes,
-        history,
-        read_latency_us: counts.read_latency_us,
-        write_latency_us: counts.write_latency_us,
-    }
-}
-
-fn identity(status: &Status) -> Identity {
-    let mut node_name = String::new();
-    let mut links = Vec::new();
-    for member in &status.members {
-        if member.number == status.number {
-            node_name.clone_from(&member.name);
-        } else {
-            links.push((member.name.clone(), member.link_fault.is_some()));
-        }
-    }
-
-    let waits_for = |wait: Wait| !status.waits_for.is_empty() && status.wait() == wait;
-    Identity {
-        cluster_id: status.cluster_id.clone(),
-        cluster_name: status.cluster_name.clone(),
-        node_name,
-        number: status.number,
-        waits: vec![
-            ("start", waits_for(Wait::Start)),
-            ("quorum", waits_for(Wait::Quorum)),
-            ("fault", waits_for(Wait::Fault)),
-        ],
-        links,
-    }
-}
-
-fn cluster_stats(status: &Status) -> ClusterStats {
-    let mut checks = BTreeMap::new();
-    for check in &status.health.checks {
-        // The checks are sorted, so the first one of each name is the worst.
-        checks.entry(check.name.clone()).or_insert(check.status);
-    }
-
-    let own_member = status
-        .members
-        .iter()
-        .filter(|member| member.number == status.number);
-    let own_drives: Vec<&Drive> = own_member.flat_map(|member| &member.drives).collect();
-    let classes = status.data.classes.iter();
-
-    ClusterStats {
-        identity: identity(status),
-        health: status.health.status,
-        checks,
-        tolerates: status.data.tolerates.by_domain().into(),
-        drives: own_drives.iter().copied().map(drive_stats).collect(),
-        classes: classes
-            .map(|class| class_stats(class, &own_drives))
-            .collect(),
-        generation: status.generation,
-        members: status.members.len(),
-        voters: status.raft.as_ref().map_or(0, |raft| raft.voters.len()),
-        ..ClusterStats::default()
     }
 }
 

@@ -8,8 +8,8 @@
 //! 2. `crate::admin` builds a [`report::Status`] from those problems, the census of the blobs and the peers' reports.
 //! 3. The rules turn the report into a verdict ([`Health`]): a list of [`Check`]s, grouped into one
 //!    [`Finding`] per cause.
-//! 4. `hamster status` and the console show the verdict. The cluster monitor exports it as metrics,
-//!    and logs each change.
+//! 4. `hamster status` and the console show the verdict. The cluster monitor publishes the report
+//!    for the metrics, and logs each change of the verdict.
 //!
 //! Separately, [`settling`] decides whether an orchestrator may proceed to stop another node.
 //!
@@ -32,6 +32,6 @@ pub mod settling;
 pub use check::{Check, CheckKind, Finding, Health, Severity};
 pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};
 pub(crate) use links::{Links, bad_links, count_badly_linked, faulty_links};
-pub use node::{Need, NodeHealth, Stage, StopIntent, Warning};
+pub use node::{LocalReport, Need, NodeHealth, Stage, StopIntent, Warning};
 pub(crate) use node_monitor::{NodeMonitor, NodeSetup};
 pub use rules::{RECENT_ERROR, awaited_replacement, dead_drive_step, verdict, why_stuck};

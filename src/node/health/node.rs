@@ -2,6 +2,7 @@
 //! ([`Warning`]).
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::drives::DiskFault;
@@ -9,11 +10,10 @@ use engine::io::{Fallback, Instant, now};
 use parking_lot::Mutex;
 use raft::Unavailable;
 
-use super::report::Wait;
+use super::report::{Status, Wait};
 use super::settling::Obstacle;
 use super::{Check, CheckKind};
 use crate::config::master_keys::format_fingerprint;
-use crate::telemetry::metrics::Readiness;
 use crate::text::bytes;
 
 /// The next step while the disk of a data directory is full.
@@ -363,7 +363,17 @@ pub(super) struct Problems {
     pub warnings: Vec<Warning>,
 }
 
-/// Decides whether this node is ready, and holds its latest problems. All threads share it.
+/// The result of one run of the cluster monitor: the cluster as this node sees it without querying its peers.
+pub struct LocalReport {
+    /// The status report. It lists no cores.
+    pub status: Status,
+    /// When this node last completed a scrub pass, milliseconds since 1970.
+    pub scrub_finished_ms: Option<u64>,
+    /// The time that a pass of the continuous scrub should take.
+    pub scrub_interval: Duration,
+}
+
+/// Decides whether this node is ready, and holds its latest problems and its latest report. All threads share it.
 ///
 /// A node is ready if its stage is [`Stage::Serving`] and the node monitor has found no need.
 #[derive(Default)]
@@ -375,6 +385,7 @@ struct Latest {
     obstacle: Option<Obstacle>,
     /// The intent, and when it expires.
     stop_intent: Option<(StopIntent, Instant)>,
+    report: Option<Arc<LocalReport>>,
 }
 
 impl Default for Latest {
@@ -384,6 +395,7 @@ impl Default for Latest {
             problems: Problems::default(),
             obstacle: Some(Obstacle::FirstCheck),
             stop_intent: None,
+            report: None,
         }
     }
 }
@@ -398,15 +410,6 @@ impl NodeHealth {
     /// Whether the node has finished startup, even if it is not ready now.
     pub fn has_started(&self) -> bool {
         matches!(self.0.lock().stage, Stage::Serving | Stage::ShuttingDown)
-    }
-
-    /// Returns [`Self::is_ready`] for the metrics.
-    pub fn readiness(&self) -> Readiness {
-        if self.is_ready() {
-            Readiness::Ready
-        } else {
-            Readiness::NotReady
-        }
     }
 
     /// Returns what the node waits for; empty if it is ready.
@@ -448,6 +451,18 @@ impl NodeHealth {
 
     pub(crate) fn announce_stop(&self, intent: StopIntent) {
         self.0.lock().stop_intent = Some((intent, now() + intent.lifetime()));
+    }
+
+    /// Returns the cluster monitor's latest report; `None` until it has made one.
+    pub fn report(&self) -> Option<Arc<LocalReport>> {
+        self.0.lock().report.clone()
+    }
+
+    pub(crate) fn set_report(&self, report: LocalReport) {
+        let report = Arc::new(report);
+        let previous = self.0.lock().report.replace(report);
+        // A report is large, so free it only after the lock has been released.
+        drop(previous);
     }
 
     pub(super) fn set_problems(&self, problems: Problems) {

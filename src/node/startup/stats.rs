@@ -11,15 +11,15 @@ use engine::budget::Class as MemoryClass;
 use engine::io::{self, sleep};
 use engine::segment::{Stats, Store};
 use engine::shard::ShardStore;
-use hdrhistogram::Histogram;
 use raft::Metadata;
 use s3::service::counters::Class;
 use s3::service::{MetricsSource, RequestRecord, Service};
 
 use crate::cluster::peer_pool::PeerPool;
+use crate::metrics;
 use crate::startup::{NodeContext, Plan};
 use crate::telemetry::access_log::{Entry, Logger};
-use crate::telemetry::metrics::{self, CoreStats, Latency, RequestCount, SystemStats};
+use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
 
 /// The components that a core's statistics are read from.
 pub struct Sources {
@@ -46,7 +46,7 @@ pub fn public_metrics(plan: &Plan) -> Option<MetricsSource> {
     Some(Box::new(move || {
         let (expiry, text) = &mut *cache.borrow_mut();
         if io::now() >= *expiry {
-            *text = metrics::render(&registry, health.readiness());
+            *text = metrics::render(&registry, &health);
             *expiry = io::now() + PUBLIC_METRICS_LIFETIME;
         }
         text.clone()
@@ -103,35 +103,16 @@ fn core_stats(sources: &Sources) -> CoreStats {
             ("hash", sources.shards.hashes().depth() as u64),
             ("reclaim", metadata.reclaim_queue as u64),
         ],
-        commit_records: store.records,
-        commit_batch_records: batch_records(&store.batch_sizes),
-        commit_us: store.commit_us,
-        failed_commits: store.failed_batches,
-        segments: vec![
-            ("log", store.log_segments as u64),
-            ("damaged", store.damaged_log_segments as u64),
-            ("free", store.free_log_segments as u64),
-            ("extent", store.extent_segments as u64),
-        ],
-        live_bytes: store.log_live_bytes + store.extent_live_bytes,
-        extent_live_bytes: store.extent_live_bytes,
-        dead_bytes: store.log_used_bytes.saturating_sub(store.log_live_bytes),
-        extent_free_bytes: store.extent_free_bytes,
-        compactions: store.compactions,
-        orphans_deleted: store.orphans_deleted,
-        index_entries: store.index_entries as u64,
-        index_bytes: store.index_bytes as u64,
+        store,
+        metadata,
         buffers_used_bytes: (budget.memory().bodies - sources.shards.budget_free()) as u64,
         buffers_limit_bytes: budget.memory().bodies as u64,
         shortages: budget.shortages(),
         input_used_bytes: budget.held(MemoryClass::Input) as u64,
         reserved_bytes: budget.held(MemoryClass::Space) as u64,
         corrupt_reads: sources.shards.corrupt_reads(),
-        damaged: store.damaged,
         busy,
         total,
-        cache_hits: metadata.rows.hits,
-        cache_misses: metadata.rows.misses,
         blob_cache_hits: sources.shards.cache_hits(),
         peers: sources.peer_pool.stats(),
         ..CoreStats::default()
@@ -188,16 +169,6 @@ fn resident_bytes() -> Option<u64> {
         .find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
     Some(kib << 10)
-}
-
-/// Builds the histogram of records per group commit from the store's counts, which are bucketed by
-/// powers of two.
-fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
-    let mut histogram = Histogram::new_with_max(1 << sizes.len(), 1).ok()?;
-    for (power, count) in sizes.iter().enumerate() {
-        histogram.saturating_record_n(1 << power, *count);
-    }
-    Some(histogram)
 }
 
 /// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair,

@@ -37,7 +37,7 @@ fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> 
 pub fn check_busy(machine: &Machine) -> Result<(), String> {
     each(machine, |core| {
         let segments = core
-            .segments
+            .segments()
             .iter()
             .filter(|(kind, _)| *kind == "log" || (*kind == "damaged" && !had_disk_fault()))
             .map(|(_, count)| *count)
@@ -97,7 +97,7 @@ pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), Strin
         return Ok(());
     };
     let spans = (0..registry.cores.count()).filter_map(|core| registry.cores.window(core));
-    let collected: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
+    let collected: u64 = spans.map(|span| span.latest.store.orphans_deleted).sum();
     let referenced = placement::blobs(&machine.kv());
     let released = machine
         .known_blobs
@@ -121,8 +121,8 @@ pub fn stored(machine: &Machine) -> Option<Stored> {
     (0..registry.cores.count()).try_fold(Stored::default(), |sum, core| {
         let latest = &registry.cores.window(core)?.latest;
         Some(sum.plus(Stored {
-            entries: latest.index_entries,
-            extent_bytes: latest.extent_live_bytes,
+            entries: latest.store.index_entries as u64,
+            extent_bytes: latest.store.extent_live_bytes,
         }))
     })
 }

@@ -67,9 +67,9 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
         },
         connections: latest.connections_open,
         queues: named_counts(&latest.queues),
-        segments: named_counts(&latest.segments),
-        live_bytes: latest.live_bytes,
-        dead_bytes: latest.dead_bytes,
+        segments: named_counts(&latest.segments()),
+        live_bytes: latest.live_bytes(),
+        dead_bytes: latest.dead_bytes(),
         requests_total: request_count(latest),
         classes,
     }
@@ -130,8 +130,6 @@ mod tests {
             bytes_out: requests * 1000,
             busy: Duration::from_secs(second / 2),
             total: Duration::from_secs(second),
-            segments: vec![("log", 2)],
-            live_bytes: 3 << 20,
             ..CoreStats::default()
         }
     }

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use engine::budget::Shortages;
 use engine::io::Instant;
+use engine::segment;
 use engine::transport::link_pool::Peer;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use raft::metadata::MetadataStats;
 
 /// How often a snapshot is retained, to become the start of a window.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,32 +58,10 @@ pub struct CoreStats {
     pub reserved_bytes: u64,
     /// The length of each queue now (`metadata`, `commit`, …).
     pub queues: Vec<(&'static str, u64)>,
-    /// Records written by group commits.
-    pub commit_records: u64,
-    /// Records in each group commit.
-    pub commit_batch_records: Option<Histogram<u64>>,
-    /// Write and data sync of each group commit, µs.
-    pub commit_us: Option<Histogram<u64>>,
-    /// Group commits whose write or data sync failed.
-    pub failed_commits: u64,
-    /// Segments by class (`log`, `extent`, `free`, `damaged`).
-    pub segments: Vec<(&'static str, u64)>,
-    /// Bytes of records that are still needed.
-    pub live_bytes: u64,
-    /// The part of `live_bytes` that is in extents.
-    pub extent_live_bytes: u64,
-    /// Bytes of log records that wait to be reclaimed.
-    pub dead_bytes: u64,
-    /// Bytes allocated in extent segments and free for new extents.
-    pub extent_free_bytes: u64,
-    /// Log segments rewritten to reclaim their dead bytes.
-    pub compactions: u64,
-    /// Blobs deleted by orphan garbage collection.
-    pub orphans_deleted: u64,
-    /// Entries of the index.
-    pub index_entries: u64,
-    /// Memory of the index, bytes.
-    pub index_bytes: u64,
+    /// The statistics of the core's segment stores, summed over the drives.
+    pub store: segment::Stats,
+    /// The statistics of the core's handle to the metadata.
+    pub metadata: MetadataStats,
     /// Bytes of the buffer pool in use.
     pub buffers_used_bytes: u64,
     /// Bytes the buffer pool may reach.
@@ -92,16 +72,34 @@ pub struct CoreStats {
     pub total: Duration,
     /// Blocks read whose checksum does not match.
     pub corrupt_reads: u64,
-    /// Damaged regions found in segments, at start-up or later.
-    pub damaged: u64,
-    /// Rows found in the row cache.
-    pub cache_hits: u64,
-    /// Rows read from the metadata store.
-    pub cache_misses: u64,
     /// Reads served from the cache of blocks.
     pub blob_cache_hits: u64,
     /// The state of this core's links to the other nodes.
     pub peers: Vec<PeerStats>,
+}
+
+impl CoreStats {
+    /// The number of segments in each class.
+    pub fn segments(&self) -> [(&'static str, u64); 4] {
+        [
+            ("log", self.store.log_segments as u64),
+            ("damaged", self.store.damaged_log_segments as u64),
+            ("free", self.store.free_log_segments as u64),
+            ("extent", self.store.extent_segments as u64),
+        ]
+    }
+
+    /// Bytes of records that are still needed, in log segments and in extents.
+    pub fn live_bytes(&self) -> u64 {
+        self.store.log_live_bytes + self.store.extent_live_bytes
+    }
+
+    /// Bytes of log records that wait to be reclaimed.
+    pub fn dead_bytes(&self) -> u64 {
+        self.store
+            .log_used_bytes
+            .saturating_sub(self.store.log_live_bytes)
+    }
 }
 
 /// The statistics of a core's links to another node.

@@ -4,21 +4,9 @@
 //! Each core updates its own counters, and publishes a [`CoreStats`] about once a second. The admin
 //! port and the cluster port read the latest snapshot and never touch a core. All counters start at
 //! zero with the process. Whether the node is ready is decided in [`crate::health`], not here.
-//!
-//! Metrics, dashboard, alert rules and their runbooks must agree: `monitoring_tests.rs` compares
-//! them, and generates the reference of the metrics.
 
-mod cluster;
-mod consumers;
 mod cores;
-mod families;
-mod identity;
 mod jobs;
-#[cfg(test)]
-mod monitoring_tests;
-mod prometheus;
-mod traffic;
-mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,15 +15,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use cluster::{ClassStats, ClusterStats, DriveStats};
 #[cfg(test)]
 pub use cores::histogram;
 pub use cores::{CoreSnapshots, CoreStats, Latency, PeerStats, RequestCount, StatsWindow};
 use engine::io::Instant;
 use engine::placement::redundancy::Redundancy;
-pub use identity::Identity;
 pub use jobs::{JobProgress, JobStats};
-pub use prometheus::{Readiness, render};
 use raft::metadata::ConsumerState;
 use raft::state::record::{EncryptionRecord, HistoryRecord, PrefixRecord, UsageRecord};
 
@@ -93,7 +78,6 @@ pub struct StatsRegistry {
     keys: Mutex<KeyStats>,
     jobs: Mutex<BTreeMap<&'static str, Arc<JobProgress>>>,
     redundancy: Mutex<Arc<Redundancy>>,
-    cluster: Mutex<Option<ClusterStats>>,
     buckets: Mutex<Vec<(String, UsageRecord)>>,
     prefixes: Mutex<Vec<PrefixRecord>>,
     histories: Mutex<Arc<Vec<HistoryStats>>>,
@@ -113,7 +97,6 @@ impl StatsRegistry {
             keys: Mutex::default(),
             jobs: Mutex::default(),
             redundancy: Mutex::default(),
-            cluster: Mutex::default(),
             buckets: Mutex::default(),
             prefixes: Mutex::default(),
             histories: Mutex::default(),
@@ -153,9 +136,19 @@ impl StatsRegistry {
         *self.buckets.lock() = buckets;
     }
 
+    /// The usage of the buckets that have metrics.
+    pub fn buckets(&self) -> Vec<(String, UsageRecord)> {
+        self.buckets.lock().clone()
+    }
+
     /// Publishes the usage of the tenants and folders that have metrics.
     pub fn publish_prefixes(&self, prefixes: Vec<PrefixRecord>) {
         *self.prefixes.lock() = prefixes;
+    }
+
+    /// The usage of the tenants and folders that have metrics.
+    pub fn prefixes(&self) -> Vec<PrefixRecord> {
+        self.prefixes.lock().clone()
     }
 
     /// Publishes the histories of all buckets that have one.
@@ -176,16 +169,6 @@ impl StatsRegistry {
     /// The consumers of all change logs, a few seconds ago at most.
     pub fn consumers(&self) -> Arc<Vec<ConsumerState>> {
         self.consumers.lock().clone()
-    }
-
-    /// Publishes the cluster's health.
-    pub fn publish_cluster(&self, cluster: ClusterStats) {
-        *self.cluster.lock() = Some(cluster);
-    }
-
-    /// The cluster's health; `None` until it was first published.
-    pub fn cluster(&self) -> Option<ClusterStats> {
-        self.cluster.lock().clone()
     }
 
     /// Returns where the job with this name reports its progress.

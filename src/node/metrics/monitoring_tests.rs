@@ -3,11 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use ::prometheus::proto::MetricType;
+use prometheus::proto::MetricType;
 
 use super::families::Family;
-use super::prometheus::gather;
-use super::{Readiness, StatsRegistry};
+use super::{NodeHealth, StatsRegistry, gather};
 use crate::generated_docs::{assert_current, escape};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
@@ -294,7 +293,7 @@ fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
             found.push(format!("there is no metric {}", selector.name));
             continue;
         };
-        known.extend(family.labels);
+        known.extend(&family.labels);
         if selector.ranged != (family.kind != MetricType::GAUGE) && !in_gauge_function(&query.expr)
         {
             found.push(format!(
@@ -342,7 +341,7 @@ fn all_queries() -> Vec<Query> {
 
 #[test]
 fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
-    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let metrics = gather(&StatsRegistry::new(1), &NodeHealth::default());
     let queries = all_queries();
     assert!(queries.len() > 60, "{} queries found", queries.len());
     assert_none(
@@ -396,7 +395,7 @@ fn every_tile_shows_the_present() {
 
 #[test]
 fn every_metric_is_shown_or_listed_as_not_shown() {
-    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let metrics = gather(&StatsRegistry::new(1), &NodeHealth::default());
     let names: Vec<String> = all_queries()
         .iter()
         .flat_map(|query| selectors(&query.expr))
@@ -463,7 +462,7 @@ fn reference_row(family: &Family) -> String {
 
 #[test]
 fn the_reference_of_the_metrics_is_current() {
-    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let metrics = gather(&StatsRegistry::new(1), &NodeHealth::default());
     let mut rows: Vec<String> = metrics.all().iter().map(reference_row).collect();
     rows.sort();
     let page = format!("{REFERENCE_INTRODUCTION}{}", rows.concat());
@@ -561,7 +560,7 @@ fn panels_do_not_overlap_and_have_units() {
 
 #[test]
 fn errors_in_queries_are_detected() {
-    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let metrics = gather(&StatsRegistry::new(1), &NodeHealth::default());
     let count = |expr: &str, shown: &str| {
         let query = Query {
             source: String::new(),
