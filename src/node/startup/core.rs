@@ -45,16 +45,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long closing the segments and the log may take. Only a disk that hangs takes longer.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long closing may take while the records of removed log segments are being copied.
+/// How long closing may take while a drive is rescuing records, which means copying them out of a log segment whose
+/// file was deleted while it was open.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Interval between checks for a hung disk while closing. If the disk hangs, the process exits immediately.
 pub(super) const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs a core from start-up to shutdown.
+/// Runs a core from startup to shutdown.
 pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let Some(parts) = shared.take_parts(core) else {
         return;
     };
+
     let shards = open_shard_store(core, &shared, parts.shards).await;
     let metadata = parts.metadata.start(&shards);
     let peer_pool = PeerPool::start(
@@ -82,11 +84,13 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
             parts.balancer,
         )
     });
-    // Without health checks, a closed port is the best signal to a load balancer that the node is not ready.
+    // Open the S3 port early only if it can answer health checks. Otherwise a closed port is the best signal to a load
+    // balancer that the node is not ready.
     if shared.plan.config.settings.health.is_some() && !shared.plan.launch.opens_s3_late {
         LazyCell::force(&service);
     }
 
+    // Core 0 starts the Raft node, and the other cores wait for it. Dropping `opener` opens `group_started`.
     let mut group = None;
     if let Some((init, opener)) = parts.group {
         match start_raft(init, &shared, &context, &peer_pool).await {
@@ -103,7 +107,8 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         return close(&shared, &shards, group).await;
     }
 
-    // A core whose drives opened after the group had started has not read its feed yet.
+    // If this core's drives opened after the Raft group had started, the core has not yet read the keys, members and
+    // settings that the group has sent to it.
     metadata.wait_until_loaded().await;
     shards.set_incarnation(metadata.incarnation());
     jobs::start_on_every_core(
@@ -120,7 +125,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         shared.initial_state_stored.open();
     }
     shared.initial_state_stored.wait().await;
-    // A node that is stopped while it is being set up must never look ready.
+    // If the set-up is unfinished, a shutdown has interrupted it. The node must then never appear ready.
     let set_up = shared.plan.launch.set_up.as_ref();
     if set_up.is_some_and(|set_up| !set_up.done.is_open()) {
         return close(&shared, &shards, group).await;
@@ -147,6 +152,8 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         tracing::info!("shutting down");
         shared.plan.telemetry.health.set_stage(Stage::ShuttingDown);
     }
+
+    // Hand over the leadership while the last requests finish.
     let resignation = group
         .clone()
         .map(|group| spawn(async move { group.resign().await }));
@@ -159,7 +166,8 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     close(&shared, &shards, group).await;
 }
 
-/// Opens a core's segments on every drive, and leaves those that take long to the background. Core 0 also starts to watch the drives.
+/// Opens a core's segments on every drive. Drives that take long continue to open in the background. Core 0 also starts
+/// to monitor the drives.
 async fn open_shard_store(
     core: usize,
     shared: &Arc<NodeContext>,
@@ -168,10 +176,12 @@ async fn open_shard_store(
     if core == 0 {
         shared.drives.start_monitors();
     }
+
     let sizes = shared.plan.sizing.segments;
     let configure = |config| Config { sizes, ..config };
     let opened = ShardStore::open_within(OPENING_WAIT, init, shared.drives.clone(), configure);
     let shards = opened.await.unwrap_or_else(|error| exit_unopened(&error));
+
     if core == 0 {
         for drive in shards.drives() {
             if drive.shared().is_opening() {
@@ -185,15 +195,18 @@ async fn open_shard_store(
         let health = &shared.plan.telemetry.health;
         health.set_stage(Stage::OpeningMetadata);
     }
+
     spawn(report_when_open(shared.clone(), shards.clone()));
     shards
 }
 
-/// Reports what this core has found on the drives, once they are open.
+/// Waits until all drives are open. Then logs the damage that this core has found, and reports its number of index
+/// entries.
 async fn report_when_open(shared: Arc<NodeContext>, shards: ShardStore) {
     if let Err(error) = shared.drives.wait_until_open(Duration::MAX).await {
         exit_unopened(&error);
     }
+
     let mut index_entries = 0;
     for home in shards.homes() {
         stats::log_damage(home.segments());
@@ -230,20 +243,24 @@ fn follow_cluster_changes(
     });
 }
 
-/// Closes a core's segments and, on core 0, the Raft node, once all cores have finished their requests.
+/// Waits until all cores have finished their requests, and then closes this core's segments and, on core 0, the Raft
+/// node. Exits the process if closing fails or takes too long.
 async fn close(shared: &NodeContext, shards: &ShardStore, group: Option<raft::Node>) {
     shared.drained.fetch_add(1, Ordering::AcqRel);
     // Other cores may still need this core's segments, and core 0's Raft log.
     wait_for_all_cores(shared, &shared.drained).await;
+
     let closed = async {
         if !shards.close().await {
             tracing::error!("cannot close a drive, because it does not respond: check dmesg");
         }
         shared.closed.fetch_add(1, Ordering::AcqRel);
+
         if let Some(group) = group
             && let Err(error) = group.stop().await
         {
-            // Another core may still be copying the records of a log that was removed.
+            // Another core may still be rescuing the records of a deleted log segment, which an immediate exit would
+            // lose.
             wait_for_all_cores(shared, &shared.closed).await;
             if let Err(error) = check_rescued(&shared.drives) {
                 tracing::error!(%error, "the node stops with unsaved records");
@@ -253,18 +270,23 @@ async fn close(shared: &NodeContext, shards: &ShardStore, group: Option<raft::No
             )));
         }
     };
+
     let mut closed = pin!(closed);
     let began = io::now();
     let mut deadline = began + CLOSE_TIMEOUT;
     while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
         let are_segments_closed = shared.closed.load(Ordering::Acquire) == shared.cores;
+
+        // A rescue extends the deadline, up to `RESCUE_TIMEOUT`.
         if !are_segments_closed && let Err(error) = check_rescued(&shared.drives) {
             if began.elapsed() > RESCUE_TIMEOUT {
                 fatal::exit(&error);
             }
             deadline = io::now() + CLOSE_TIMEOUT;
         }
-        // The other drives close even if this disk hangs: they may have a removed log to find and to copy.
+
+        // If the disk of the data directory hangs, let the segments close first: another drive may still have to detect
+        // a deleted log segment, and rescue its records.
         if io::now() > deadline || (are_segments_closed && shared.drives.system.is_hung()) {
             fatal::exit(&Error::failed(
                 "cannot close the data directory, because the disk does not respond: check dmesg",
@@ -280,8 +302,8 @@ async fn wait_for_all_cores(shared: &NodeContext, count: &AtomicUsize) {
     }
 }
 
-/// Starts the Raft node and joins the group, then starts the health check and the jobs of core 0. The cluster port opens
-/// before the join, which may need other members to reach this node.
+/// Starts the Raft node and joins the group, and then starts the node monitor and the jobs of core 0. The cluster port
+/// opens before the join, because other members may have to reach this node for the join to complete.
 async fn start_raft(
     init: NodeInit,
     shared: &Arc<NodeContext>,
@@ -330,6 +352,8 @@ async fn start_raft(
         metadata.clone(),
         peer_pool.clone(),
     );
+
+    // Join the group, unless a shutdown comes first. The node monitor already runs meanwhile.
     let cancelled = async {
         shared.plan.shutdown.wait().await;
         tracing::info!("shutting down before the start is complete");
@@ -350,19 +374,20 @@ async fn start_raft(
     Ok(node)
 }
 
-/// Shuts the node down when a file of its Raft log is removed; closing the log then fails. An immediate exit would lose the records
-/// of the log segments that were removed with it, which a shutdown copies.
+/// Shuts the node down if a file of its Raft log is deleted. Closing the Raft log then fails. The process does not exit
+/// immediately, because log segments may have been deleted too, and only a shutdown rescues their records.
 async fn stop_when_log_is_lost(group: raft::Node, shutdown: Latch) {
     let error = group.wait_for_lost_file().await;
     tracing::error!(%error, "stopping the node");
     shutdown.open();
-    // Writes to the open file would go on, but would not be durable.
+
+    // Writes to the deleted file would still succeed, because it is open, but they would not be durable.
     if let Err(error) = group.stop_raft().await {
         tracing::warn!(%error, "cannot stop Raft");
     }
 }
 
-/// Gathers what the admin operations need.
+/// Collects the components that the admin operations need.
 fn new_admin(
     shared: &NodeContext,
     context: &Context,
@@ -375,6 +400,7 @@ fn new_admin(
         metadata: context.metadata.clone(),
         group: group.clone(),
     };
+
     Admin {
         record: plan.identity.record.clone(),
         metadata: context.metadata.clone(),
@@ -417,7 +443,7 @@ fn new_admin(
     }
 }
 
-/// Gathers what the jobs of the Raft core need. They share most of it with the admin operations.
+/// Collects the components that the jobs of the Raft core need. The jobs share most of them with the admin operations.
 fn raft_jobs(admin: &Admin) -> jobs::RaftCore {
     jobs::RaftCore {
         number: admin.record.number(),
@@ -433,7 +459,7 @@ fn raft_jobs(admin: &Admin) -> jobs::RaftCore {
     }
 }
 
-/// Gathers what notifications and replication need to call their targets.
+/// Collects the components that notifications and replication need to call their targets.
 fn outlets(plan: &Plan) -> Outlets {
     Outlets {
         connector: plan.outside.connector.clone(),
@@ -457,7 +483,7 @@ fn replica_check(plan: &Plan, metadata: &Metadata) -> ReplicaCheck {
     })
 }
 
-/// Gathers what the node monitor needs to know about this node.
+/// Collects the settings and components that the node monitor needs.
 fn monitor_setup(shared: &NodeContext) -> NodeSetup {
     let plan = &shared.plan;
     let set_up = plan.launch.set_up.as_ref();
@@ -478,8 +504,9 @@ fn monitor_setup(shared: &NodeContext) -> NodeSetup {
     }
 }
 
-/// Refuses to found a Raft group if the cores hold blobs. The node has then lost its log and metadata store, and
-/// garbage collection would delete all of the blobs as orphans.
+/// Fails if the segments hold any blobs. The Raft node runs this check before it founds a new group. A node with blobs
+/// has lost its Raft log and its metadata store, and in a new group garbage collection would delete all of its blobs as
+/// orphans.
 async fn check_no_blobs(shared: &NodeContext) -> raft::Result<()> {
     loop {
         match shared.blobs_found() {
@@ -504,7 +531,8 @@ fn bind(purpose: &str, address: SocketAddr) -> Listener {
     }
 }
 
-/// Binds this core's S3 ports. The service refuses requests until `set_starting(false)` is called.
+/// Binds this core's S3 and website ports, and starts the S3 service. Returns `None` if the node does not serve S3. The
+/// service rejects requests until `set_starting(false)` is called.
 fn open_s3(
     core: usize,
     shared: &Arc<NodeContext>,
@@ -515,6 +543,7 @@ fn open_s3(
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;
     let credentials = plan.ports.credentials.clone()?;
+
     let mut listeners = Vec::new();
     for address in &plan.ports.addresses.s3 {
         listeners.push((Port::S3, bind("S3", *address)));
@@ -522,6 +551,7 @@ fn open_s3(
     for address in &plan.ports.addresses.website {
         listeners.push((Port::Website, bind("websites", *address)));
     }
+
     let s3_tls = plan.ports.s3_tls.clone();
     let website_tls = plan.ports.website_tls.clone();
     let tls = move |port| {
@@ -532,6 +562,7 @@ fn open_s3(
         };
         files.as_ref().map(|tls| tls.current())
     };
+
     let logger = plan.telemetry.access_log.clone();
     let health = plan.telemetry.health.clone();
     let tracer = shared.tracer.clone();
@@ -539,6 +570,7 @@ fn open_s3(
         stats::log_request(logger.as_ref(), request);
         tracer.record(request);
     };
+
     let config = ServiceConfig {
         settings: plan.config.settings.clone(),
         core,
@@ -558,6 +590,7 @@ fn open_s3(
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };
+
     let service = Service::new(config, metadata.clone(), shards.clone(), cluster.clone());
     service.set_starting(true);
     s3::serve(&service, listeners, inbox);
@@ -567,12 +600,14 @@ fn open_s3(
     Some(service)
 }
 
-/// Has the node set up, and stores the settings and creates the buckets that it was started with.
+/// Lets the [set-up](super::SetUp) run, if there is one. Then stores the settings and creates the buckets that `launch`
+/// lists.
 async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &Latch) {
     if let Some(set_up) = &launch.set_up {
         set_up.may_begin.open();
         future::or(set_up.done.wait(), shutdown.wait()).await;
     }
+
     if let Some(cors) = &launch.default_cors
         && *cors != metadata.settings().default_cors.clone().unwrap_or_default()
     {
@@ -582,6 +617,7 @@ async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &L
         }));
         commit_or_exit(metadata, change, "set --default-cors", shutdown).await;
     }
+
     if launch.enables_minio_compat && !metadata.settings().is_minio_compatible {
         let change = CommandKind::ChangeSettings(Box::new(ChangeSettings {
             is_minio_compatible: Some(true),
@@ -596,6 +632,7 @@ async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &L
             );
         }
     }
+
     for name in &launch.buckets {
         let create = CommandKind::CreateBucket(CreateBucket {
             name: name.clone(),
@@ -606,7 +643,8 @@ async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &L
     }
 }
 
-/// Commits a command that is safe to repeat. Retries until it succeeds or the node shuts down, since the disk may be slow.
+/// Commits a command that is safe to repeat. While the group is unavailable or the outcome is unknown, for example
+/// because the disk is slow, retries until the node shuts down. Any other failure exits the process.
 async fn commit_or_exit(metadata: &Metadata, command: CommandKind, action: &str, shutdown: &Latch) {
     loop {
         match metadata.commit(command.clone()).await {

@@ -1,5 +1,7 @@
-//! Opens the directories of this node's drives, before its cores start and while they run, and builds the records that it reports
-//! of them. Everything here blocks.
+//! Opens the directories of this node's drives, both at startup and while the node runs. Also builds the drive records,
+//! which the node reports to the cluster in its member record.
+//!
+//! The functions of this module block the calling thread.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,7 +37,8 @@ struct HostDrives {
     data: Arc<DataDir>,
     node: Vec<u8>,
     cores: u16,
-    /// Held for the whole of each operation. It owns the locks of the directories.
+    /// The open drives, which own the locks on their directories. Each operation holds this mutex from beginning to
+    /// end.
     drives: Mutex<Drives>,
     notes: Mutex<DriveNotes>,
 }
@@ -54,6 +57,7 @@ pub(super) fn open(
         Error::refused(format!("cannot use {}: {cause}", data.path().display()))
     })?;
     system.set_device(device::describe(&volume));
+
     let members = read::members(rows)
         .map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
     let recorded_drives = members
@@ -65,6 +69,7 @@ pub(super) fn open(
         .filter(|drive| drive.state() == DriveState::Removed)
         .map(|drive| drive.number)
         .collect();
+
     let paths = &plan.config.drives[..];
     let replaces = &plan.config.replaces_drives[..];
     let drives = data.open_drives(DriveOptions {
@@ -76,9 +81,13 @@ pub(super) fn open(
         check,
     })?;
     system.set_probe_count(drives.probe_count);
+
+    // Drive 0 is the data directory, and the only drive without a marker. Once it has been removed, its segments can
+    // go.
     if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
         data.remove_stores();
     }
+
     let mut configs = Vec::new();
     for drive in &drives.all {
         let disk = if drive.marker.is_some() {
@@ -86,6 +95,7 @@ pub(super) fn open(
         } else {
             system.clone()
         };
+
         let has_served = recorded_drives
             .clone()
             .any(|existing| existing.number == u32::from(drive.number));
@@ -94,6 +104,8 @@ pub(super) fn open(
             Ok(_) => create_stores(drive, has_served, is_only_copy),
             Err(cause) => Err(Error::refused(cause)),
         };
+
+        // The node can start without a drive, but not without its data directory.
         match created {
             Err(cause) if drive.marker.is_none() => return Err(cause),
             Err(cause) => disk.set_missing(cause.to_string()),
@@ -101,6 +113,7 @@ pub(super) fn open(
         }
         configs.push(configure(drive, disk));
     }
+
     let notes = DriveNotes {
         shared_disks: drives.notes(),
         skipped: drives.skipped.clone(),
@@ -108,6 +121,7 @@ pub(super) fn open(
     for note in &notes.shared_disks {
         tracing::warn!("{note}");
     }
+
     let shared = NodeDrives::new(record.number(), cores.into(), system, configs);
     let records = records(&drives);
     let source = Arc::new(HostDrives {
@@ -128,8 +142,8 @@ fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {
     (0..stores.into()).map(move |store| core_dir(path, store))
 }
 
-/// Tells a drive's monitor which marker and stores the drive must have, and returns the drive's
-/// configuration.
+/// Tells a drive's monitor which marker file and which store directories must exist on the drive, and returns the
+/// drive's configuration.
 fn configure(drive: &Drive, disk: Arc<Disk>) -> DriveConfig {
     if let Some(marker) = &drive.marker {
         disk.expect_marker(MARKER_FILE, marker.clone());
@@ -138,6 +152,7 @@ fn configure(drive: &Drive, disk: Arc<Disk>) -> DriveConfig {
     if let Some(volume) = &drive.volume {
         disk.set_device(device::describe(volume));
     }
+
     DriveConfig {
         number: drive.number,
         disk,
@@ -161,7 +176,7 @@ fn records(drives: &Drives) -> Vec<DriveRecord> {
 }
 
 impl HostDrives {
-    /// Opens the drive in one more directory.
+    /// Opens the drive in `path` while the node runs. It is either a new drive, or a known drive that is mounted again.
     fn open(
         &self,
         path: &Path,
@@ -176,7 +191,9 @@ impl HostDrives {
                 "a node can have at most {DRIVES_MAX} drives"
             )));
         }
-        // An earlier call may have locked a directory after its caller had given up.
+
+        // Release the locks of the drives that are not in use. An earlier call may have locked a directory after its
+        // caller had timed out.
         for drive in drives
             .all
             .iter_mut()
@@ -184,6 +201,7 @@ impl HostDrives {
         {
             drive.lock = None;
         }
+
         let paths = &[path.to_owned()];
         let options = DriveOptions {
             node: &self.node,
@@ -194,6 +212,7 @@ impl HostDrives {
             check: &store::check_while_running(&self.data),
         };
         let (drive, retired) = self.data.open_drive(options, in_use, origin)?;
+
         let has_served = drives
             .all
             .iter()
@@ -204,6 +223,7 @@ impl HostDrives {
             disk.set_missing(cause.to_string());
         }
         let config = configure(&drive, disk);
+
         drives.skipped.retain(|flag| !flag.is_for(&drive.path));
         drives
             .all
@@ -213,6 +233,7 @@ impl HostDrives {
             drive.is_retired = retired.contains(&drive.number.into());
         }
         self.update_notes(&drives);
+
         Ok(FoundDrive {
             config,
             records: records(&drives),
@@ -236,6 +257,7 @@ impl DriveSource for HostDrives {
             .iter()
             .find(|drive| drive.number == old.number)
             .and_then(|drive| drive.marker.clone());
+
         let path = old.disk.path();
         let Ok(marker_on_disk) = files::read(&path.join(MARKER_FILE), files::Secrecy::Public)
         else {
@@ -247,7 +269,8 @@ impl DriveSource for HostDrives {
         if !store_paths(path, old.stores).all(|store| store.exists()) {
             return false;
         }
-        // Try a write now, because a frozen file system would hold up the opening of the drive.
+
+        // Try a write now, because a frozen file system would otherwise block the opening of the drive.
         files::touch(path)
     }
 
@@ -268,6 +291,8 @@ impl DriveSource for HostDrives {
     fn inspect(&self, path: &Path) -> Result<FileSystem> {
         let (volume, space) = volume_and_space(path)
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
+
+        // Find out what else is on the same disk: another drive, the data directory or the root directory.
         let mut sharer = self
             .drives
             .lock()
@@ -291,6 +316,7 @@ impl DriveSource for HostDrives {
                 sharer = Some(name.to_owned());
             }
         }
+
         let holds_a_drive =
             with_deadline(path, |path| Ok(path.join(MARKER_FILE).exists())) == Ok(true);
         Ok(FileSystem {
@@ -316,11 +342,13 @@ impl DriveSource for HostDrives {
         let Some(index) = drives.all.iter().position(|drive| drive.number == number) else {
             return;
         };
+
         let drive = &mut drives.all[index];
         drive.lock = None;
-        // Another disk may get the same device number.
+        // Forget the volume, because another disk may get the same device number.
         drive.volume = None;
         drive.size = Err("it is closed".to_owned());
+
         if is_removed {
             let removed = drives.all.remove(index);
             // Only the drive in the data directory has no marker.
@@ -336,8 +364,11 @@ impl DriveSource for HostDrives {
     }
 }
 
-/// Creates the directories of a drive's stores, inaccessible to other users. A lost directory is
-/// created again and filled by repair, unless the drive has the only copy of all data.
+/// Creates the directories of a drive's stores, and makes them inaccessible to other users.
+///
+/// If the drive `has_served` before, a missing directory means that shards were lost. The directory is created again,
+/// and repair refills it. If the drive `is_only_copy` of all data, repair is impossible, and the function fails
+/// instead.
 fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> Result<()> {
     let stores = drive.stores;
     let create = move |directory: &Path| {
@@ -356,7 +387,7 @@ fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> Result<
             files::restrict_dir(&path)?;
         }
 
-        // A read-only file system may refuse even a sync that has nothing to write.
+        // Sync only after a change, because a read-only file system may reject even a sync that has nothing to write.
         if is_changed {
             files::sync_dir(directory)?;
         }

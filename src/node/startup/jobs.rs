@@ -1,4 +1,4 @@
-//! The table of all jobs: which ones exist, on which core each runs, and what it is given.
+//! The list of all background jobs: which jobs exist, on which core each runs, and which components it uses.
 //!
 //! A job that is missing here is never constructed, which the compiler reports as dead code.
 
@@ -33,7 +33,8 @@ use crate::jobs::usage::BucketUsage;
 use crate::jobs::verify::Verify;
 use crate::jobs::{Context, reclaim, start};
 
-/// What the jobs of the Raft core share with the admin operations, or need besides their [`Context`].
+/// The components that the jobs of the Raft core need besides their [`Context`]. Most are shared with the admin
+/// operations.
 pub(crate) struct RaftCore {
     /// This node's number.
     pub number: u16,
@@ -55,63 +56,67 @@ pub(crate) fn start_on_every_core(
     master_keys: Arc<KeyRing>,
     limiter: Arc<RateLimiter>,
 ) {
-    // Deletes the shards that apply has released.
+    // Deletes the shards of blobs that applied commands have released.
     reclaim::start(context);
     // Records when access keys were last used.
     start(&context.registry, KeyUse::new(context.metadata.clone()));
-    // Carries out the planner's steps whose new shards go to this node.
+    // Carries out those steps of the repair plan that write new shards to this node.
     start(
         &context.registry,
         Repair::new(context.clone(), master_keys, limiter),
     );
 }
 
-/// Starts the jobs that run once per node and need no Raft node. They go to the last core, because
-/// core 0 runs Raft.
+/// Starts the jobs that run once per node and do not need the Raft node. They run on the last core, because core 0 runs
+/// Raft.
 pub(crate) fn start_on_last_core(context: &Context, outlets: Outlets) {
     let registry = &context.registry;
+
     // Compares the drives with the placement index, and deletes orphans.
     start(registry, Inventory::new(context.clone()));
-    // Deletes the shards that peers stored and abandoned.
+    // Deletes the shards that peers have stored on this node and then abandoned.
     start(registry, OrphanGc::new(context.clone()));
     // Checks the shards that reads could not use, and records damage.
     start(registry, Verify::new(context.clone()));
     // Reads and verifies every shard.
     start(registry, Scrub::new(context.clone()));
-    // Ends the traffic series of deleted buckets and revoked keys.
+    // Removes the traffic metrics of deleted buckets and revoked keys.
     start(registry, TrafficSeries::new(context.clone()));
-    // Delivers notifications and replicates, for its share of the rules.
+    // Delivers notifications and replicates objects, for this node's share of the rules.
     start(registry, Consumers::new(context.clone(), outlets));
 }
 
-/// Starts the jobs of core 0. Those that work for the whole cluster do so only while this node leads.
+/// Starts the jobs of core 0. Jobs that work for the whole cluster are active only while this node is the leader.
 pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
     let Context {
         metadata, registry, ..
     } = context;
     let group = core.group;
+
     // Computes the redundancy from the census.
     start(
         registry,
         RedundancyPublisher::new(context.clone(), core.calculator),
     );
-    // Closes drives that are missing or removed, and takes back those that are mounted again.
+    // Closes drives that are missing or removed, and reopens drives that are mounted again.
     start(registry, core.drive_keeper);
-    // On the leader: marks drives out and in, and ends `optimize` and the retirement of drives.
+    // On the leader: marks drives out and in, removes retired drives once they are empty, and completes `optimize`.
     start(
         registry,
         TopologyMaintenance::new(context.clone(), group.clone()),
     );
+
     // On the leader: rewraps data keys.
     start(
         registry,
         KeyRotation::new(context.clone(), group.clone(), core.master_keys.clone()),
     );
+
     // On the leader: expires versions and aborts uploads.
     let lifecycle = Lifecycle::new(metadata.clone(), group.clone());
     let trusted_ms = lifecycle.trusted_ms();
     start(registry, lifecycle);
-    // On the leader: deletes the history that has left its window.
+    // On the leader: deletes the part of each bucket's history that is older than its window.
     start(
         registry,
         HistoryExpiry::new(context.clone(), group.clone(), trusted_ms),
@@ -121,20 +126,23 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
         registry,
         Rewind::new(context.clone(), group.clone(), core.master_keys),
     );
-    // Publishes the usage of buckets. The leader counts the buckets of version 0.2.
+    // Publishes the usage of buckets. On the leader, also counts the contents of buckets that version 0.2 created.
     start(registry, BucketUsage::new(context.clone(), group.clone()));
-    // Encrypts the secrets of access keys again, for a new root credential or after an upgrade.
+
+    // Re-encrypts the secrets of access keys, for a new root credential or after an upgrade.
     start(
         registry,
         KeySecrets::new(metadata.clone(), core.roots.clone(), core.number),
     );
-    // Does the same for the secrets of targets.
+    // Re-encrypts the secrets of targets in the same cases.
     start(
         registry,
         TargetSecretsUpdater::new(metadata.clone(), core.roots),
     );
-    // On the leader: deletes the events that nobody needs any more.
+
+    // On the leader: deletes the events in change logs that no consumer needs any more.
     start(registry, Trim::new(metadata.clone(), group.clone()));
+
     // On the leader: fetches the signing keys of OIDC issuers.
     start(
         registry,

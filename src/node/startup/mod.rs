@@ -1,4 +1,8 @@
 //! Runs a node: builds the state that its cores share, starts one executor thread per core, and shuts down in order.
+//!
+//! 1. [`prepare()`] checks the machine, acquires the ports and keys, and returns a [`Startup`].
+//! 2. [`run`] opens the metadata store and the drives, and assembles the [`NodeContext`].
+//! 3. Each core runs [`core::run`] until the node has shut down.
 
 pub mod core;
 pub mod drives;
@@ -112,18 +116,18 @@ impl Ports {
 pub struct Outside {
     /// The admin port, if the node has one.
     pub admin_port: Option<Arc<dyn AdminPort>>,
-    /// Makes the clients of targets.
+    /// Creates the clients that call the targets of notifications and replication.
     pub connector: Arc<dyn Connector>,
     /// Fetches the keys of OpenID Connect issuers.
     pub fetch_issuer_keys: FetchIssuerKeys,
 }
 
-/// Carries the requests of the admin port to the cores.
+/// Passes the requests that arrive at the admin port to the cores.
 pub trait AdminPort: Send + Sync {
-    /// Runs admin operations on this core from now on.
+    /// Makes the calling core run the admin operations from now on.
     fn serve_calls(&self, admin: Admin, region: &str, has_wrong_credential: Arc<AtomicBool>);
 
-    /// Serves a share of the S3 requests of the console and of replication on this core from now on.
+    /// Makes the calling core serve a share of the S3 requests that the console and replication send, from now on.
     fn serve_s3(&self, service: Rc<Service>);
 }
 
@@ -141,9 +145,11 @@ pub struct Telemetry {
 pub struct Launch {
     /// The secret with which new nodes obtain a join token.
     pub cluster_secret: Option<ClusterSecret>,
-    /// The Kubernetes claims of this node's volumes, for the error of a node that was removed.
+    /// The Kubernetes claims of this node's volumes. If the node has been removed from the cluster, its error lists
+    /// them.
     pub volume_claims: Vec<String>,
-    /// The value of `--zone`. It takes effect only when the node joins, so a later difference is reported.
+    /// The value of `--zone`. It takes effect only when the node joins. If it differs later, the node reports a
+    /// warning.
     pub zone: Option<String>,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
@@ -159,19 +165,19 @@ pub struct Launch {
     ready: Mutex<Option<Ready>>,
 }
 
-/// The signals between a node and a thread that sets it up with admin operations.
+/// The signals between a node and the thread that sets the node up with admin operations, before the node serves.
 #[derive(Clone)]
 pub struct SetUp {
-    /// The node opens it once it can commit.
+    /// The node opens this latch once it can commit commands.
     pub may_begin: Latch,
-    /// The thread opens it once the node may serve. Otherwise it ends the process.
+    /// The thread opens this latch once the node may serve. If the set-up fails, the thread exits the process instead.
     pub done: Latch,
-    /// The thread sets it to the number of changes that it could not make, if there are any.
+    /// The number of changes that the thread could not make. The thread sets it only if there are any.
     pub skipped_changes: Arc<std::sync::OnceLock<u64>>,
 }
 
 impl Launch {
-    /// Returns the usual launch: no secret, and no buckets to create.
+    /// Returns the default settings: no cluster secret, no set-up, and no buckets to create.
     pub fn new(ready: Ready) -> Launch {
         Launch {
             cluster_secret: None,
@@ -231,15 +237,16 @@ pub struct NodeContext {
     pub drive_source: Arc<dyn DriveSource>,
     /// When the process started, milliseconds since 1970. No id of this incarnation is older.
     pub started_ms: u64,
-    /// Opens once this node has joined the Raft group and applied its log.
+    /// Opens once this node has joined the Raft group and applied its log, or once a shutdown has cancelled the
+    /// startup.
     pub group_started: Latch,
-    /// Opens once the buckets and the settings of the launch are stored.
+    /// Opens once the buckets and the settings that [`Launch`] lists have been committed.
     pub initial_state_stored: Latch,
     /// Set before `group_started` opens if a shutdown was requested first.
     pub start_cancelled: Arc<AtomicBool>,
     /// Set while the cluster's root credential is not among those that this node accepts.
     pub has_wrong_credential: Arc<AtomicBool>,
-    /// The failed authentications of the S3 port.
+    /// Throttles the addresses that send wrong credentials to the S3 port.
     pub throttle: Arc<s3::accept::Throttle>,
     /// The bytes that the uploads in progress on all cores have reserved under their quotas.
     pub upload_ledger: Arc<s3::service::UploadLedger>,
@@ -249,8 +256,9 @@ pub struct NodeContext {
     pub(crate) iam_changes: Queue<s3::iam_users::Request, s3::iam_users::Response>,
     /// Carries the requests of `mc admin` to core 0.
     pub(crate) minio_admin: crate::admin::minio::Queues,
-    /// The number of cores that have opened their segments, and of the index entries that they found.
+    /// The number of cores that have opened their segments.
     opened: AtomicUsize,
+    /// The number of index entries that those cores have found.
     index_entries: AtomicUsize,
     /// The number of cores that are serving.
     serving: AtomicUsize,
@@ -283,7 +291,7 @@ impl NodeContext {
     /// Builds the shared state and each core's components on top of the metadata store, before the cores start.
     ///
     /// # Errors
-    /// The store can't be read, or no thread can be started.
+    /// Fails if the store cannot be read, or if a thread cannot be started.
     pub fn assemble<K: Kv>(
         plan: Plan,
         mut group: GroupConfig,
@@ -297,6 +305,8 @@ impl NodeContext {
         drives.set_open_files_limit(plan.sizing.open_segments);
         let (raft_init, metadata) =
             raft::assemble(group, kv).map_err(|error| Error::refused(error.to_string()))?;
+
+        // Only core 0 gets the Raft node, because `take` leaves `None` for the later cores.
         let (opener, group_started) = latch::latch();
         let mut group = Some((raft_init, opener));
         let parts = shard::mesh_inits(cores)
@@ -315,6 +325,7 @@ impl NodeContext {
                 }))
             })
             .collect();
+
         let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
         let default_repair_rate = plan.config.repair_rate.unwrap_or(default_rate);
         plan.telemetry.health.set_stage(Stage::OpeningSegments);
@@ -366,6 +377,7 @@ impl NodeContext {
         if self.serving.fetch_add(1, Ordering::AcqRel) + 1 < self.cores {
             return;
         }
+
         self.plan.telemetry.health.set_stage(Stage::Serving);
         if let Some(ready) = self.plan.launch.take_ready() {
             ready(&self.plan.ports.addresses);
@@ -378,8 +390,10 @@ pub fn on_fatal() -> OnFatal {
     Arc::new(|why: &str| fatal::exit(&Error::failed(why)))
 }
 
-/// Starts a thread that ends the process if a hung drive holds it up after all cores have closed their files: an executor
-/// waits for its writes in flight. Each core sends a message when it has closed them.
+/// Starts a thread that terminates the process if a hung drive keeps it from exiting. That can happen even after all
+/// cores have closed their files, because an executor waits for its writes in flight.
+///
+/// Each core must send one message on the returned channel when it has closed its files.
 fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>> {
     let (closed, messages) = flume::bounded(cores);
     let spawned = engine::io::spawn_thread("exit-watch", move || {
@@ -395,7 +409,8 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
     Ok(closed)
 }
 
-/// Gives the executors time to end the process normally, and otherwise ends it with an error.
+/// Gives the executors time to exit normally. If the process is still running after that time, terminates it with an
+/// error.
 fn exit_after_delay(drives: &NodeDrives) {
     let hung = drives.all().find(|drive| drive.disk.is_hung());
     let (delay, drive) = match hung {
@@ -405,6 +420,7 @@ fn exit_after_delay(drives: &NodeDrives) {
         ),
         None => (core::CLOSE_TIMEOUT, "a drive".to_owned()),
     };
+
     std::thread::park_timeout(delay);
     fatal::exit(&Error::failed(format!(
         "cannot close {drive}, because it does not respond: check dmesg"
@@ -431,6 +447,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         "using {} MiB of memory for buffers and caches",
         memory.total >> 20
     );
+
     let data = Arc::new(data);
     let store::OpenStore {
         kv,
@@ -438,6 +455,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         drive_check,
     } = store::open(&data, &plan.identity.record, &plan.config, memory.store)?;
     reload_identity(&data, &mut plan.identity)?;
+
     let drives::OpenDrives {
         shared: drives,
         records,
@@ -445,6 +463,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
     } = drives::open(&data, &plan, cores, &kv.snapshot(), &drive_check)?;
     drives.set_index_allowance(memory.index_allowance);
     let _fault_counts = FaultCountsKeeper::start(data.path(), drives.clone())?;
+
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
     let (signing, legacy_signing) = signing_records(&plan).unzip();
@@ -454,9 +473,11 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         drives: records,
         ..member_record(&plan.identity.record, &plan.ports.addresses, cores)
     };
-    // An interrupted `init` can leave a directory in the founding phase, and `join` may use it later.
+    // The phase alone does not decide: an interrupted `init` can leave a directory in the founding phase, and `join`
+    // may later use that directory for a node with another number.
     let founds = number == 1 && phase == Phase::Founding;
-    // The Raft log must not queue behind the segments in the data directory.
+
+    // Give the Raft log its own I/O threads, so that it does not queue behind the segments in the data directory.
     let _log_threads = engine::io::isolate(&data.path().join(LOG_DIR));
     let group = GroupConfig::new(
         number,
@@ -496,6 +517,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
              TasksMax=) and locked memory (`ulimit -l`)"
         ))
     })?;
+
     executors
         .join()
         .map_err(|error| Error::failed(format!("a core failed: {error}")))?;
@@ -505,8 +527,9 @@ fn open_and_serve(startup: Startup) -> Result<()> {
     check_rescued(&drives)
 }
 
-/// Returns the root credential and the region as this node reports them, with the stretched fingerprint and with the legacy
-/// one; `None` if the node does not serve S3.
+/// Returns the records by which this node reports its root credential and its region to the cluster. The first has the
+/// stretched fingerprint of the credential, and the second has the legacy fingerprint. Returns `None` if the node does
+/// not serve S3.
 fn signing_records(plan: &Plan) -> Option<(SigningRecord, SigningRecord)> {
     let root_keys = plan.ports.root_keys();
     let root = root_keys.0.first()?;
@@ -522,7 +545,8 @@ fn signing_records(plan: &Plan) -> Option<(SigningRecord, SigningRecord)> {
     ))
 }
 
-/// Takes over the identity that a restoration has stored, if there was one.
+/// Opening the store may have restored the metadata from another timeline, and stored a new identity. If so, replaces
+/// `local` with that identity.
 fn reload_identity(data: &DataDir, local: &mut LocalNode) -> Result<()> {
     let stored = identity::load(data.path())?;
     if stored.record.timeline != local.record.timeline {
@@ -532,7 +556,8 @@ fn reload_identity(data: &DataDir, local: &mut LocalNode) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the node has ended before it could copy the records of a log segment that was removed.
+/// Fails if a drive still has records that exist only in a deleted log segment, and would be lost if the process exited
+/// now.
 fn check_rescued(drives: &NodeDrives) -> Result<()> {
     match drives
         .all()

@@ -1,4 +1,4 @@
-//! Prepares a node's start from its validated configuration: loads its identity and keys, checks the machine and the
+//! Prepares a node's startup from its validated configuration: loads its identity and keys, checks the machine and the
 //! ports, and starts the logs.
 
 use std::net::SocketAddr;
@@ -26,9 +26,10 @@ use crate::tls::FileTls;
 
 /// The inputs of [`super::run`]. Every port was free a moment ago, and port 0 has been replaced by a real port.
 pub struct Startup {
-    /// The locked data directory: kept as long as the node runs.
+    /// The locked data directory, which must be kept for as long as the node runs.
     pub data: DataDir,
-    /// Keep other nodes from starting with the same addresses, and hold the ports that the kernel picked.
+    /// Sockets that keep other nodes from starting with the same addresses, and that reserve the ports that the kernel
+    /// picked.
     pub port_claims: Vec<OwnedFd>,
     /// The number of cores.
     pub cores: u16,
@@ -42,10 +43,11 @@ pub struct Startup {
     pub plan: Plan,
 }
 
-/// Restricts the process to its CPUs, and starts the event log. Call it before any thread exists: threads inherit the CPUs.
+/// Restricts the process to its CPUs, and starts the event log. Call it before any other thread exists, because a
+/// thread inherits its CPU affinity when it is created.
 ///
 /// # Errors
-/// The process may not use one of the CPUs, or no thread can be started.
+/// Fails if the process may not use one of the CPUs, or if a thread cannot be started.
 pub fn begin(config: &Config) -> Result<()> {
     if let Some(cpus) = &config.cpus {
         cpus::set_affinity(cpus)?;
@@ -69,7 +71,8 @@ fn default_cores(requested_bytes: Option<u64>, machine_bytes: Option<u64>) -> u1
     cores
 }
 
-/// Returns one core for each CPU. A large machine keeps a CPU free for apply, through which every write passes.
+/// Returns the number of cores to run on this many CPUs: one for each. A large machine keeps one CPU free for the
+/// thread that applies the Raft log, because every write passes through that thread.
 fn cores_for_cpus(cpus: usize) -> u16 {
     let mut cores = cpus;
     if engine::placement::is_raft_core_reserved(cpus - 1) {
@@ -88,6 +91,7 @@ pub fn prepare(
 ) -> Result<Startup> {
     let identity = check_directory(&data)?;
     let record = identity.record.clone();
+
     let open_files = checks::open_files()?;
     let machine_bytes = memory::of_machine();
     let cores = config
@@ -96,12 +100,14 @@ pub fn prepare(
     let memory = MemoryPlan::new(config.memory, cores, machine_bytes)?;
     memory.configure_allocator();
     checks::choose_io(config.io, cores)?;
+
     let listen = config.listen.unwrap_or(record.listen_address());
     access::check_stored_files(data.path())?;
     if !data.path().join(LOG_DIR).exists() {
         checks::first_space(data.path())?;
     }
     let (addresses, port_claims) = claim_ports(&config, listen)?;
+
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
     let public_key = identity.public_key()?;
     let data_dir = data.path().to_owned();
@@ -109,15 +115,19 @@ pub fn prepare(
         identity,
         Box::new(move |identity| identity::save(&data_dir, identity)),
     )?;
+
     let s3_tls = config.tls.as_ref().map(FileTls::load).transpose()?;
     let website_tls = config.website_tls.as_ref().map(FileTls::load).transpose()?;
     let admin_tls = config.admin_tls.as_ref().map(FileTls::load).transpose()?;
+
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
+
     let record = advertise(&config, record, &cluster_tls)?;
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     reserve::refill(data.path());
+
     let shutdown = signals::watch()?;
     for tls in s3_tls.iter().chain(&website_tls).chain(&admin_tls) {
         FileTls::watch(tls)?;
@@ -129,6 +139,7 @@ pub fn prepare(
         credentials.clear();
     }
     let signers = signers(&credentials, &record.cluster)?;
+
     let plan = Plan {
         config,
         identity: LocalNode {
@@ -158,6 +169,7 @@ pub fn prepare(
         launch,
         shutdown,
     };
+
     Ok(Startup {
         data,
         port_claims,
@@ -177,11 +189,12 @@ fn check_directory(data: &DataDir) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Returns the node's record with the address of `--advertise`, and saves it if that is new.
+/// Returns the node's record with the address that `--advertise` gives, and saves the record if it has changed.
 fn advertise(config: &Config, mut record: NodeRecord, keys: &ClusterKeys) -> Result<NodeRecord> {
     if let Some(address) = &config.advertise {
         record.advertise.clone_from(address);
     }
+
     if record != keys.identity().record {
         keys.update(|old| {
             Ok(Identity {
@@ -200,16 +213,19 @@ fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<Ow
     for address in &config.s3 {
         s3.push(claim_port("--s3", *address, &mut claims)?);
     }
+
     let mut website = Vec::new();
     for address in &config.website {
         website.push(claim_port("--website", *address, &mut claims)?);
     }
+
     let listen = claim_port("--listen", listen, &mut claims)?;
     let admin = claim_port("--admin", config.admin, &mut claims)?;
     let metrics = match config.metrics {
         Some(address) => Some(claim_port("--metrics", address, &mut claims)?),
         None => None,
     };
+
     let addresses = Addresses {
         s3,
         website,
@@ -220,7 +236,7 @@ fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<Ow
     Ok((addresses, claims))
 }
 
-/// Returns the address with a real port in place of port 0.
+/// Claims one address, and adds its sockets to `claims`. Returns the address, with a real port in place of port 0.
 fn claim_port(flag: &str, address: SocketAddr, claims: &mut Vec<OwnedFd>) -> Result<SocketAddr> {
     let free = checks::port(flag, address)?;
     claims.extend(free.reservation);
@@ -232,7 +248,8 @@ fn signers(credentials: &[Credentials], cluster: &[u8]) -> Result<Signers> {
     let root_keys = credentials.iter().map(|pair| pair.root_key(cluster));
     let root_keys = RootKeys(root_keys.collect::<Result<_>>()?);
 
-    // The root credential comes last, so that it replaces a previous one with the same id. That one then only decrypts.
+    // Reverse the order, so that the current root credential comes last, and replaces a previous credential with the
+    // same id. The previous credential is then only used to decrypt.
     let pairs = credentials.iter().rev().map(|pair| {
         let secret = Secret::new(pair.secret_access_key.as_str());
         (pair.access_key_id.clone(), secret)

@@ -8,8 +8,8 @@ use signal_hook::iterator::Signals;
 use crate::error::{Error, Result};
 use crate::latch::{Latch, latch};
 
-/// Returns the latch that opens at the first signal since the first call. All calls share it, so that a signal that arrives
-/// between two phases of the start is not lost.
+/// Returns a latch that opens when the first signal arrives. The first call installs the handler. All calls return the
+/// same latch, so that a signal is not lost if it arrives between two phases of startup.
 pub fn watch() -> Result<Latch> {
     static SHUTDOWN: LazyLock<Result<Latch>> = LazyLock::new(start);
     SHUTDOWN.clone()
@@ -19,6 +19,7 @@ pub fn watch() -> Result<Latch> {
 fn start() -> Result<Latch> {
     let mut signals = Signals::new([SIGTERM, SIGINT])
         .map_err(|error| Error::refused(format!("cannot watch for signals: {error}")))?;
+
     let (opener, shutdown) = latch();
     let spawned = engine::io::spawn_thread("signals", move || {
         let mut closed = Some(opener);
@@ -26,11 +27,12 @@ fn start() -> Result<Latch> {
             // The first signal drops the opener, which opens the latch.
             if closed.take().is_none() {
                 engine::io::close_sockets();
-                // The status that a shell reports for a process ended by a signal.
+                // A shell reports this status for a process that a signal has terminated.
                 std::process::exit(128 + signal);
             }
         }
     });
+
     spawned.map_err(|error| {
         Error::refused(format!(
             "cannot start a thread ({error}): raise `ulimit -u`"

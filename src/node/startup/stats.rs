@@ -1,5 +1,4 @@
-//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log
-//! line per request.
+//! Collects a core's telemetry: statistics for the registry every second, and an access log line for each request.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -31,10 +30,12 @@ pub struct Sources {
 
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
-/// How long a core reuses the text of the metrics. Requests without a signature can then take little of its time.
+/// How long a core reuses the rendered metrics for the S3 port. This limits the time that unauthenticated requests can
+/// cost.
 const PUBLIC_METRICS_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Returns one core's source of the metrics for the S3 port; `None` unless the operator has made them public there.
+/// Returns a function with which one core serves the metrics on the S3 port; `None` unless the operator has made the
+/// metrics public on that port.
 pub fn public_metrics(plan: &Plan) -> Option<MetricsSource> {
     if !plan.config.has_minio_metrics {
         return None;
@@ -53,8 +54,8 @@ pub fn public_metrics(plan: &Plan) -> Option<MetricsSource> {
     }))
 }
 
-/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the
-/// process, and the last core the traffic of all cores.
+/// Publishes a core's statistics at every interval, forever. Core 0 also publishes the statistics of the process. The
+/// last core also updates the traffic tables with the counts of all cores.
 pub async fn publish_every(
     interval: Duration,
     core: usize,
@@ -95,6 +96,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
     let metadata = sources.metadata.stats();
     let (busy, total) = io::busy_share();
     let budget = sources.shards.budget();
+
     let mut stats = CoreStats {
         at: io::now(),
         queues: vec![
@@ -117,6 +119,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         peers: sources.peer_pool.stats(),
         ..CoreStats::default()
     };
+
     if let Some(service) = &sources.service {
         let counters = &service.counters;
         stats.bytes_in = counters.bytes_in.get();
@@ -129,6 +132,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         stats.tls_handshake_failures = counters.tls_handshake_failures.get();
         stats.commands_shed = service.admission.shed_commands.get();
         stats.requests_shed = service.admission.shed.each_ref().map(std::cell::Cell::get);
+
         stats.requests = counters
             .requests
             .borrow()
@@ -190,6 +194,7 @@ pub fn log_damage(store: &Store) {
 /// lists.
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
+
     let head = request.head;
     let name = request.principal.name();
     let session = name
@@ -198,6 +203,7 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let version_id = request.version_id();
     let source = request.copy_source();
     let claimed_access_key = request.claimed_access_key();
+
     let entry = Entry {
         unix_ms: io::unix_ms(),
         request_id: request.request_id.as_str(),
@@ -224,6 +230,7 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
         claimed_access_key_id: claimed_access_key.as_deref(),
         person: request.principal.person_name(),
     };
+
     for listed in &request.audit.listed {
         logger.log(&Entry {
             operation: Some("DeleteObjects.Object"),
@@ -231,7 +238,7 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
             version_id: listed.version_id.as_deref(),
             status: listed.error.map_or(204, |code| code.status()),
             error: listed.error.map(|code| code.name()),
-            // The request's own line has these, so that a thousand lines do not repeat them.
+            // Only the line of the request itself has these fields, so that up to a thousand lines do not repeat them.
             path: &[],
             user_agent: None,
             denial: None,
