@@ -1,10 +1,11 @@
 //! The access log: one line per request, as text or JSON, written by one thread.
 //!
-//! A core formats its line and queues it for that thread. If the disk cannot keep up, lines are
-//! dropped and counted, so requests are never delayed. Client input is escaped, so that it cannot
-//! forge a line, and truncated to stated lengths. Signatures, session tokens and SSE-C keys in
-//! queries are masked. Of the headers, only the user agent, the source of a copy and the access key
-//! id are logged.
+//! A core formats its line and queues it for that thread. If the disk cannot keep up, lines are dropped and counted, so
+//! requests are never delayed.
+//!
+//! Client input is escaped, so that it cannot forge a line, and truncated to the lengths below. Signatures, session
+//! tokens and SSE-C keys in queries are masked. Of the headers, only the user agent, the source of a CopyObject and the
+//! access key id are logged.
 //!
 //! The file may be renamed at any time, as by log rotation: a new file is then created at the
 //! original path.
@@ -46,18 +47,18 @@ pub struct AccessLog {
 
 /// Maximum number of lines queued for the writer.
 const LINES_MAX: usize = 8192;
-/// Maximum length of the user agent, and of the path and the query, in a line: bytes before
-/// escaping.
+/// Maximum length of the user agent in a line, in bytes before escaping.
 const USER_AGENT_BYTES_MAX: usize = 256;
+/// Maximum length of the path, the query and other long fields in a line, each in bytes before escaping.
 const TARGET_BYTES_MAX: usize = 2048;
-/// Maximum length of a version id or a claimed access key id in a line: bytes before escaping.
+/// Maximum length of a version id or a claimed access key id in a line, in bytes before escaping.
 const ID_BYTES_MAX: usize = 128;
 
 /// One finished request.
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct Entry<'a> {
-    /// When it finished, milliseconds since 1970.
+    /// When the request finished, milliseconds since 1970.
     pub unix_ms: u64,
     /// The `x-amz-request-id` of the reply.
     pub request_id: &'a str,
@@ -84,9 +85,9 @@ pub struct Entry<'a> {
     /// The time from the head to the last byte of the reply.
     pub duration: Duration,
     pub user_agent: Option<&'a str>,
-    /// The access key id that signed, once it is verified.
+    /// The access key id that signed the request, if the signature was verified.
     pub access_key_id: Option<&'a str>,
-    /// The name of that key; for a session `NAME/SESSION/CALLER`.
+    /// The name of that key. For a session, it has the form `NAME/SESSION/CALLER`.
     pub key_name: Option<&'a str>,
     /// Why the request, or an object that it lists, was denied.
     pub denial: Option<&'a str>,
@@ -122,7 +123,7 @@ enum Message {
     Stop,
 }
 
-/// Opens the log and starts its writer; `None` if it is off.
+/// Opens the log and starts its writer thread. Returns `None` if the access log is off.
 pub fn start(
     config: &AccessLog,
     registry: &Arc<StatsRegistry>,
@@ -130,6 +131,7 @@ pub fn start(
     if config.format == LogFormat::Off {
         return Ok(None);
     }
+
     let sink = Sink::open(config.file.clone())?;
     let (lines, queue) = flume::bounded(LINES_MAX);
     let thread = engine::io::spawn_thread("access-log", move || write_lines(&queue, sink))
@@ -138,6 +140,7 @@ pub fn start(
                 "cannot start a thread ({error}): raise `ulimit -u`"
             ))
         })?;
+
     let logger = Logger {
         format: config.format,
         lines: lines.clone(),
@@ -164,7 +167,7 @@ fn write_lines(queue: &flume::Receiver<Message>, mut sink: Sink) {
 }
 
 impl Logger {
-    /// Writes a line, or drops and counts it if too many are queued.
+    /// Queues a line for the writer. If the queue is full, drops the line and counts it.
     pub fn log(&self, entry: &Entry<'_>) {
         let line = match self.format {
             LogFormat::Json => json(entry),
@@ -179,24 +182,26 @@ impl Logger {
 impl Writer {
     /// Writes the queued lines and stops the thread.
     pub fn finish(self) {
-        // An error means that the thread has ended already.
+        // An error means that the thread has already exited.
         if self.lines.send(Message::Stop).is_ok() {
             let _ = self.thread.join();
         }
     }
 }
 
-/// Formats a text line, with `-` for missing values: `time request-id remote method operation
-/// bucket "key" status error in out µs access-key "user agent" "target" key-name "denial" version
-/// "copy source" source-version bypass claimed-access-key`.
+/// Formats a text line, with `-` for missing values: `time request-id remote method operation bucket "key" status error
+/// in out µs access-key "user agent" "target" key-name "denial" version "copy source" source-version bypass
+/// claimed-access-key "person"`.
 fn text(entry: &Entry<'_>) -> String {
     let mut line = String::with_capacity(320);
+
     // Writing to a String can't fail.
     let _ = write!(line, "{} {} ", time(entry.unix_ms), entry.request_id);
     let _ = match entry.remote {
         Some(remote) => write!(line, "{remote} "),
         None => write!(line, "- "),
     };
+
     for word in [entry.method, entry.operation, entry.bucket] {
         push_word(&mut line, word);
         line.push(' ');
@@ -205,9 +210,11 @@ fn text(entry: &Entry<'_>) -> String {
         &mut line,
         entry.key.map(|key| truncate(key, TARGET_BYTES_MAX)),
     );
+
     let micros = entry.duration.as_micros();
     let _ = write!(line, " {} {} ", entry.status, entry.error.unwrap_or("-"));
     let _ = write!(line, "{} {} {micros} ", entry.bytes_in, entry.bytes_out);
+
     push_word(
         &mut line,
         entry
@@ -223,6 +230,7 @@ fn text(entry: &Entry<'_>) -> String {
     );
     line.push(' ');
     push_quoted(&mut line, target(entry).as_deref());
+
     line.push(' ');
     push_word(
         &mut line,
@@ -235,6 +243,7 @@ fn text(entry: &Entry<'_>) -> String {
             .denial
             .map(|denial| truncate(denial, TARGET_BYTES_MAX)),
     );
+
     line.push(' ');
     push_word(&mut line, entry.version_id.map(truncate_id));
     line.push(' ');
@@ -248,6 +257,7 @@ fn text(entry: &Entry<'_>) -> String {
         line.push(' ');
         push_word(&mut line, word.map(truncate_id));
     }
+
     line.push(' ');
     push_quoted(&mut line, entry.person);
     line.push('\n');
@@ -281,6 +291,7 @@ fn json(entry: &Entry<'_>) -> String {
         claimed_access_key_id: Option<&'a str>,
         person: Option<&'a str>,
     }
+
     let line = Line {
         time: time(entry.unix_ms),
         request_id: entry.request_id,
@@ -310,10 +321,11 @@ fn json(entry: &Entry<'_>) -> String {
         claimed_access_key_id: entry.claimed_access_key_id.map(truncate_id),
         person: entry.person,
     };
+
     let json = serde_json::to_string(&line).unwrap_or_default();
     let mut text = String::with_capacity(json.len() + 1);
-    // Characters beyond ASCII appear only inside strings, where JSON allows any character to be
-    // escaped.
+    // Escaping can ignore the structure: characters beyond ASCII appear only inside strings, where JSON allows any
+    // character to be escaped.
     for character in json.chars() {
         if needs_escape(character) {
             let _ = write!(text, "\\u{:04x}", u32::from(character));
@@ -338,6 +350,7 @@ fn target(entry: &Entry<'_>) -> Option<String> {
     if entry.path.is_empty() {
         return None;
     }
+
     let mut text = truncate_target(entry.path);
     if !entry.query.is_empty() {
         push_masked_query(&truncate_target(entry.query), &mut text);
@@ -365,8 +378,8 @@ fn truncate_id(id: &str) -> &str {
     truncate(id, ID_BYTES_MAX)
 }
 
-/// Appends a field, quoted only if it is not a plain word: bucket names are logged before they are
-/// validated.
+/// Appends a field, and quotes it unless it is a plain word. Even a bucket name may need quotes, because it is logged
+/// without having been validated.
 fn push_word(line: &mut String, word: Option<&str>) {
     match word {
         Some(word) if is_plain_word(word) => line.push_str(word),
@@ -388,6 +401,7 @@ fn push_quoted(line: &mut String, text: Option<&str>) {
         line.push('-');
         return;
     };
+
     line.push('"');
     for character in text.chars() {
         match character {
@@ -404,8 +418,8 @@ fn push_quoted(line: &mut String, text: Option<&str>) {
     line.push('"');
 }
 
-/// Appends a query with its signature, session token and keys masked, however their names are
-/// encoded.
+/// Appends a query, and masks its signature, its session token and its SSE-C keys, even if their parameter names are
+/// percent-encoded.
 fn push_masked_query(query: &str, out: &mut String) {
     for (index, pair) in query.split('&').enumerate() {
         out.push(if index == 0 { '?' } else { '&' });
@@ -435,6 +449,7 @@ fn is_secret(name: &str) -> bool {
             rest = tail;
         }
     }
+
     matches!(
         decoded.as_slice(),
         b"x-amz-signature"
@@ -481,6 +496,7 @@ impl Sink {
     fn flush(&mut self) {
         let flushed = self.file.flush();
         self.report(flushed);
+
         let Some(path) = &self.path else {
             return;
         };
@@ -507,7 +523,7 @@ impl Sink {
 }
 
 fn append(path: &Path) -> io::Result<(File, u64)> {
-    // Object keys may be private: only the owner and the group that collects logs can read them.
+    // Object keys may be private, so only the owner and the group that collects logs may read the file.
     let file = OpenOptions::new()
         .append(true)
         .create(true)

@@ -1,4 +1,5 @@
-//! Metrics, the event log and the access log.
+//! What a node records about itself: the event log, the access log, traces of requests, and the statistics from which
+//! the metrics and `status` are built.
 
 pub mod access_log;
 pub mod event_log;

@@ -1,5 +1,8 @@
-//! Collects a node's finished S3 requests for the traces that are running. Without a trace, a
-//! request only reads one flag.
+//! Collects a node's finished S3 requests for `hamster trace`.
+//!
+//! A trace has an id and a [`Filter`]. It begins with its first poll, each poll fetches the requests that have matched
+//! since the previous poll, and it expires when the polls stop. While no trace is running, a request only has to read
+//! one flag.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub const TRACES_MAX: usize = 8;
 /// The maximum number of requests that a node keeps for a trace between two polls.
 const QUEUE_REQUESTS_MAX: usize = 2000;
-/// A trace ends when it has not been polled for this long.
+/// A trace expires when it has not been polled for this long.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Selects requests. All given conditions must hold. Field numbers are frozen.
@@ -133,14 +136,13 @@ struct Trace {
 /// The traces of one node.
 #[derive(Default)]
 pub struct Tracer {
-    /// Set while a trace may be running. The first request after the last trace has ended clears
-    /// it.
+    /// Set while a trace may be running. The first request after the last trace has expired clears the flag.
     pub is_active: Arc<AtomicBool>,
     traces: Mutex<BTreeMap<u64, Trace>>,
 }
 
 impl Tracer {
-    /// Returns the traces that have not ended.
+    /// Removes the expired traces, and returns the others.
     fn traces(&self) -> MutexGuard<'_, BTreeMap<u64, Trace>> {
         let mut traces = self.traces.lock();
         traces.retain(|_, trace| trace.polled_at.elapsed() < POLL_TIMEOUT);
@@ -155,13 +157,14 @@ impl Tracer {
         self.traces().contains_key(&id)
     }
 
-    /// Starts or continues a trace. Returns its new requests and the number of those that were
-    /// dropped; `None` if there are too many traces.
+    /// Starts or continues a trace. Returns the requests since the previous poll, and the number of requests that were
+    /// dropped because too many had accumulated. Returns `None` if too many traces are running.
     pub fn poll(&self, id: u64, filter: &Filter) -> Option<(Vec<TracedRequest>, u64)> {
         let mut traces = self.traces();
         if traces.len() == TRACES_MAX && !traces.contains_key(&id) {
             return None;
         }
+
         let old = traces.insert(
             id,
             Trace {
@@ -219,6 +222,7 @@ fn describe(request: &RequestRecord<'_>) -> TracedRequest {
             send,
         }
     });
+
     TracedRequest {
         ended_ms: unix_ms(),
         node: String::new(),

@@ -1,7 +1,10 @@
-//! Decides which lines may wait for a writer that is slow or blocked.
+//! Limits the lines that are queued for the writer thread, which may be slow or blocked.
 //!
-//! Each [`Lane`] has room of its own, so that no line displaces one of another lane. An audit lane may hold a quarter of the
-//! room that is still free. One flooding key therefore takes a fifth of it, and thirty still leave room for the others.
+//! Every line belongs to a [`Lane`], and each lane has its own limit, so that a flood in one lane does not displace the
+//! lines of another. Ordinary lines share one lane, and each access key has two lanes for its audit lines.
+//!
+//! An audit lane may hold up to a quarter of the space that is still free. One flooding key therefore takes a fifth of
+//! all space, and even thirty flooding keys leave some space for the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,21 +20,21 @@ pub(super) const ORDINARY_LINES_MAX: usize = 1024;
 const AUDIT_BYTES_MAX: usize = 8 << 20;
 /// Dropped audit lines are reported at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of keys that such a report names.
+/// Maximum number of keys that such a report lists.
 const NAMED_KEYS_MAX: usize = 10;
 
-/// The lines that compete for the same room.
+/// A group of lines that share one limit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
-    /// All lines but those below.
+    /// All lines that do not belong to the lane of a key.
     Ordinary,
     /// The changes that this key has made.
     Changes(String),
-    /// Its admin operations and sign-ins.
+    /// This key's admin operations, sign-ins and routine changes.
     Activity(String),
 }
 
-/// The lines that wait, and the audit lines that were dropped since the last report.
+/// Accounts for the queued lines, and for the audit lines that were dropped since the last report.
 #[derive(Default)]
 pub(super) struct Backlog {
     ordinary_lines: usize,
@@ -74,12 +77,13 @@ impl Backlog {
         false
     }
 
-    /// Frees the room of a line that the writer has finished.
+    /// Frees the room that was reserved for a line, after the line has been written.
     pub(super) fn release(&mut self, lane: &Lane, size_bytes: usize) {
         let Some(lane_bytes) = self.bytes_by_lane.get_mut(lane) else {
             self.ordinary_lines -= 1;
             return;
         };
+
         *lane_bytes -= size_bytes;
         self.audit_bytes -= size_bytes;
         if *lane_bytes == 0 {
@@ -87,7 +91,7 @@ impl Backlog {
         }
     }
 
-    /// Whether any audit line waits.
+    /// Whether any audit line is queued.
     pub(super) fn has_audit_lines(&self) -> bool {
         self.audit_bytes > 0
     }

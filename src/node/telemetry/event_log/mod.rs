@@ -1,14 +1,18 @@
 //! The event log: a `tracing` subscriber that writes one line per event to standard error, as text
 //! or JSON.
 //!
-//! Guarantees: a thread that logs never waits for I/O; a writer thread does the I/O, and lines that
-//! do not fit its queue are dropped and counted. Each log statement has a rate limit, and its next
-//! line says how many were suppressed. Every event that passes the filter is counted, whether or
-//! not it is written.
+//! - A thread that logs never waits for I/O. A writer thread does the I/O, and lines that do not fit into its queue are
+//!   dropped and counted.
+//! - Each log statement has a rate limit. The statement's next line says how many lines were suppressed.
+//! - Every event that passes the filter is counted, whether or not it is written.
 //!
-//! The audit log's events have rules of their own. A change has no rate limit unless it is routine, and other lines are limited for each key. No
-//! line can displace those of another key (`backlog.rs`), and a line reports any that were dropped. Refused requests are
-//! summarised (`refusals.rs`).
+//! The events of the audit log have their own rules:
+//!
+//! - A committed change has no rate limit, unless it is marked as `routine`. Routine changes, admin operations and
+//!   sign-ins are limited for each access key.
+//! - The lines of one key cannot displace those of another key. If audit lines are dropped, a further line reports the
+//!   loss (`backlog.rs`).
+//! - Rejected requests are summarised (`refusals.rs`).
 
 mod backlog;
 mod refusals;
@@ -40,7 +44,7 @@ use crate::error::{Error, Result};
 const FIELD_BYTES: usize = 2048;
 /// How long process exit waits for the writer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a clean shutdown waits for the writer if audit lines are left.
+/// How long a clean shutdown waits for the writer if audit lines are still queued.
 const AUDIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The crates of this project. Other crates log only warnings and errors, unless the filter names
 /// them.
@@ -60,20 +64,20 @@ const DEBUG_LIMIT: RateLimit = RateLimit {
     lines: 100,
     period: Duration::from_secs(1),
 };
-/// The rate limit of each key's admin operations and sign-ins. Its changes have lines of their own.
+/// The rate limit of each key's admin operations and sign-ins. The changes that they commit are logged separately.
 const ACTIVITY_LIMIT: RateLimit = RateLimit {
     lines: 600,
     period: Duration::from_secs(60),
 };
-/// With this many limiters of keys, those of the idle keys are forgotten.
+/// Once this many keys have a rate limiter, the limiters of the idle keys are discarded.
 const ACTIVE_KEYS_MAX: usize = 1024;
 
 static LOG: OnceLock<EventLog> = OnceLock::new();
-/// Whether the last line is written. The threads that still run fail as the process ends, and their
-/// errors would hide the cause.
+/// Set once the process has begun to write its last line. Later events are ignored: the remaining threads fail while
+/// the process exits, and their errors would hide the real cause.
 static IS_FINISHED: AtomicBool = AtomicBool::new(false);
 
-/// The number of panics that have failed only one call.
+/// The number of panics that the process has survived, each of which made one call fail.
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a panic that the process survives.
@@ -111,7 +115,7 @@ pub struct Settings {
 /// Parses a comma-separated list of a level and `MODULE=LEVEL` pairs.
 ///
 /// # Errors
-/// An item is neither a level nor such a pair.
+/// Fails if an item is neither a level nor such a pair.
 pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
     let is_valid = text
         .split(',')
@@ -120,10 +124,11 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
         Ok(given) if is_valid => given,
         _ => return Err("a filter is a level and MODULE=LEVEL pairs, such as warn,raft=debug"),
     };
+
     let level = given.default_level().unwrap_or(LevelFilter::INFO);
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN));
-    // openraft warns of every message that fails or arrives late, even to a member that has yet to
-    // start, and prints its internal types. The node logs the causes itself.
+    // openraft warns about every message that fails or arrives late, even if the recipient has not started yet, and
+    // prints its internal types. The node logs the causes itself.
     Ok(filter
         .with_target("openraft", level.min(LevelFilter::ERROR))
         .with_target(
@@ -140,9 +145,9 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
 /// Starts the log of this process, unless it is already running.
 ///
 /// # Errors
-/// No thread can be started.
+/// Fails if the writer thread cannot be started.
 pub fn start(settings: &Settings) -> Result<()> {
-    // The backlog bounds the queue.
+    // The channel needs no bound, because the `Backlog` limits the lines that enter it.
     let (queue, lines) = flume::unbounded();
     let log = EventLog {
         format: settings.format,
@@ -152,8 +157,10 @@ pub fn start(settings: &Settings) -> Result<()> {
     if LOG.set(log).is_err() {
         return Ok(());
     }
+
     let write = move || LOG.wait().write_lines(&lines, &mut std::io::stderr());
     spawn_thread("event-log", write).map_err(cannot_start)?;
+
     let subscriber = tracing_subscriber::registry()
         .with(LOG.wait())
         .with(settings.filter.clone());
@@ -165,13 +172,16 @@ fn cannot_start(error: impl fmt::Display) -> Error {
     Error::refused(format!("cannot start the event log: {error}"))
 }
 
-/// Writes the queued lines, and then the error with which the process ends. Waits for at most two
-/// seconds, or ten if there is no error and audit lines are left. Returns false, and writes nothing, if the log was not started.
+/// Writes the queued lines, and then the error with which the process exits, if there is one. Waits for at most two
+/// seconds, or for ten seconds if there is no error and audit lines are still queued.
+///
+/// Returns false, and writes nothing, if the log was not started.
 pub fn finish(error: Option<&Error>) -> bool {
     let Some(log) = LOG.get().filter(|log| !log.queue.is_disconnected()) else {
         return false;
     };
     IS_FINISHED.store(true, Ordering::Relaxed);
+
     let text = match (error, log.format) {
         (None, _) => String::new(),
         (Some(error), Format::Text) => format!("hamster: {error}\n"),
@@ -208,7 +218,7 @@ impl Counts {
     }
 }
 
-/// See [`Counts`].
+/// Returns the numbers of events and of dropped lines since the process started.
 pub fn counts() -> Counts {
     LOG.get()
         .map(|log| log.state().counts.clone())
@@ -218,7 +228,7 @@ pub fn counts() -> Counts {
 enum Line {
     /// The line of an event, for which the backlog has reserved room.
     Event { text: String, lane: Lane },
-    /// The line with which the process ends. It may be empty.
+    /// The last line before the process exits. It may be empty.
     Last {
         text: String,
         /// Dropped once the line is written.
@@ -226,11 +236,11 @@ enum Line {
     },
 }
 
-/// A line of the audit log that the writer adds itself, so that it cannot be dropped.
+/// A line of the audit log that the writer thread creates itself. It bypasses the queue, so it cannot be dropped.
 struct Report {
     level: Level,
     message: String,
-    /// An object.
+    /// The fields of the line, as a JSON object.
     fields: Value,
 }
 
@@ -240,11 +250,11 @@ struct EventLog {
     state: Mutex<Accounting>,
 }
 
-/// What has been logged and suppressed so far.
+/// The counts, the rate limiters and the backlog of the log.
 #[derive(Default)]
 struct Accounting {
     counts: Counts,
-    /// By module and line of the log statement.
+    /// The rate limiter of each log statement, by its module and line number.
     limiters: BTreeMap<(String, Option<u32>), RateLimiter>,
     /// The limiters of admin operations and sign-ins, by key.
     key_limiters: BTreeMap<String, RateLimiter>,
@@ -285,13 +295,14 @@ struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Returns the number of lines suppressed since the last written line, or `None` to suppress
-    /// this line too.
+    /// Decides whether a line may be written. If so, returns the number of lines that were suppressed since the last
+    /// written line. Returns `None` if this line must be suppressed too.
     fn admit(&mut self, RateLimit { lines, period }: RateLimit, now: Instant) -> Option<u64> {
         if now >= self.period_ends {
             self.period_ends = now + period;
             self.written = 0;
         }
+
         if self.written >= lines {
             self.suppressed += 1;
             return None;
@@ -306,10 +317,11 @@ impl EventLog {
         self.state.lock()
     }
 
-    /// Writes the queued lines, and the reports as they become due. It blocks for as long as the queue exists.
+    /// Writes the queued lines, and each report when it becomes due. Blocks for as long as the queue exists.
     fn write_lines(&self, lines: &flume::Receiver<Line>, out: &mut impl Write) {
         loop {
-            // Each report is preceded by a line, which ends this wait.
+            // No report is missed while this thread waits without a timeout, because a line is always queued before a
+            // report becomes due.
             let report_at = self.state().report_at();
             let line = match report_at {
                 Some(report_at) => lines.recv_timeout(report_at - now()),
@@ -376,7 +388,8 @@ impl EventLog {
         let mut state = self.state();
         state.counts.add(level, AUDIT);
         let (lane, admitted) = match name {
-            // Apply slows down a key that makes too many of the other changes.
+            // Only routine changes need a limit here. When a key makes too many other changes, the state machine slows
+            // it down.
             CHANGE if fields.contains_key("routine") => {
                 let admitted = state.admit_activity(&format!("{key} (buckets)"), now());
                 (Lane::Activity(key), admitted)
@@ -416,6 +429,7 @@ impl EventLog {
             "{:.3}",
             jiff::Timestamp::from_millisecond(unix_ms().cast_signed()).unwrap_or_default()
         );
+
         if self.format == Format::Json {
             let head = [
                 ("time", time.as_str()),
@@ -426,6 +440,7 @@ impl EventLog {
             fields.extend(head.map(|(name, value)| (name.to_owned(), value.into())));
             return finish_line(&Value::Object(fields).to_string());
         }
+
         // Messages may quote a client or a peer.
         let mut line = format!(
             "{time} {level:<5} {target}: {}",
@@ -439,8 +454,8 @@ impl EventLog {
     }
 }
 
-/// Adds the newline, and escapes the characters that JSON leaves alone although they end a line or
-/// change its direction on a terminal. Messages and fields may quote a client.
+/// Appends the newline. Also escapes the characters that can end a line or change the direction of text on a terminal,
+/// some of which JSON does not escape. Messages and fields may contain text from a client.
 fn finish_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len() + 1);
     for character in text.chars() {
@@ -460,6 +475,7 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         if IS_FINISHED.load(Ordering::Relaxed) {
             return;
         }
+
         let bridged = event.normalized_metadata();
         let metadata = bridged.as_ref().unwrap_or(event.metadata());
         let level = *metadata.level();
@@ -493,19 +509,19 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
     }
 }
 
-/// Whether the event is a library's warning or error that an operator would see in normal operation.
+/// Whether the event is a library's warning or error that also occurs in normal operation, and should not be logged.
 fn is_false_alarm(target: &str, event: &Event<'_>) -> bool {
     let message = || content_of(event, FIELD_BYTES).0;
     match target {
         // The metadata store's filters are pinned or partitioned, so they need not fit the cache as a whole.
         "lsm_tree::tree" => message().starts_with("Cache shard capacity"),
-        // A call was in flight at a shutdown. The node itself reports a stop of Raft that it has not asked for.
+        // A call was in flight during a shutdown. If Raft stops unexpectedly, the node reports that itself.
         "openraft::raft::raft_inner" => message().ends_with("error: raft stopped"),
         _ => false,
     }
 }
 
-/// Returns an event's message and its fields, each cut off at `field_bytes`.
+/// Returns an event's message and its fields, each truncated to `field_bytes`.
 fn content_of(event: &Event<'_>, field_bytes: usize) -> (String, Map<String, Value>) {
     let mut message = String::new();
     let mut fields = Map::new();

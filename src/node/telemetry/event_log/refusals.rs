@@ -1,7 +1,8 @@
-//! Summarises refused requests, so that their lines are bounded however many there are.
+//! Summarises rejected requests, so that any number of them produces only a limited number of lines.
 //!
-//! Each statement and port has a window of a minute. The first few distinct refusals in it are logged at once, as examples.
-//! If there were more, one line at its end counts them.
+//! Each combination of a log message and a port has a window of one minute. The first few distinct rejections in a
+//! window are logged immediately, as examples. If there were more rejections, one line at the end of the window counts
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +18,10 @@ const WINDOW: Duration = Duration::from_secs(60);
 const EXAMPLES_MAX: usize = 20;
 /// Maximum number of examples of one caller, so that a single flood does not hide the other callers.
 const EXAMPLES_PER_CALLER_MAX: usize = 4;
-/// Maximum length of each field of an example, bytes. A stranger can choose some of the text.
+/// Maximum length of each field of an example, bytes. An unauthenticated client can choose some of the text.
 pub(super) const FIELD_BYTES: usize = 256;
 
-/// The open windows, by message and port. Only the code chooses those, so their number is bounded.
+/// The open windows, by message and port. Clients cannot choose either value, so the number of windows is bounded.
 #[derive(Default)]
 pub(super) struct Refusals(BTreeMap<(String, String), Window>);
 
@@ -38,7 +39,7 @@ struct Example {
 }
 
 impl Refusals {
-    /// Counts a refusal with the fields `port`, `caller` and `reason`. Returns whether to log it as an example.
+    /// Counts a rejection that has the fields `port`, `caller` and `reason`. Returns whether to log it as an example.
     pub(super) fn count(
         &mut self,
         level: Level,
@@ -85,7 +86,8 @@ impl Refusals {
         self.0.values().map(|window| window.began + WINDOW).min()
     }
 
-    /// Closes the windows that end by `due_by`, and returns the summaries of those whose examples do not show everything.
+    /// Closes the windows that end by `due_by`. Returns a summary for each of them that had more rejections than
+    /// examples.
     pub(super) fn take_reports(&mut self, due_by: Instant, now: Instant) -> Vec<Report> {
         let mut reports = Vec::new();
         self.0.retain(|(message, port), window| {

@@ -1,7 +1,7 @@
-//! The snapshots that each core publishes about once a second.
+//! The statistics that each core publishes about once a second. One published [`CoreStats`] is called a sample.
 //!
-//! The rates and percentiles of `status` cover a sliding window, which starts at the oldest of
-//! `WINDOW_SAMPLES` retained snapshots.
+//! The rates and percentiles of `status` cover a sliding window, which begins at the oldest of `WINDOW_SAMPLES`
+//! retained samples and ends at the latest sample.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use raft::metadata::MetadataStats;
 
-/// How often a snapshot is retained, to become the start of a window.
+/// How often a sample is retained, to become the beginning of a window.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of retained snapshots: a window is 5 to 10 seconds long.
+/// The number of retained samples, which makes a window 5 to 10 seconds long.
 const WINDOW_SAMPLES: usize = 2;
 
-/// A snapshot of one core's gauges, and of its counters since the process started.
+/// A sample of one core's gauges, and of its counters since the process started.
 #[derive(Clone, Debug, Default)]
 pub struct CoreStats {
-    /// When the snapshot was taken.
+    /// When the sample was taken.
     pub at: Instant,
     /// Finished requests by S3 operation and HTTP status.
     pub requests: Vec<RequestCount>,
@@ -39,7 +39,7 @@ pub struct CoreStats {
     pub connections_refused: u64,
     /// Requests that were refused because they had queued for too long, by class.
     pub requests_shed: [u64; 5],
-    /// Commands that were refused because their key had too many in flight for too long.
+    /// Commands that were refused because their access key had too many commands in flight for too long.
     pub commands_shed: u64,
     /// S3 requests with wrong credentials.
     pub auth_failures: u64,
@@ -56,7 +56,7 @@ pub struct CoreStats {
     pub input_used_bytes: u64,
     /// Bytes of disk space that are reserved for bodies in progress and not yet written.
     pub reserved_bytes: u64,
-    /// The length of each queue now (`metadata`, `commit`, …).
+    /// The current length of each queue (`bytes`, `commit`, `hash` and `reclaim`).
     pub queues: Vec<(&'static str, u64)>,
     /// The statistics of the core's segment stores, summed over the drives.
     pub store: segment::Stats,
@@ -114,7 +114,7 @@ pub struct PeerStats {
 }
 
 impl PeerStats {
-    /// Whether these are the links for object data to this member, and one of them works.
+    /// Whether these statistics describe the links for object data to `member`, and one of those links works.
     pub fn is_working_data_link_to(&self, member: u16) -> bool {
         self.link == "data" && self.peer.node == member && self.peer.is_reachable
     }
@@ -146,7 +146,7 @@ pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(1_000_000_000, 2).expect("the bounds are in order")
 }
 
-/// The recent snapshots of all cores.
+/// The recent samples of all cores.
 pub struct CoreSnapshots(Vec<Mutex<Window>>);
 
 #[derive(Default)]
@@ -155,10 +155,10 @@ struct Window {
     samples: VecDeque<Arc<CoreStats>>,
 }
 
-/// A core's latest snapshot, and the snapshot at the start of its window.
+/// A core's latest sample, and the sample at the beginning of its window.
 #[derive(Clone, Debug)]
 pub struct StatsWindow {
-    /// The start of the window; `None` where the window starts with the process.
+    /// The beginning of the window; `None` if the window begins with the process.
     pub earlier: Option<Arc<CoreStats>>,
     /// The end of the window.
     pub latest: Arc<CoreStats>,
@@ -174,10 +174,11 @@ impl CoreSnapshots {
         self.0.len() as u16
     }
 
-    /// Publishes a core's snapshot.
+    /// Publishes a core's sample.
     pub fn publish(&self, core: u16, stats: CoreStats) {
         let stats = Arc::new(stats);
         let mut window = self.0[usize::from(core)].lock();
+
         let newest = window.samples.back();
         if newest.is_none_or(|sample| stats.at - sample.at >= SAMPLE_INTERVAL) {
             window.samples.push_back(Arc::clone(&stats));
@@ -188,7 +189,7 @@ impl CoreSnapshots {
         window.latest = Some(stats);
     }
 
-    /// A core's window; `None` before its first snapshot.
+    /// Returns a core's window; `None` before its first sample.
     pub fn window(&self, core: u16) -> Option<StatsWindow> {
         let window = self.0[usize::from(core)].lock();
         let latest = window.latest.clone()?;
@@ -197,7 +198,7 @@ impl CoreSnapshots {
         Some(StatsWindow { earlier, latest })
     }
 
-    /// Returns the number and the window of each core that has published a snapshot.
+    /// Returns the number and the window of each core that has published a sample.
     pub fn windows(&self) -> impl Iterator<Item = (u16, StatsWindow)> {
         (0..self.count()).filter_map(|core| Some((core, self.window(core)?)))
     }

@@ -12,21 +12,21 @@ use parking_lot::Mutex;
 /// A job's rate covers about this much time.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// A snapshot of one job on this node. Counters start at zero with the process.
+/// The statistics of one job on this node. Counters start at zero with the process.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct JobStats {
-    /// Its name.
+    /// The job's name.
     pub name: &'static str,
-    /// Whether it has work on any core.
+    /// Whether the job has work on any core.
     pub is_busy: bool,
-    /// The blobs that it has completed, and their size as clients sent them. The scrub counts
-    /// shards and their size.
+    /// The blobs that the job has completed, and their size as clients sent them. The scrub counts shards and their
+    /// size instead.
     pub done: BlobCount,
     /// The recent growth of `done.bytes` per second.
     pub bytes_per_second: f64,
-    /// Bytes of shards that it has read.
+    /// Bytes of shards that the job has read.
     pub read_bytes: u64,
-    /// Bytes of shards that it has written.
+    /// Bytes of shards that the job has written.
     pub written_bytes: u64,
     /// The completed part of the current pass, from 0 to 1, for a job that works in passes.
     pub fraction: Option<f64>,
@@ -45,7 +45,7 @@ struct Tally {
     samples: VecDeque<(Instant, u64)>,
 }
 
-/// Where a job reports its progress. Shared by the job's instances on all cores.
+/// Receives the progress of a job. The job's instances on all cores share it.
 pub struct JobProgress {
     tally: Mutex<Tally>,
 }
@@ -74,7 +74,7 @@ impl JobProgress {
         }
     }
 
-    /// Shows the job as busy until the result is dropped.
+    /// Shows the job as busy until the returned guard is dropped.
     pub fn busy(self: &Arc<Self>) -> Busy {
         self.tally.lock().busy += 1;
         Busy {
@@ -86,6 +86,8 @@ impl JobProgress {
     pub fn add(&self, done: BlobCount) {
         let state = &mut *self.tally.lock();
         let now = now();
+
+        // Take at most one sample per second, from which `stats` computes the rate.
         if state
             .samples
             .back()
@@ -96,6 +98,7 @@ impl JobProgress {
                 .retain(|(sampled_at, _)| now - *sampled_at <= RATE_WINDOW);
             state.samples.push_back((now, state.stats.done.bytes));
         }
+
         state.stats.done += done;
     }
 
@@ -121,10 +124,11 @@ impl JobProgress {
         tracing::warn!(job, %error, "a background job failed and will be retried");
     }
 
-    /// Returns a snapshot.
+    /// Returns the job's current statistics.
     pub fn stats(&self) -> JobStats {
         let state = self.tally.lock();
         let now = now();
+
         let oldest = state
             .samples
             .iter()
@@ -135,6 +139,7 @@ impl JobProgress {
             }
             None => 0.0,
         };
+
         JobStats {
             is_busy: state.busy > 0,
             bytes_per_second,

@@ -1,9 +1,8 @@
-//! A node's statistics: the snapshots that each core publishes, and the [`StatsRegistry`] that
-//! holds them.
+//! A node's statistics, and the [`StatsRegistry`] that holds them. [`crate::metrics`] and `status` read them.
 //!
-//! Each core updates its own counters, and publishes a [`CoreStats`] about once a second. The admin
-//! port and the cluster port read the latest snapshot and never touch a core. All counters start at
-//! zero with the process. Whether the node is ready is decided in [`crate::health`], not here.
+//! Each core updates its own counters, and publishes a [`CoreStats`] about once a second. The admin port and the
+//! cluster port read the latest published values, and never have to wait for a core. All counters start at zero with
+//! the process. Whether the node is ready is decided in [`crate::health`], not here.
 
 mod cores;
 mod jobs;
@@ -34,7 +33,7 @@ pub const REPAIR_JOB: &str = "planner";
 pub struct SystemStats {
     /// Bytes left on the file system of the data directory.
     pub disk_available_bytes: Option<u64>,
-    /// Bytes that new objects leave free on that file system.
+    /// Bytes of that file system that are reserved, and that new objects may not use.
     pub disk_reserve_bytes: u64,
     /// The fault, if any, that keeps that file system from accepting writes.
     pub disk_fault: Option<engine::drives::DiskFault>,
@@ -58,18 +57,18 @@ pub struct KeyStats {
 pub struct HistoryStats {
     /// The bucket.
     pub bucket: String,
-    /// The length of its window, seconds; 0 while the rest of its history is being deleted.
+    /// The length of the history's window, seconds; 0 while the remaining history is being deleted.
     pub window_s: u64,
     /// The state of the history.
     pub record: HistoryRecord,
-    /// Whether a rewind has ended without success and still holds its view, while no other one runs.
+    /// Whether a rewind has ended without success and still holds its view, and no other rewind is running.
     pub has_incomplete_rewind: bool,
 }
 
 /// Holds a node's latest statistics. Cores and jobs publish to it; the metrics and `status` read
 /// it.
 pub struct StatsRegistry {
-    /// The recent snapshots of each core.
+    /// The recent statistics of each core.
     pub cores: CoreSnapshots,
     /// The traffic by bucket and by key.
     pub traffic: Traffic,
@@ -126,7 +125,7 @@ impl StatsRegistry {
         *self.redundancy.lock() = Arc::new(redundancy);
     }
 
-    /// The redundancy of the stored blobs, about a second ago.
+    /// The redundancy of the stored blobs. It is about a second old.
     pub fn redundancy(&self) -> Arc<Redundancy> {
         self.redundancy.lock().clone()
     }
@@ -156,7 +155,7 @@ impl StatsRegistry {
         *self.histories.lock() = Arc::new(histories);
     }
 
-    /// The histories of all buckets that have one, a few seconds ago at most.
+    /// The histories of all buckets that have one. The values are at most a few seconds old.
     pub fn histories(&self) -> Arc<Vec<HistoryStats>> {
         self.histories.lock().clone()
     }
@@ -166,12 +165,12 @@ impl StatsRegistry {
         *self.consumers.lock() = Arc::new(consumers);
     }
 
-    /// The consumers of all change logs, a few seconds ago at most.
+    /// The consumers of all change logs. The values are at most a few seconds old.
     pub fn consumers(&self) -> Arc<Vec<ConsumerState>> {
         self.consumers.lock().clone()
     }
 
-    /// Returns where the job with this name reports its progress.
+    /// Returns the [`JobProgress`] of the job with this name, and creates it on the first call.
     pub fn job(&self, name: &'static str) -> Arc<JobProgress> {
         self.jobs
             .lock()
@@ -180,7 +179,7 @@ impl StatsRegistry {
             .clone()
     }
 
-    /// Returns a snapshot of each job that has run, by name.
+    /// Returns the statistics of each job that has run, sorted by name.
     pub fn jobs(&self) -> Vec<JobStats> {
         self.jobs.lock().values().map(|job| job.stats()).collect()
     }

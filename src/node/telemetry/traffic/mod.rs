@@ -1,14 +1,18 @@
-//! A node's traffic by bucket and by key: the series of the metrics, and the current rates.
+//! A node's traffic by bucket and by access key: the counters for the metrics, and the current rates.
 //!
-//! Each core hands in its counts about once a second, and one core calls [`Table::tick`] as often.
+//! A [`Table`] counts the traffic by *name*, which is the name of a bucket or of a key. A *series* is the set of
+//! Prometheus counters of one name. Each core submits its counts about once a second, and one core calls
+//! [`Table::tick`] just as often.
 //!
-//! - A table has at most [`SERIES_MAX`] series. Every request is counted once: in the series of its name, or else in [`OTHER`].
-//! - A series starts at zero and only grows. Its counts end with it and never move to [`OTHER`], so `rate()` sees no false peak.
-//! - If all series are taken, a name gets that of the least busy name, once it is [`TAKEOVER_FACTOR`] times as busy. So idle
-//!   buckets cannot keep a busy bucket in [`OTHER`].
-//! - After the first [`SERIES_MAX`], one series begins per tick, for the busiest name that has none. So a key that keeps creating
-//!   buckets cannot flood Prometheus with series.
-//! - The rates cover names without a series too.
+//! - A table has at most [`SERIES_MAX`] series. Every request is counted once: in the series of its name, or in
+//!   [`OTHER`] if the name has no series.
+//! - A series starts at zero and only grows. When it is removed, its counts do not move to [`OTHER`], so `rate()` shows
+//!   no false peak.
+//! - If all series are in use, a name replaces the least busy name that has a series, once it is [`TAKEOVER_FACTOR`]
+//!   times as busy. Idle buckets therefore cannot keep a busy bucket in [`OTHER`].
+//! - After the first [`SERIES_MAX`] series, only one series begins per tick, for the busiest name without one. A key
+//!   that keeps creating buckets therefore cannot flood Prometheus with series.
+//! - The rates also cover the names that have no series.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -19,14 +23,15 @@ use parking_lot::Mutex;
 use s3::service::Service;
 use s3::service::traffic::{Counts, Tally};
 
-/// The label of the traffic of all names without a series. The parentheses keep a bucket or a key from having this name.
+/// The label for the traffic of all names without a series. No bucket or key can have this name, because of the
+/// parentheses.
 pub const OTHER: &str = "(other)";
 /// The maximum number of names that have a series, for buckets and for keys.
 pub const SERIES_MAX: usize = 1000;
 
 /// The number of names that a table remembers after a tick. All keys of a cluster fit.
 const NAMES_KEPT: usize = 12_000;
-/// The maximum number of names between two ticks, which take about 10 MiB.
+/// The maximum number of names that a table holds between two ticks. That many names take about 10 MiB.
 const NAMES_MAX: usize = 32_000;
 const _: () = assert!(raft::limits::KEYS_MAX < NAMES_KEPT);
 
@@ -34,15 +39,17 @@ const _: () = assert!(raft::limits::KEYS_MAX < NAMES_KEPT);
 const PERIOD: Duration = Duration::from_secs(5);
 /// The time in which past traffic loses half of its weight in the competition for a series.
 const HALF_LIFE: Duration = Duration::from_secs(60);
-/// A name without a series is forgotten below this score: a minute after a single request.
+/// A name without a series is forgotten when its score falls below this value, which happens a minute after a single
+/// request.
 const SCORE_MIN: f64 = 0.5;
-/// The margin keeps equally busy names from taking a series from each other.
+/// How many times as busy a name must be to take over another name's series. The margin keeps equally busy names from
+/// repeatedly replacing each other.
 const TAKEOVER_FACTOR: f64 = 2.0;
 /// The series of a deleted bucket or a revoked key stays for this long after its last request, so that a scrape sees that request.
 const LINGER: Duration = Duration::from_secs(30);
-/// This many bytes make a name as busy as one request does. They cost a node about as much.
+/// This many transferred bytes count as much as one request, because they cost a node about as much.
 const BYTES_PER_REQUEST: f64 = 65_536.0;
-/// How long a core waits before it tries again to hand in its counts.
+/// How long a core waits before it tries again to submit its counts.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Returns the measure by which buckets and keys are ranked, in requests.
@@ -67,9 +74,10 @@ impl Traffic {
         }
     }
 
-    /// Takes the counts of a core.
+    /// Moves the counts of a core into the tables.
     pub async fn collect(&self, service: &Service) {
-        // All cores do this at about the same time. With thousands of names, waiting for the locks would stall their requests.
+        // All cores do this at about the same time. With thousands of names, blocking on the locks would stall the
+        // cores' requests.
         while !self.try_collect(service) {
             sleep(RETRY_DELAY).await;
         }
@@ -113,7 +121,7 @@ pub struct Table {
     unnamed: Window,
     /// The series [`OTHER`].
     other: Counts,
-    /// The number of series that may begin at once.
+    /// The number of series that may still begin. It grows by one per tick, up to [`SERIES_MAX`].
     allowance: usize,
     previous_period_began: Instant,
     period_began: Instant,
@@ -123,7 +131,7 @@ pub struct Table {
 #[derive(Default)]
 struct Entry {
     window: Window,
-    /// The [`weight`] of all traffic, which decays with [`HALF_LIFE`].
+    /// The [`weight`] of all past traffic of the name, which decays with [`HALF_LIFE`].
     score: f64,
     /// The traffic since the series began; `None` if the name has no series.
     series: Option<Counts>,
@@ -199,13 +207,14 @@ impl Table {
         }
     }
 
-    /// Returns the names whose series may end if their bucket or key no longer exists.
+    /// Returns the names whose series has been idle for long enough to be removed, if their bucket or key no longer
+    /// exists.
     pub fn idle_series(&self) -> Vec<String> {
         let idle = self.entries.iter().filter(|(_, entry)| self.is_idle(entry));
         idle.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Ends the series of a name, unless it has had a request since [`Table::idle_series`] returned it.
+    /// Removes the series of a name, unless the name has had a request since [`Table::idle_series`] returned it.
     pub fn end_series(&mut self, name: &str) {
         let entry = self.entries.get(name);
         if entry.is_some_and(|entry| self.is_idle(entry)) {
@@ -213,13 +222,13 @@ impl Table {
         }
     }
 
-    /// Adds the counts that the cores have handed in to the series and the rates.
+    /// Adds the counts that the cores have submitted to the series and the rates.
     pub fn tick(&mut self, now: Instant) {
         let half_lives = (now - self.ticked).div_duration_f64(HALF_LIFE);
         self.update_scores(0.5_f64.powf(half_lives));
         self.ticked = now;
 
-        // A new series must begin before the requests that have earned it are counted.
+        // Assign the series first, so that a new series includes the requests that caused it to be created.
         self.assign_series();
 
         let ends_period = now - self.period_began >= PERIOD;
@@ -306,7 +315,8 @@ impl Table {
         }
     }
 
-    /// Forgets the names without a series that have been quiet for long, and the quietest of those beyond [`NAMES_KEPT`].
+    /// Forgets names that have no series: those that have been quiet for long, and the quietest ones if the table has
+    /// more than [`NAMES_KEPT`] names.
     fn forget_quiet_names(&mut self) {
         let excess = self.entries.len().saturating_sub(NAMES_KEPT);
         if excess > 0 {
