@@ -263,7 +263,7 @@ async fn close(shared: &NodeContext, shards: &ShardStore, group: Option<raft::No
             // lose.
             wait_for_all_cores(shared, &shared.closed).await;
             if let Err(error) = check_rescued(&shared.drives) {
-                tracing::error!(%error, "the node stops with unsaved records");
+                tracing::error!(%error, "the node is stopping although some records have not been saved");
             }
             fatal::exit(&Error::failed(format!(
                 "cannot close the metadata: {error}"
@@ -356,7 +356,7 @@ async fn start_raft(
     // Join the group, unless a shutdown comes first. The node monitor already runs meanwhile.
     let cancelled = async {
         shared.plan.shutdown.wait().await;
-        tracing::info!("shutting down before the start is complete");
+        tracing::info!("shutting down before startup is complete");
         shared.start_cancelled.store(true, Ordering::Release);
         Ok(node.clone())
     };

@@ -565,7 +565,7 @@ fn check_rescued(drives: &NodeDrives) -> Result<()> {
     {
         Some(drive) => Err(Error::failed(format!(
             "cannot copy the records of a removed log segment of {}: put the file back if you can, or \
-             the next start reports its shards as lost",
+             the node will report its shards as lost when it restarts",
             drive.disk.path().display()
         ))),
         None => Ok(()),
