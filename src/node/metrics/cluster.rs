@@ -23,7 +23,7 @@ pub(super) fn identity(out: &mut Families, status: Option<&Status>) {
         };
         /// This node's number in its cluster
         gauge hamster_node_number = |status| status.number;
-        /// 1 for what keeps this node from being ready: its start, a quorum, or a fault of its own
+        /// 1 for the reason why this node is not ready: it is starting, has no quorum, or has a fault of its own
         gauge hamster_waits_for[kind] = |status| {
             let kinds = [("start", Wait::Start), ("quorum", Wait::Quorum), ("fault", Wait::Fault)];
             kinds.map(|(name, kind)| ([name], !status.waits_for.is_empty() && status.wait() == kind))
@@ -52,7 +52,7 @@ pub(super) fn health(out: &mut Families, status: Option<&Status>) {
             let voters = status.raft.as_ref().map_or(0, |raft| raft.voters.len());
             [(["voter"], voters), (["learner"], status.members.len().saturating_sub(voters))]
         };
-        /// Each health check that has a finding: 0 note, 1 WARN, 2 ERROR
+        /// Severity of each health check that has a finding: 0 note, 1 WARN, 2 ERROR
         gauge hamster_health_check[check] = |status| worst_severities(status);
         /// Further failures of drives, nodes, hosts or zones that leave every object readable, as this node sees it;
         /// take the minimum of all nodes
@@ -79,7 +79,7 @@ pub(super) fn blobs(out: &mut Families, redundancy: &Redundancy, status: Option<
     metrics! { out, &states;
         /// Blobs of the whole cluster, by state
         gauge hamster_blobs = |count| count.blobs;
-        /// Size of those blobs as clients sent them
+        /// Size of the whole cluster's blobs as clients sent them, by state
         gauge hamster_blob_bytes = |count| count.bytes;
     }
 
@@ -93,7 +93,7 @@ pub(super) fn blobs(out: &mut Families, redundancy: &Redundancy, status: Option<
     metrics! { out, &Subjects::labelled(&["reason"], pending);
         /// Blobs of the whole cluster that can be repaired, moved or re-encoded now, by reason
         gauge hamster_pending_blobs = |count| count.blobs;
-        /// Size of the pending blobs
+        /// Size of the blobs that can be repaired, moved or re-encoded now, by reason
         gauge hamster_pending_bytes = |count| count.bytes;
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn rules(out: &mut Families, consumers: &[ConsumerState]) {
     }
 
     metrics! { out, &Subjects::labelled(&["kind", "bucket", "target", "rule"], groups);
-        /// Age of the oldest change that the rule's target lacks; 0 if it lacks none
+        /// Age of the oldest change that has not reached the rule's target; 0 if the target is up to date
         gauge hamster_rule_lag_seconds = |states| {
             let oldest_ms = states.iter().filter_map(|state| state.oldest_pending_ms()).min();
             seconds_from_ms(oldest_ms.map_or(0, |ms| unix_ms().saturating_sub(ms)))
@@ -32,7 +32,7 @@ pub(super) fn rules(out: &mut Families, consumers: &[ConsumerState]) {
         gauge hamster_rule_target_failing = |states| states.iter().any(|state| state.outage().is_some());
         /// Versions that cannot be replicated, and are retried
         gauge hamster_rule_failed_versions = |states| sum(states, |state| state.record.failed - state.record.held());
-        /// Changes that a full change log has dropped, until they are acknowledged
+        /// Changes that the rule missed because the change log was full, until an operator acknowledges the loss
         gauge hamster_rule_missed_changes = |states| sum(states, ConsumerState::missed);
         /// Notifications delivered, or versions copied or updated
         counter hamster_rule_done_total = |states| {

@@ -54,7 +54,7 @@ pub(super) fn requests(out: &mut Families, cores: &Cores) {
         /// TLS handshakes on the S3 port that failed or timed out, including bare TCP health checks
         counter hamster_tls_handshake_failures_total = |core| core.tls_handshake_failures;
 
-        /// Shards that writes did not wait for, and left to repair
+        /// Shards that writes did not wait for, and that repair must write later
         counter hamster_straggler_shards_total = |core| core.straggler_shards;
 
         /// Requests refused for lack of memory, or of disk space to reserve
@@ -97,7 +97,7 @@ pub(super) fn storage(out: &mut Families, cores: &Cores) {
 
         /// Blocks read with a checksum mismatch; the download is aborted unless other nodes have the data
         counter hamster_corrupt_reads_total = |core| core.corrupt_reads;
-        /// Damaged regions found in segments, at start-up or later
+        /// Damaged regions found in segments, at startup or later
         gauge hamster_damaged_regions = |core| core.store.damaged;
     }
 }

@@ -13,11 +13,11 @@ pub(super) fn classes(out: &mut Families, status: Option<&Status>) {
     metrics! { out, &Subjects::labelled(&["class"], classes);
         /// Space that shards take on this node's drives of each class: ssd or hdd
         gauge hamster_class_used_bytes = |class| sum(drives, class, |drive| drive.used_bytes);
-        /// Room of those drives for the shards of new objects
+        /// Space for the shards of new objects on this node's drives of each class
         gauge hamster_class_room_bytes = |class| sum(drives, class, |drive| drive.room_bytes.unwrap_or(0));
         /// Size of the whole cluster's blobs that belong on each class
         gauge hamster_class_blob_bytes = |class| class.blobs.bytes;
-        /// Size of those that stay on the other class, because drives are full or down
+        /// Size of the blobs that belong on each class, but are on the other class because drives are full or down
         gauge hamster_class_spilled_bytes = |class| class.spilled.bytes;
         /// Further failures that leave every blob of each class readable, as this node sees it
         gauge hamster_class_tolerated_failures[domain] = |class| {
@@ -46,12 +46,12 @@ pub(super) fn drives(out: &mut Families, status: Option<&Status>) {
         gauge hamster_drive_used_bytes = |drive| drive.used_bytes;
         /// Free bytes on the file system of the drive
         gauge hamster_drive_free_bytes = |drive| drive.free_bytes;
-        /// Room for the shards of new objects on the drive
+        /// Space for the shards of new objects on the drive
         gauge hamster_drive_room_bytes = |drive| drive.room_bytes;
 
         /// 1 when the drive is slow
         gauge hamster_drive_slow = |drive| drive.slow;
-        /// 1 when the drive hangs or fails again and again
+        /// 1 when the drive hangs or fails repeatedly
         gauge hamster_drive_unstable = |drive| drive.unstable;
         /// 1 when the drive keeps corrupting shards
         gauge hamster_drive_corrupting = |drive| drive.corrupting;

@@ -38,31 +38,31 @@ pub(super) fn all(out: &mut Families, stats: &Stats, uptime: Duration) {
         /// Index of the last entry in a snapshot
         gauge hamster_raft_snapshot_index = |raft| raft.snapshot;
 
-        /// Commands proposed
+        /// Commands proposed to the Raft group
         counter hamster_raft_proposals_total = |raft| raft.commands;
         /// Commands refused
         counter hamster_raft_proposals_refused_total = |raft| raft.refused;
-        /// Batches of entries applied
+        /// Batches of Raft log entries applied to the metadata store
         counter hamster_raft_apply_batches_total = |raft| raft.apply_batches;
-        /// Entries applied
+        /// Raft log entries applied to the metadata store
         counter hamster_raft_apply_entries_total = |raft| raft.apply_entries;
         /// Time the apply thread was busy
         counter hamster_raft_apply_busy_seconds_total = |raft| seconds_from_us(raft.apply_busy_us);
-        /// Metadata store writes over 10 ms
+        /// Writes to the metadata store that took more than 10 ms
         counter hamster_metadata_store_stalls_total = |raft| raft.kv_stalls;
-        /// Longest metadata store write
+        /// Duration of the longest write to the metadata store
         gauge hamster_metadata_store_stall_max_seconds = |raft| seconds_from_us(raft.kv_longest_write_us);
     }
 
     // Both numbers of copies include the metadata in the data directory, besides the mirrors.
     metrics! { out, &Subjects::one(&stats.durability);
-        /// Current copies of this node's metadata: in its data directory and on its drives
+        /// Up-to-date copies of this node's metadata: one in its data directory, plus the mirrors on its drives
         gauge hamster_metadata_copies = |durability| durability.copies.len() + 1;
-        /// Copies of its metadata that this node should have
+        /// Copies of the metadata that this node should have: one in its data directory, plus the mirrors on its drives
         gauge hamster_metadata_copies_wanted = |durability| durability.wanted_copies + 1;
         /// 1 while this node's metadata has failed its check
         gauge hamster_metadata_inconsistent = |durability| durability.inconsistency.is_some();
-        /// Time since this node's metadata passed a check; before the first, the uptime
+        /// Time since this node's metadata last passed a check, or the uptime if it has not passed one yet
         gauge hamster_metadata_check_age_seconds = |durability| match durability.checked_ms {
             Some(ms) => engine::io::unix_ms().saturating_sub(ms) / 1000,
             None => uptime.as_secs(),

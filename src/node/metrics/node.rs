@@ -12,7 +12,7 @@ pub(super) fn jobs(out: &mut Families, jobs: &[JobStats]) {
     metrics! { out, &Subjects::labelled(&["name"], jobs);
         /// Blobs that the job has completed on this node
         counter hamster_job_done_blobs_total = |job| job.done.blobs;
-        /// Size of the completed blobs
+        /// Size of the blobs that the job has completed on this node
         counter hamster_job_done_bytes_total = |job| job.done.bytes;
         /// Bytes of shards that the job has read
         counter hamster_job_read_bytes_total = |job| job.read_bytes;
@@ -54,7 +54,7 @@ pub(super) fn process(out: &mut Families, registry: &StatsRegistry, health: &Nod
         /// Time since the process started
         gauge hamster_uptime_seconds = |_| registry.uptime();
 
-        /// 1 when this node's disk is hung or failing
+        /// 1 when the disk of this node's data directory is hung or failing
         gauge hamster_disk_fault = |_| system.disk_fault.is_some();
         /// Free bytes on the file system of the data directory
         gauge hamster_disk_available_bytes = |_| system.disk_available_bytes;
@@ -71,7 +71,7 @@ pub(super) fn process(out: &mut Families, registry: &StatsRegistry, health: &Nod
         };
         /// Event log lines dropped because standard error could not keep up
         counter hamster_log_dropped_total = |_| log.dropped;
-        /// Panics in outgoing clients and on the admin port, each of which failed one call
+        /// Panics in outgoing clients and on the admin port, each of which made one call fail
         counter hamster_panics_total = |_| event_log::panics();
 
         /// The running version

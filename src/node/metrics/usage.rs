@@ -12,7 +12,7 @@ pub(super) fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
     metrics! { out, &Subjects::labelled(&["bucket"], buckets);
         /// Object versions in each of the 100 fullest buckets
         gauge hamster_bucket_objects = |bucket| bucket.usage.objects;
-        /// Size of those versions, and of the parts of open uploads
+        /// Size of the bucket's object versions, and of the parts of its open uploads
         gauge hamster_bucket_bytes = |bucket| bucket.usage.data_only().charged_bytes();
         /// Delete markers in the bucket
         gauge hamster_bucket_delete_markers = |bucket| metadata_usage(bucket).map(|usage| usage.delete_markers);
@@ -21,13 +21,13 @@ pub(super) fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
         /// Size of the metadata of the bucket's versions, delete markers, uploads and parts
         gauge hamster_bucket_metadata_bytes = |bucket| metadata_usage(bucket).map(|usage| usage.metadata_bytes);
 
-        /// The bucket's limit of versions, delete markers and open uploads together
+        /// The bucket's limit on the total number of versions, delete markers and open uploads
         gauge hamster_bucket_quota_objects = |bucket| if_limited(bucket.quota.objects);
         /// The bucket's limit in bytes
         gauge hamster_bucket_quota_bytes = |bucket| if_limited(bucket.quota.bytes);
         /// Size of the bucket's history, without redundancy
         gauge hamster_bucket_history_bytes = |bucket| bucket.history.map(|history| history.bytes);
-        /// The limit of that size
+        /// The limit on the size of the bucket's history
         gauge hamster_bucket_history_limit_bytes = |bucket| if_limited(bucket.history?.limit_bytes);
         /// Used fraction of the bucket's quota in bytes or in objects, whichever is higher
         gauge hamster_bucket_quota_used_ratio = |bucket| bucket.quota.used_ratio(bucket.usage);
@@ -48,15 +48,15 @@ pub(super) fn prefixes(out: &mut Families, prefixes: &[PrefixRecord]) {
         /// Size of the prefix's history
         gauge hamster_prefix_history_bytes = |record| record.usage.history_bytes;
 
-        /// The prefix's limit of versions, delete markers and open uploads together
+        /// The prefix's limit on the total number of versions, delete markers and open uploads
         gauge hamster_prefix_quota_objects = |record| if_limited(record.quota.objects);
         /// The prefix's limit in bytes
         gauge hamster_prefix_quota_bytes = |record| if_limited(record.quota.bytes);
-        /// The tenant's limit in buckets
+        /// The tenant's limit on the number of buckets
         gauge hamster_prefix_quota_buckets = |record| if_limited(record.quota.buckets);
-        /// The limit of the prefix's history
+        /// The limit on the size of the prefix's history
         gauge hamster_prefix_quota_history_bytes = |record| if_limited(record.quota.history_limit_bytes());
-        /// Used fraction of the prefix's limit that is nearest
+        /// Used fraction of the prefix's quota, for whichever of its limits has the highest fraction
         gauge hamster_prefix_quota_used_ratio = |record| record.quota.used_ratio(record.usage);
     }
 }
