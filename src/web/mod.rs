@@ -47,7 +47,7 @@ use hamster_node::data_dir::Addresses;
 use hamster_node::error::Result;
 use hamster_node::health::NodeHealth;
 use hamster_node::metrics;
-use hamster_node::telemetry::metrics::StatsRegistry;
+use hamster_node::telemetry::stats::StatsRegistry;
 use hamster_node::tls::FileTls;
 use keyed_semaphore::KeyedSemaphore;
 use listener::{Connection, Listener};

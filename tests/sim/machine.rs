@@ -24,7 +24,7 @@ use hamster_node::health::{Need, NodeHealth};
 use hamster_node::identity::{Ca, Identity, NodeRecord};
 use hamster_node::latch::Opener;
 use hamster_node::startup::{NodeContext, Plan, core, on_fatal};
-use hamster_node::telemetry::metrics::StatsRegistry;
+use hamster_node::telemetry::stats::StatsRegistry;
 use hamster_node::{latch, startup};
 use raft::GroupConfig;
 use raft::state::generation::GENERATION;

@@ -18,7 +18,7 @@ use crate::health::{LastContacts, NodeHealth};
 use crate::jobs::access_keys::Roots;
 use crate::jobs::survey::RedundancyCalculator;
 use crate::latch::Latch;
-use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::stats::StatsRegistry;
 use crate::telemetry::trace::Tracer;
 
 /// How long an operation that commits a command waits for a node that is still starting.

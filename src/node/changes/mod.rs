@@ -42,7 +42,7 @@ use worker::Stop;
 use super::jobs::{Context, Job, JobError, Next};
 use crate::latch::Latch;
 use crate::limits::NOTIFICATION_PAGE_EVENTS;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The pause after a periodic scan is this multiple of the scan's duration, within the limits that each scan sets.
 const PAUSE_FACTOR: u32 = 10;

@@ -11,7 +11,7 @@ use raft::state::record::{Member, TargetRecord};
 use super::destination::{Target, TargetSecrets};
 use crate::jobs::access_keys::Roots;
 use crate::jobs::{Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The job that encrypts the secrets of targets again. It runs on core 0.
 pub struct TargetSecretsUpdater {

@@ -12,7 +12,7 @@ use raft::state::command::{CommandKind, TrimLog};
 use super::LogReader;
 use crate::jobs::{Job, JobError, Next};
 use crate::limits::{LISTEN_WINDOW, RESUME_WINDOW};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The maximum number of commands for one log, before the other logs get their turn.
 const COMMANDS_PER_TURN: u64 = 16;

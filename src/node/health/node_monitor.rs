@@ -25,7 +25,7 @@ use crate::cluster::peer_pool::PeerPool;
 use crate::data_dir::drives::DriveSource;
 use crate::data_dir::reserve;
 use crate::limits::HEALTH_INTERVAL;
-use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::stats::StatsRegistry;
 
 /// The timeout of a metadata read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

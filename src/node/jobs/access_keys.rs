@@ -20,7 +20,7 @@ use s3::auth::sigv4::keys::{CredentialTable, Credentials};
 use super::{Job, JobError, Next, blocking};
 use crate::limits::ISSUER_FETCH_TIMEOUT;
 use crate::target_secrets::TargetSecrets;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The interval at which the leader fetches the issuers' keys.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);

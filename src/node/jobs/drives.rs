@@ -24,7 +24,7 @@ use raft::state::record::{DriveRecord, DriveState, MemberState, StoredDriveClass
 use super::{Context, Job, JobError, Next, blocking};
 use crate::data_dir::drives::{DriveSource, FileSystem, FoundDrive};
 use crate::limits::JOB_POLL_INTERVAL;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The time limit for examining a directory and making it a drive. Each individual step has a shorter limit of its own.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);

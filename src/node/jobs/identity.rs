@@ -19,7 +19,7 @@ use crate::cluster::dialler::Dialler;
 use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{RpcKind, encode};
 use crate::identity::{Ca, Identity, NodeRecord};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The time limit of writing the files.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -41,7 +41,7 @@ use raft::state::cluster::index::IndexEntry;
 
 use super::{Context, Job, JobError, Next};
 use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, JOB_BACKOFF, ORPHAN_GC_INTERVAL};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The inventory job.
 pub struct Inventory {

@@ -17,7 +17,7 @@ use raft::state::record::EncryptionRecord;
 
 use super::{Context, Job, JobError, Next, object_of};
 use crate::config::master_keys::format_fingerprint;
-use crate::telemetry::metrics::{JobProgress, KeyStats};
+use crate::telemetry::stats::{JobProgress, KeyStats};
 
 /// The key rotation job. It runs on core 0, and works only while this node is the leader.
 pub struct KeyRotation {

@@ -10,7 +10,7 @@ use engine::placement::DriveId;
 
 use super::JobError;
 use crate::limits::{JOB_BACKOFF, JOB_POLL_INTERVAL};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The steps in progress, at most one for each drive. Each yields a `T`.
 pub struct Lanes<T> {

@@ -35,7 +35,7 @@ use raft::state::key::object_name;
 use raft::state::record::BlobRecord;
 
 use crate::limits::{JOB_BACKOFF, JOB_POLL_INTERVAL};
-use crate::telemetry::metrics::{JobProgress, StatsRegistry};
+use crate::telemetry::stats::{JobProgress, StatsRegistry};
 
 /// The parts of a core that its jobs use. Cheap to clone.
 #[derive(Clone)]

@@ -30,7 +30,7 @@ use engine::placement::group::BlobCount;
 
 use super::{Context, Job, JobError, Next};
 use crate::limits::ORPHAN_GC_INTERVAL;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 impl Context {
     /// Whether shards that the metadata does not refer to must be kept, because the metadata may be wrong.

@@ -13,7 +13,7 @@ use raft::Metadata;
 use raft::state::cluster::census::CensusVersions;
 
 use super::{Context, Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 type Assessments = BTreeMap<Group, Assessment>;
 

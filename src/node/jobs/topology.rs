@@ -17,7 +17,7 @@ use raft::state::command::{ChangeSettings, ChangeTopology, CommandKind, Outcome,
 use raft::state::record::{DriveRecord, DriveState, MemberState};
 
 use super::{Context, Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The job. It runs on core 0, and works only while this node is the leader.
 pub struct TopologyMaintenance {

@@ -8,7 +8,7 @@ use s3::iam::principal::{ANONYMOUS_NAME, ROOT_NAME};
 use s3::service::traffic::REPLICATION_NAME;
 
 use super::{Context, Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The time between two passes. A pass looks up at most 1,000 buckets.
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@ use raft::state::generation::QUOTA_GENERATION;
 use raft::state::record::{HistoryRecord, Quota, QuotaPrefix, Usage};
 
 use super::{Context, Job, JobError, Next, pause_after_scan};
-use crate::telemetry::metrics::{HistoryStats, JobProgress};
+use crate::telemetry::stats::{HistoryStats, JobProgress};
 
 /// The number of buckets that have metrics.
 const SHOWN_BUCKETS: usize = 100;

@@ -20,7 +20,7 @@ use raft::state::record::BlobRecord;
 use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next, change_blob, object_of};
 use crate::limits::VERIFY_CONCURRENCY;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The maximum number of attempts to verify a shard whose record keeps changing.
 const ATTEMPTS: usize = 8;

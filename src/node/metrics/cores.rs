@@ -9,7 +9,7 @@ use s3::service::counters::Class;
 use super::families::Families;
 use super::histograms;
 use super::table::{Subjects, metrics};
-use crate::telemetry::metrics::{CoreStats, PeerStats, StatsRegistry};
+use crate::telemetry::stats::{CoreStats, PeerStats, StatsRegistry};
 
 pub(super) type Cores = Subjects<Arc<CoreStats>>;
 

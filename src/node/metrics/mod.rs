@@ -27,7 +27,7 @@ use families::Families;
 
 use crate::health::NodeHealth;
 use crate::health::report::{Member, Status};
-use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::stats::StatsRegistry;
 
 /// Renders all metrics in the Prometheus text format.
 pub fn render(registry: &StatsRegistry, health: &NodeHealth) -> String {
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use crate::health::LocalReport;
     use crate::health::report::Drive;
-    use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, histogram};
+    use crate::telemetry::stats::{CoreStats, Latency, RequestCount, histogram};
 
     #[test]
     fn counts_carry_their_core_and_durations_are_seconds() {

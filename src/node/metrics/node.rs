@@ -4,7 +4,7 @@ use super::families::Families;
 use super::table::{Subjects, metrics, seconds_from_ms};
 use crate::health::{LocalReport, NodeHealth};
 use crate::telemetry::event_log;
-use crate::telemetry::metrics::{JobStats, KeyStats, StatsRegistry};
+use crate::telemetry::stats::{JobStats, KeyStats, StatsRegistry};
 
 pub(super) fn jobs(out: &mut Families, jobs: &[JobStats]) {
     let jobs = jobs.iter().map(|job| ([job.name], job));

@@ -4,7 +4,7 @@ use raft::state::record::{PrefixRecord, Usage, UsageRecord};
 
 use super::families::Families;
 use super::table::{Subjects, metrics};
-use crate::telemetry::metrics::HistoryStats;
+use crate::telemetry::stats::HistoryStats;
 
 pub(super) fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
     let buckets = buckets.iter().map(|(name, record)| ([name], record));

@@ -49,7 +49,7 @@ use crate::latch::{self, Latch, Opener};
 use crate::recovery::phase::Phase;
 use crate::recovery::store;
 use crate::telemetry::access_log::Logger;
-use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::stats::StatsRegistry;
 use crate::telemetry::trace::Tracer;
 use crate::tls::FileTls;
 

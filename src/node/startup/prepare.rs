@@ -20,7 +20,7 @@ use crate::data_dir::{Addresses, DataDir, LOG_DIR, access, reserve};
 use crate::error::Result;
 use crate::identity::{self, Identity, NodeRecord};
 use crate::startup::{Launch, Outside, Plan, Ports, Sizing, Telemetry};
-use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::stats::StatsRegistry;
 use crate::telemetry::{access_log, event_log};
 use crate::tls::FileTls;
 

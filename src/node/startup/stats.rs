@@ -18,7 +18,7 @@ use crate::cluster::peer_pool::PeerPool;
 use crate::metrics;
 use crate::startup::{NodeContext, Plan};
 use crate::telemetry::access_log::{Entry, Logger};
-use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
+use crate::telemetry::stats::{CoreStats, Latency, RequestCount, SystemStats};
 
 /// The components that a core's statistics are read from.
 pub struct Sources {

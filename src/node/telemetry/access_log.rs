@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::metrics::StatsRegistry;
+use super::stats::StatsRegistry;
 use crate::data_dir::files;
 use crate::error::{Error, Result};
 

@@ -3,6 +3,6 @@
 
 pub mod access_log;
 pub mod event_log;
-pub mod metrics;
+pub mod stats;
 pub mod trace;
 pub mod traffic;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use engine::io::sim::control;
 use engine::io::sleep;
 use engine::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SPACE_BUDGET_BYTES};
-use hamster_node::telemetry::metrics::CoreStats;
+use hamster_node::telemetry::stats::CoreStats;
 
 use super::index::Stored;
 use super::placement;

@@ -7,7 +7,7 @@ use hamster_node::health::report::{
     WritePath, json_name,
 };
 use hamster_node::health::{RECENT_ERROR, Severity};
-use hamster_node::telemetry::metrics::REPAIR_JOB;
+use hamster_node::telemetry::stats::REPAIR_JOB;
 use hamster_node::text::{bytes, counted, duration};
 
 use super::findings::write_health;

@@ -3,7 +3,7 @@
 use hdrhistogram::Histogram;
 
 use crate::health::report::{ClassLatency, Core, NamedCount};
-use crate::telemetry::metrics::{CoreStats, Latency, StatsRegistry, StatsWindow};
+use crate::telemetry::stats::{CoreStats, Latency, StatsRegistry, StatsWindow};
 
 /// Describes each core that has published a sample of its counters.
 pub fn all(registry: &StatsRegistry) -> Vec<Core> {
@@ -111,7 +111,7 @@ mod tests {
     use engine::io::Instant;
 
     use super::*;
-    use crate::telemetry::metrics::{RequestCount, histogram};
+    use crate::telemetry::stats::{RequestCount, histogram};
 
     fn stats(second: u64, requests: u64, micros: u64) -> CoreStats {
         let mut latency = histogram();

@@ -30,7 +30,7 @@ use super::known_members::{KnownMembers, REMOVED, Verdict};
 use super::tls;
 use super::{Hello, LocalNode, MemberList, PURPOSE_DATA, PURPOSE_RAFT};
 use crate::error::Error;
-use crate::telemetry::metrics::PeerStats;
+use crate::telemetry::stats::PeerStats;
 use crate::{fatal, identity};
 
 /// The maximum number of connections queued for one core.

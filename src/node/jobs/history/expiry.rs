@@ -14,7 +14,7 @@ use raft::state::command::{CommandKind, ExpireHistory};
 
 use crate::jobs::{Context, Job, JobError, Next};
 use crate::limits::JOB_POLL_INTERVAL;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The number of passes per window. A row therefore outlives its window by up to one sixteenth of the window.
 const PASSES_PER_WINDOW: u32 = 16;

@@ -15,7 +15,7 @@ use raft::state::record::{RewindRecord, RewindState, SettingChange};
 use super::copy::{Copier, Failure};
 use super::restore::{Progress, Restorer};
 use crate::jobs::{Context, Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 use crate::text::{quoted, storable};
 
 /// The total size of the objects that a rewind copies concurrently. It is limited so that repair and clients also get

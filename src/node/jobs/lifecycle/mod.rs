@@ -25,7 +25,7 @@ use raft::state::record::{ClockRecord, LifecycleProgress};
 
 use super::{Job, JobError, Next};
 use crate::limits::JOB_POLL_INTERVAL;
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The interval at which the position of a pass is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);

@@ -48,7 +48,7 @@ use raft::state::record::{Bytes16, Member};
 
 use super::{Context, Job, JobError, Next, object_of};
 use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF, REPAIR_CONCURRENCY};
-use crate::telemetry::metrics::{JobProgress, REPAIR_JOB};
+use crate::telemetry::stats::{JobProgress, REPAIR_JOB};
 
 /// After this long, the job makes a new plan before it starts another blob, because more urgent work may have appeared.
 const PLAN_LIFETIME: Duration = Duration::from_secs(5);

@@ -21,7 +21,7 @@ use s3::request::encryption::KeyResolver;
 
 use super::Repairer;
 use crate::jobs::{Context, JobError, change_blob};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// Rebalancing leaves this many times a drive's reserve free, for clients and for repair.
 const REBALANCE_RESERVES: u64 = 2;

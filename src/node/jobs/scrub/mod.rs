@@ -30,7 +30,7 @@ use reader::{DriveReader, Plan, Step, add};
 
 use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::stats::JobProgress;
 
 /// The minimum rate at which the continuous scrub reads the shards that are due, bytes per second.
 const SLOWEST_RATE: u64 = 4 << 20;

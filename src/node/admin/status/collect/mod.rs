@@ -27,8 +27,8 @@ use crate::health::report::{
     Rule, Status, TargetLoad, Tolerates, WritePath,
 };
 use crate::health::{StopIntent, dead_drive_step, verdict};
-use crate::telemetry::metrics::HistoryStats;
-use crate::telemetry::metrics::JobStats;
+use crate::telemetry::stats::HistoryStats;
+use crate::telemetry::stats::JobStats;
 use crate::text::eta_seconds;
 
 /// How long `status` waits for a quorum before it reports counts that may be stale.

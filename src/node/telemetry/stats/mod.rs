@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 #[cfg(test)]
 pub use cores::histogram;
-pub use cores::{CoreSnapshots, CoreStats, Latency, PeerStats, RequestCount, StatsWindow};
+pub use cores::{CoreSamples, CoreStats, Latency, PeerStats, RequestCount, StatsWindow};
 use engine::io::Instant;
 use engine::placement::redundancy::Redundancy;
 pub use jobs::{JobProgress, JobStats};
@@ -69,7 +69,7 @@ pub struct HistoryStats {
 /// it.
 pub struct StatsRegistry {
     /// The recent statistics of each core.
-    pub cores: CoreSnapshots,
+    pub cores: CoreSamples,
     /// The traffic by bucket and by key.
     pub traffic: Traffic,
     raft: Mutex<raft::consensus::node::Stats>,
@@ -89,7 +89,7 @@ impl StatsRegistry {
     /// Creates a registry for `cores` cores.
     pub fn new(cores: u16) -> Arc<Self> {
         Arc::new(Self {
-            cores: CoreSnapshots::new(cores),
+            cores: CoreSamples::new(cores),
             traffic: Traffic::new(engine::io::now()),
             raft: Mutex::default(),
             system: Mutex::default(),

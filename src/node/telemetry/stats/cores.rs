@@ -147,7 +147,7 @@ pub fn histogram() -> Histogram<u64> {
 }
 
 /// The recent samples of all cores.
-pub struct CoreSnapshots(Vec<Mutex<Window>>);
+pub struct CoreSamples(Vec<Mutex<Window>>);
 
 #[derive(Default)]
 struct Window {
@@ -164,9 +164,9 @@ pub struct StatsWindow {
     pub latest: Arc<CoreStats>,
 }
 
-impl CoreSnapshots {
+impl CoreSamples {
     pub(super) fn new(cores: u16) -> Self {
-        CoreSnapshots((0..cores).map(|_| Mutex::default()).collect())
+        CoreSamples((0..cores).map(|_| Mutex::default()).collect())
     }
 
     /// The number of cores.
@@ -218,11 +218,11 @@ mod tests {
 
     #[test]
     fn a_window_is_five_to_ten_seconds_long() {
-        let snapshots = CoreSnapshots::new(1);
-        assert!(snapshots.window(0).is_none());
+        let samples = CoreSamples::new(1);
+        assert!(samples.window(0).is_none());
         for second in 100..130 {
-            snapshots.publish(0, at(second));
-            let window = snapshots.window(0).unwrap();
+            samples.publish(0, at(second));
+            let window = samples.window(0).unwrap();
             assert_eq!(window.latest.bytes_in, second);
             if second > 105 {
                 let length = second - window.earlier.unwrap().bytes_in;
