@@ -1,7 +1,7 @@
 //! The metrics of this node's place in its cluster, of the cluster's health, and of the stored blobs.
 //!
-//! `status` is `None` until the node has made its first status report. The metrics that come from the report then have no
-//! samples, rather than samples that look healthy.
+//! `status` is `None` until the node has made its first status report. The metrics that come from the report then have
+//! no samples, rather than samples that look healthy.
 
 use std::collections::BTreeMap;
 

@@ -16,7 +16,8 @@ pub(super) fn latency(recorded_us: &Recorded<u64>) -> Histogram {
     convert(recorded_us, &LATENCY_BOUNDS_US, 1e6)
 }
 
-/// Returns the histogram of records per group commit. `counts[n]` is the number of commits whose size rounds up to 2ⁿ.
+/// Returns the histogram of records per group commit. `counts[n]` is the number of commits whose size rounds up
+/// to 2ⁿ.
 pub(super) fn batch_sizes(counts: &[u64]) -> Option<Histogram> {
     let mut recorded = Recorded::new_with_max(1 << counts.len(), 1).ok()?;
     for (power, count) in counts.iter().enumerate() {
@@ -25,14 +26,14 @@ pub(super) fn batch_sizes(counts: &[u64]) -> Option<Histogram> {
     Some(convert(&recorded, &BATCH_BOUNDS, 1.0))
 }
 
-/// Sorts recorded values into buckets. `bounds` are the upper bounds of the buckets, in the recorded unit. `per_unit` is
-/// the number of recorded units per base unit, such as 1e6 for microseconds.
+/// Sorts recorded values into buckets. `bounds` are the upper bounds of the buckets, in the recorded unit. `per_unit`
+/// is the number of recorded units per base unit, such as 1e6 for microseconds.
 fn convert(recorded: &Recorded<u64>, bounds: &[u64], per_unit: f64) -> Histogram {
     let mut counts = vec![0; bounds.len()];
     let mut sum = 0.0;
     for value in recorded.iter_recorded() {
         sum += value.value_iterated_to() as f64 * value.count_at_value() as f64 / per_unit;
-        // The precision is limited, so a recorded value stands for a range. The lower end of the range selects the bucket.
+        // The precision is limited, so a recorded value stands for a range. Its lower end selects the bucket.
         let low = recorded.lowest_equivalent(value.value_iterated_to());
         if let Some(bucket) = bounds.iter().position(|bound| low <= *bound) {
             counts[bucket] += value.count_at_value();

@@ -1,7 +1,7 @@
 //! The Prometheus metrics. Each is declared once, as a row of a `metrics!` table (see `table.rs`).
 //!
-//! A scrape only reads values that were published earlier: the statistics in the [`StatsRegistry`], and the latest status
-//! report in [`NodeHealth`]. It never waits for a core, a drive or a peer, so it also works while those hang.
+//! A scrape only reads values that were published earlier: the statistics in the [`StatsRegistry`], and the latest
+//! status report in [`NodeHealth`]. It never waits for a core, a drive or a peer, so it also works while those hang.
 //!
 //! Names start with `hamster_`, and values are in base units (seconds, bytes). No label is called `node` or `cluster`,
 //! because many scrape configurations attach those labels, and Prometheus would then rename ours.
