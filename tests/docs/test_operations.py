@@ -397,19 +397,19 @@ def test_the_package_is_upgraded_and_rolled_back_and_keeps_the_settings(site):
     tree = site.packages / "tree"
     run("dpkg-deb", "--raw-extract", next(site.packages.glob("hamster_*.deb")), tree)
     (site.packages / "versions").mkdir()
-    for version in ("0.3.0", "0.4.0"):
+    for version in ("0.4.0", "0.5.0"):
         run("sed", "-i", f"s/^Version: .*/Version: {version}+test/", tree / "DEBIAN/control")
         (tree / "etc/hamster/flags").write_text(f"# {version}\n")
         run("dpkg-deb", "-Znone", "--build", tree, site.packages / "versions" / f"hamster_{version}_test.deb")
     for name in NODES:
         site[name].run(
-            "rm hamster_*.deb; ln -s /packages/versions/* .; dpkg --force-confold --install hamster_0.3.0_test.deb"
+            "rm hamster_*.deb; ln -s /packages/versions/* .; dpkg --force-confold --install hamster_0.4.0_test.deb"
         )
     settings = site["node-2"].run("cat /etc/hamster/flags")
 
     with Page("how-to/upgrade.md") as page:
         assert_shown(page, run_section(site, page, "1. Prepare"), "health OK")
-        for heading, version in (("2. Upgrade the nodes", "0.4.0"), ("Roll back", "0.3.0")):
+        for heading, version in (("2. Upgrade the nodes", "0.5.0"), ("Roll back", "0.4.0")):
             pid = site["node-2"].service("MainPID")
             run_section(site, page, heading)
             site.wait_healthy()
