@@ -1,5 +1,5 @@
-//! Sets `cfg(unoptimised)`, so that a slow server can say why. `debug_assertions` cannot tell:
-//! the optimised build of the tests has them too.
+//! Sets `cfg(unoptimised)`, so that an unoptimised server can warn that it is slow. `debug_assertions` cannot serve
+//! that purpose, because the optimised build for the tests enables them too.
 
 #![allow(clippy::print_stdout, reason = "cargo reads the standard output")]
 

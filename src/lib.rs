@@ -1,7 +1,8 @@
 //! Hamster: an S3-compatible object store in one binary.
 //!
-//! A command of [`cli`] turns the command line into a validated configuration, and [`hamster_node`] runs a node from it. This crate
-//! adds what the simulator leaves out: the admin port (`web`), and the clients of notifications and replication (`outbound`).
+//! A command in [`cli`] turns the command line into a validated configuration, from which [`hamster_node`] runs a node.
+//! This crate adds the parts that the simulator omits: the admin port (`web`), and the clients for notifications and
+//! replication (`outbound`).
 
 #![forbid(unsafe_code)]
 

@@ -12,11 +12,14 @@ fn main() -> ExitCode {
     if let Some(code) = hamster::run_if_kafka_producer() {
         return code;
     }
+
     hamster_node::fatal::abort_on_panic();
     let arguments = std::env::args_os().skip(1).collect();
     let result = hamster::cli::run(arguments, &mut std::io::stdout());
+
     let is_logged = hamster_node::telemetry::event_log::finish(result.as_ref().err());
     engine::io::close_sockets();
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

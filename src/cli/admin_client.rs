@@ -20,12 +20,12 @@ use crate::web::API_RESPONSE_TIME;
 /// The time limit of a request to the admin API.
 const HTTP_TIMEOUT: Duration = API_RESPONSE_TIME.saturating_add(CONNECT_TIMEOUT);
 
-/// Runs an operation at the node that serves `data_dir`. Blocks.
+/// Runs an operation on the node that serves `data_dir`, and blocks until it responds.
 ///
 /// # Errors
-/// The directory holds no node, the node does not respond, or the operation fails.
+/// Fails if the directory holds no node, the node does not respond, or the operation fails.
 pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Response> {
-    // The advice of `identity::load` is to found a cluster, which is not what the user of a running one needs.
+    // `identity::load` would advise creating a cluster, which is wrong for a user who wants to reach a running node.
     if identity::is_absent(data_dir) {
         return Err(Error::refused(format!(
             "no node in {}: give the --data-dir of a running node, or the --endpoint of its admin port. If the node \
@@ -33,6 +33,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
             data_dir.display()
         )));
     }
+
     let identity = identity::load(data_dir)?;
     let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
     let address = listening.unwrap_or(identity.record.listen_address());
@@ -49,7 +50,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
     ))
 }
 
-/// Checks that a node would accept the body of a request. The cluster port closes the connection if it is too large.
+/// Checks that the body of a request is within the node's limit. The cluster port would simply close the connection.
 fn check_size(body: &[u8]) -> Result<()> {
     if body.len() > CALL_BYTES_MAX {
         return Err(Error::usage(format!(
@@ -116,10 +117,10 @@ pub struct HttpClient {
 }
 
 impl HttpClient {
-    /// Runs an operation. Blocks.
+    /// Runs an operation, and blocks until the node responds.
     ///
     /// # Errors
-    /// As [`call_at`]. A refused credential is `Error::Failed`.
+    /// Returns the same errors as [`call_at`], and `Error::Failed` if the node rejects the credentials.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
         let body = O::Encoding::request_body(request);
         check_size(&body)?;
@@ -141,6 +142,7 @@ impl HttpClient {
         self.signer
             .sign(&mut request, Signing::Service(SERVICE, body))
             .map_err(Error::usage)?;
+
         let request = self
             .agent
             .configure_request(request)
@@ -159,12 +161,15 @@ impl HttpClient {
                     effect.advice()
                 ))
             })?;
+
         let status = response.status().as_u16();
         let response_type = response.headers().get("content-type");
         if status == 200 && response_type.is_some_and(|response_type| response_type == content_type)
         {
             return Ok(body);
         }
+
+        // The message comes from the network, so replace the characters that could control the terminal.
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = error["message"].as_str();
         let message = message

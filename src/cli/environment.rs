@@ -7,11 +7,11 @@ use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
-/// The commands that take all their flags from the environment. The others take only `--data-dir`:
-/// their `--node` means another node.
+/// The commands that read all their flags from the environment. The other commands read only `--data-dir`, because
+/// their `--node`, for example, refers to another node.
 const NODE_COMMANDS: [&str; 4] = ["init", "join", "serve", "quickstart"];
-/// Flags that hold secrets. Their variables are read like those of the root credential, not by
-/// clap.
+/// The flags that hold secrets. clap does not read their variables; they are read in the same way as the root
+/// credentials.
 const SECRET_FLAGS: [&str; 2] = ["token", "token-file"];
 /// The values that turn a switch off.
 const OFF: [&str; 4] = ["0", "false", "no", "off"];
@@ -33,12 +33,13 @@ pub fn with_variables(command: Command) -> Command {
         if !has_variable {
             return flag;
         }
+
         let name = format!("HAMSTER_{}", long.to_uppercase().replace('-', "_"));
         with_variable(flag, name)
     })
 }
 
-/// Adds a tip to a conflict between flags, one of which may come from a variable.
+/// Adds a tip to an error about conflicting flags, because one of the flags may come from a variable.
 pub fn with_tip(mut error: clap::Error, command: &OsStr) -> clap::Error {
     let binds_all_flags = NODE_COMMANDS.iter().any(|name| command == *name);
     if binds_all_flags && error.kind() == ErrorKind::ArgumentConflict {
@@ -55,11 +56,12 @@ fn with_variable(flag: Arg, name: String) -> Arg {
     let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
     if let Ok(value) = std::env::var(&name) {
         let is_off = is_switch && OFF.contains(&value.to_lowercase().as_str());
-        // clap would count the flag as given, and report conflicts with other flags.
+        // Do not bind the variable, because clap would count the flag as given, and report conflicts with other flags.
         if value.is_empty() || is_off {
             return flag;
         }
     }
+
     let flag = flag.env(name).hide_env_values(true);
     match flag.get_action() {
         ArgAction::SetTrue => flag.value_parser(BoolishValueParser::new()),

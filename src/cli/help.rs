@@ -10,7 +10,7 @@ use hamster_node::error::Result;
 
 use super::{Out, commands, parse, print_line};
 
-/// The commands that an operator is likely to try after objects were destroyed.
+/// The command names that an operator is likely to guess after objects were destroyed.
 const OTHER_WORDS_FOR_REWIND: [&str; 4] = ["restore", "rollback", "undelete", "undo"];
 
 /// The flags of `help`. It replaces clap's command of that name, which cannot take `--man`.
@@ -37,6 +37,7 @@ pub fn help(HelpFlags { mut command, man }: HelpFlags) -> Result<()> {
         parse(command);
         return Ok(());
     };
+
     std::fs::create_dir_all(&directory)
         .and_then(|()| clap_mangen::generate_to(commands::parser(), &directory))
         .map_err(|error| cannot("write the manual pages to", &directory, &error))

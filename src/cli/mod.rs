@@ -1,8 +1,8 @@
-//! The command line. clap parses it, and writes the help and the errors, from the table in `commands`.
+//! The command line. clap parses it and generates the help and the usage errors, based on the table in `commands`.
 //!
-//! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 success, 1 failed while
-//! running, 2 wrong command line, 3 refused to start or could not ask the node
-//! (`Error::exit_code`); 128 + signal if a second signal ended `serve`.
+//! A flag may be spelled `--data-dir` or `-data-dir`. The exit codes (`Error::exit_code`) are 0 for success, 1 for a
+//! failure while running, 2 for a wrong command line, and 3 if the command refused to start or could not reach the
+//! node. If a second signal terminates `serve`, the code is 128 plus the signal's number.
 
 mod access;
 mod admin_client;
@@ -33,6 +33,7 @@ pub fn run(mut arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
     if arguments.is_empty() {
         arguments.push("--help".into());
     }
+
     let matches = parse(arguments);
     let (name, matches) = matches.subcommand().expect("clap requires a command");
     let command = commands::all().find(|command| command.name == name);
@@ -45,7 +46,7 @@ fn parse(arguments: Vec<OsString>) -> ArgMatches {
     let command = arguments.first().cloned().unwrap_or_default();
     let program = std::iter::once(OsString::from("hamster"));
 
-    // What follows `--` is a value, such as the name of a key that begins with a dash.
+    // Everything after `--` is a value, such as a key name that begins with a dash, and must not be rewritten.
     let flags_end = arguments.iter().position(|argument| argument == "--");
     let (flags, values) = arguments.split_at(flags_end.unwrap_or(arguments.len()));
     let flags = flags.iter().cloned().map(two_dashes);
@@ -60,7 +61,8 @@ fn parse(arguments: Vec<OsString>) -> ArgMatches {
     }
 }
 
-/// Tells the operator how to start a node. A packaged node has its settings only in its service.
+/// Tells the operator how to start a node. The service comes first, because a node that was installed from a package
+/// has its settings only there.
 fn how_to_start(data_dir: &std::path::Path) -> String {
     format!(
         "start the node's service, or run `hamster serve --data-dir {}`",

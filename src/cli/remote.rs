@@ -1,4 +1,4 @@
-//! Shared by the commands that call a running node: connection flags, output, confirmation prompts and
+//! The parts that all commands which call a running node share: connection flags, output, confirmation prompts and
 //! progress reports.
 
 use std::cell::OnceCell;
@@ -28,14 +28,14 @@ use crate::cli::admin_client::HttpClient;
 
 /// The interval at which progress is polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The least time between two lines of progress.
+/// The minimum time between two lines of progress.
 pub(super) const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Stop watching an operation that has been blocked, without progress, for this long.
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Stop watching when the node has been unreachable for this long.
 pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The node to ask.
+/// The flags that select the node to call.
 #[derive(clap::Args)]
 pub struct Connection {
     /// Data directory of the node
@@ -81,7 +81,7 @@ impl Connection {
         })
     }
 
-    /// Returns the name of the flag that another command needs to reach the same node; `None` if it needs none.
+    /// Returns the flag that another command needs in order to reach the same node, or `None` if the defaults reach it.
     pub fn required_flag(&self) -> Option<&'static str> {
         if self.endpoint.is_some() {
             return Some("--endpoint");
@@ -119,7 +119,7 @@ pub fn http_agent(ca: Option<&Path>) -> Result<ureq::Agent> {
     http::client(&String::from_utf8_lossy(&pem)).map_err(Error::usage)
 }
 
-/// The node to ask, and the format of the output.
+/// The flags that select the node to call, and the format of the output.
 #[derive(clap::Args)]
 pub struct Remote {
     #[command(flatten)]
@@ -130,7 +130,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Reaches the node of a data directory, as the command line does without further flags.
+    /// Returns a connection to the node of a data directory, with all other flags at their defaults.
     pub fn local(data_dir: PathBuf) -> Remote {
         let connection = Connection {
             data_dir,
@@ -155,8 +155,8 @@ impl Remote {
             })
     }
 
-    /// Prints a line for people. With `--json` it goes to standard error, so that standard output
-    /// holds only the result.
+    /// Prints an informational line. With `--json` the line goes to standard error, so that standard output contains
+    /// only the result.
     pub fn say(&self, out: Out<'_>, line: &str) -> Result<()> {
         let out = if self.json {
             &mut std::io::stderr()
@@ -176,8 +176,7 @@ impl Remote {
         print_line(out, format_args!("{json}"))
     }
 
-    /// Polls an operation and shows its progress, until it no longer runs or is stuck. Returns the
-    /// last response.
+    /// Polls an operation and shows its progress, until it stops running or is stuck. Returns the last response.
     pub fn watch<R: ProgressReport>(
         &self,
         out: Out<'_>,
@@ -187,6 +186,7 @@ impl Remote {
         let mut last_progress_at = now();
         let mut shown_at = None;
         let mut previous_left = None;
+
         loop {
             match poll() {
                 Ok(response) => {
@@ -196,10 +196,12 @@ impl Remote {
                         last_progress_at = now();
                     }
                     previous_left = Some(progress.left);
+
                     let is_stuck = last_progress_at.elapsed() > STUCK_TIMEOUT;
                     if progress.state != ProgressState::Running || is_stuck {
                         return Ok(response);
                     }
+
                     let is_line_due = shown_at.is_none_or(|time| now() - time >= LINE_INTERVAL);
                     if progress.left.blobs > 0 && is_line_due {
                         self.say(out, &progress_line(&response))?;
@@ -219,8 +221,7 @@ impl Remote {
         }
     }
 
-    /// Prints the result of a watched operation. Fails unless the operation is
-    /// done.
+    /// Prints the result of a watched operation. Fails unless the operation is done.
     pub fn conclude(
         &self,
         out: Out<'_>,
@@ -233,6 +234,7 @@ impl Remote {
         if self.json || progress.state == ProgressState::Done {
             self.print(out, value, success_text)?;
         }
+
         let remaining_work = if progress.left.blobs > 0 {
             format!(" with {} left", report.remaining_work())
         } else {
@@ -276,6 +278,7 @@ pub(super) fn ask(question: &str) -> Result<()> {
             "{question} Nothing was changed: to confirm without a terminal, pass --yes"
         )));
     }
+
     let asked =
         write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| input.read_line(&mut answer));
     asked.map_err(|error| Error::failed(format!("cannot read the answer: {error}")))?;

@@ -29,7 +29,7 @@ pub fn parse_window(text: &str) -> Result<u64, &'static str> {
     Ok(parse_period_ms(text)? / 1000)
 }
 
-/// Formats a window as [`parse_window`] takes it.
+/// Formats a window in the syntax that [`parse_window`] accepts.
 pub fn window_text(window_s: u64) -> String {
     match window_s {
         0 => "off".to_owned(),
@@ -50,7 +50,7 @@ pub fn parse_time(text: &str) -> Result<u64, &'static str> {
     )
 }
 
-/// Returns a parser of a positive size, or of `keyword`, which the admin API takes as 0.
+/// Returns a parser for a positive size or for `keyword`, which becomes 0, as the admin API expects.
 pub fn size_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| {
         if text == keyword {
@@ -60,12 +60,12 @@ pub fn size_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + 
     }
 }
 
-/// Parses bytes per second, with or without the `/s` that the output has.
+/// Parses bytes per second. The suffix `/s`, which commands print, is optional.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
     parse_bytes(text.strip_suffix("/s").unwrap_or(text))
 }
 
-/// Parses a rate, or `default`, which the admin API takes as 0.
+/// Parses a rate, or `default`, which becomes 0, as the admin API expects.
 pub fn parse_rate_or_default(text: &str) -> Result<u64, String> {
     if text == "default" {
         return Ok(0);
@@ -73,7 +73,7 @@ pub fn parse_rate_or_default(text: &str) -> Result<u64, String> {
     parse_rate(text)
 }
 
-/// Returns a parser of a positive number, or of `keyword`, which the admin API takes as 0.
+/// Returns a parser for a positive number or for `keyword`, which becomes 0, as the admin API expects.
 pub fn count_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| match text.parse() {
         Ok(count) if count > 0 => Ok(count),

@@ -1,4 +1,4 @@
-//! `hamster audit`: lists the changes of keys, buckets and the cluster.
+//! `hamster audit`: lists the changes made to keys, buckets and the cluster.
 
 use std::collections::VecDeque;
 
@@ -42,6 +42,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         from_id: 0,
     };
 
+    // The pages arrive oldest first, so read all of them and keep the last `--limit` records.
     let mut records = VecDeque::new();
     let mut omitted = 0;
     let removed = loop {

@@ -194,6 +194,7 @@ pub(crate) fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str>
     if let Ok(lifetime_ms) = parse_period_ms(text) {
         return Ok(unix_ms().saturating_add(lifetime_ms));
     }
+
     let midnight = format!("{text}T00:00:00Z");
     let time_ms =
         parse_iso8601_ms(text.as_bytes()).or_else(|| parse_iso8601_ms(midnight.as_bytes()));
@@ -214,7 +215,7 @@ fn parse_claim(text: &str) -> std::result::Result<ClaimRule, &'static str> {
     })
 }
 
-/// Reads a file that goes into a request; `-` is standard input.
+/// Reads a file whose contents are sent in a request. The path `-` means standard input.
 pub(crate) fn read(path: &Path) -> Result<String> {
     let limit = CALL_BYTES_MAX as u64 / 2;
     let mut text = String::new();
@@ -224,10 +225,12 @@ pub(crate) fn read(path: &Path) -> Result<String> {
             std::fs::File::open(path).map_err(|error| files::cannot("read", path, &error))?,
         ),
     };
+
     source
         .take(limit + 1)
         .read_to_string(&mut text)
         .map_err(|error| files::cannot("read", path, &error))?;
+
     if text.trim().is_empty() || text.len() as u64 > limit {
         return Err(Error::usage(format!(
             "{} is empty, or longer than {limit} bytes",
@@ -250,6 +253,7 @@ impl Settings {
             is_admin: self.admin,
             is_read_only_admin: self.read_only_admin,
         };
+
         let ca = read_optional(self.oidc_ca)?.unwrap_or_default();
         let jwks = read_optional(self.oidc_keys)?.unwrap_or_default();
         let provider = self.oidc_issuer.zip(self.oidc_audience);
@@ -262,6 +266,7 @@ impl Settings {
             is_static: false,
             ca,
         });
+
         let has_permissions = permissions != Permissions::default();
         Ok(KeyRequest {
             name: self.name,
@@ -358,7 +363,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         }
     };
 
-    // An earlier version ignores these fields in the request.
+    // A node of an earlier version silently ignores `--oidc-claim` and `--read-only-admin`, so check the result.
     if wants_claims && key.oidc_claims.is_empty() {
         return Err(Error::failed(format!(
             "the role {0} was stored without --oidc-claim, which the node does not support, and so accepts \
@@ -366,6 +371,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             key.name
         )));
     }
+
     print_key(&remote, &key, shows_policies, out)?;
     if wants_read_only_admin && !key.read_only_admin {
         return Err(Error::failed(format!(
@@ -377,7 +383,8 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Creates a key with the given credentials. With `--revive`, a key of this name gets revoked credentials back instead.
+/// Creates a key with the given credentials. With `--revive`, if a key of this name exists and the credentials were
+/// revoked, restores them to that key instead.
 fn import(remote: &Remote, request: KeyRequest) -> Result<KeyReport> {
     if !request.revive || !is_revival_of_existing_key(remote, &request)? {
         return remote.call::<CreateKey>(&request);
@@ -391,10 +398,11 @@ fn import(remote: &Remote, request: KeyRequest) -> Result<KeyReport> {
     remote.call::<ShowKey>(&KeyName { name })
 }
 
-/// Whether the request names a key that exists, and has credentials that were revoked and are free.
+/// Whether the request is for an existing key, with credentials that were revoked and that no other key uses.
 fn is_revival_of_existing_key(remote: &Remote, request: &KeyRequest) -> Result<bool> {
     let keys = all_keys(remote)?.keys;
     let id = request.pair.as_ref().map(|pair| pair.access_key_id.clone());
+
     let exists = keys.iter().any(|key| key.name == request.name);
     let is_id_taken = keys
         .iter()
@@ -403,7 +411,8 @@ fn is_revival_of_existing_key(remote: &Remote, request: &KeyRequest) -> Result<b
         return Ok(false);
     }
 
-    // The credentials were revoked if the node refuses them without `revive`. Any other cause also fails the revival.
+    // If the node rejects the credentials without `revive`, assume that they were revoked. If the rejection has another
+    // cause, the revival fails with the same error.
     let key = KeyRequest {
         revive: false,
         ..request.clone()
@@ -439,6 +448,7 @@ fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_
     if key.secret_access_key.is_some() {
         text.push_str("\nSave the secret now: it is not shown again.");
     }
+
     remote.print(out, key, &text)?;
     for warning in &key.warnings {
         note(format_args!("warning: {warning}"));
@@ -446,7 +456,8 @@ fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_
     Ok(())
 }
 
-/// Repeats a revocation that has paused. It does so only after it has ended some service accounts.
+/// Repeats the request until the revocation is complete. The node pauses a revocation only after it has revoked some of
+/// the key's service accounts.
 fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport> {
     const ROUNDS_MAX: usize = 100;
 
@@ -496,7 +507,8 @@ fn revoke(remote: &Remote, request: &RevokeRequest, out: Out<'_>) -> Result<()> 
     warn_of_imported_accounts(remote, name)
 }
 
-/// Names the keys `USER+ID` that still work. An import makes each service account a key of its own.
+/// Warns about the keys named `USER+ID` that still work. `key import-minio` turns each service account into an
+/// independent key with such a name.
 fn warn_of_imported_accounts(remote: &Remote, user: &str) -> Result<()> {
     let prefix = format!("{user}+");
     for key in keys_after(remote, &prefix)?.keys {
@@ -517,7 +529,7 @@ pub(crate) fn disable(remote: &Remote, name: String) -> Result<KeyReport> {
         is_disabled: Some(true),
         ..KeyRequest::default()
     })?;
-    // An earlier version ignores the field in the request.
+    // A node of an earlier version silently ignores `is_disabled`.
     if !key.is_disabled() {
         return Err(Error::failed(format!(
             "the key {} still works, because the node runs an older version: finish the upgrade, \
@@ -533,11 +545,13 @@ fn check(remote: &Remote, request: &CheckRequest, out: Out<'_>) -> Result<()> {
     let report = remote.call::<CheckKey>(request)?;
     let verdict = if report.allowed { "allowed" } else { "denied" };
     let mut text = format!("{verdict}: {}", report.reason);
+
     if report.lacks_context {
         text.push_str(
             "\nA condition tests a key that has no value in this check: set it with --context.",
         );
     }
+
     remote.print(out, &report, &text)?;
     if !report.allowed {
         return Err(Error::failed("the request would be denied"));
@@ -566,6 +580,7 @@ fn permissions(key: &KeyReport) -> String {
     if key.policy.is_some() {
         parts.push("policy".to_owned());
     }
+
     if parts.is_empty() {
         return "none of its own".to_owned();
     }
@@ -578,6 +593,7 @@ fn describe(key: &KeyReport) -> String {
         .previous
         .iter()
         .map(|old| format!("{}, until {}", old.access_key_id, old.expires));
+
     let lines = [
         ("name", Some(key.name.clone())),
         ("arn", Some(key.arn.clone())),
@@ -616,6 +632,7 @@ fn describe(key: &KeyReport) -> String {
             Some(key.expires.clone().unwrap_or("never".to_owned())),
         ),
     ];
+
     let mut text = String::new();
     for (name, value) in lines {
         if let Some(value) = value {
@@ -644,6 +661,7 @@ fn policies(key: &KeyReport) -> String {
     if let Some(policy) = &key.policy {
         text.push_str(&format!("\nIts policy:\n{}\n", policy.trim_end()));
     }
+
     if let Some(policy) = &key.shorthand_policy {
         let pretty = match serde_json::from_str::<serde_json::Value>(policy) {
             Ok(json) => format!("{json:#}"),
@@ -654,13 +672,13 @@ fn policies(key: &KeyReport) -> String {
     text
 }
 
-/// Returns the page of keys whose names follow `name`.
+/// Returns the page of keys whose names sort after `name`.
 pub(crate) fn keys_after(remote: &Remote, name: &str) -> Result<KeyPage> {
     let name = name.to_owned();
     remote.call::<ListKeys>(&KeyName { name })
 }
 
-/// Returns the keys of all pages.
+/// Returns all keys, by reading every page.
 pub(crate) fn all_keys(remote: &Remote) -> Result<KeyPage> {
     let mut listing = KeyPage::default();
     loop {
@@ -676,6 +694,7 @@ pub(crate) fn all_keys(remote: &Remote) -> Result<KeyPage> {
 fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
     let listing = all_keys(remote)?;
     let mut page = Page::default();
+
     page.table(
         [
             "name",
@@ -695,7 +714,7 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the row of a key. An IAM user has a row for each access key, so that none is cut off.
+/// Returns the table rows for a key. An IAM user gets one row per access key, so that no id is truncated.
 fn key_rows(key: &KeyReport) -> Vec<[String; 6]> {
     // The timestamp starts with the date, YYYY-MM-DD.
     let expiry_date = key.expires.as_ref().and_then(|time| time.get(..10));
@@ -717,9 +736,11 @@ fn key_rows(key: &KeyReport) -> Vec<[String; 6]> {
             &key.state,
         )];
     };
+
     if user.access_keys.is_empty() {
         return vec![row("(none)", &key.state)];
     }
+
     let rows = user.access_keys.iter().map(|access_key| {
         let state = if access_key.active {
             &key.state

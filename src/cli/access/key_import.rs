@@ -54,13 +54,13 @@ fn parse_rename(text: &str) -> std::result::Result<Rename, &'static str> {
     })
 }
 
-/// What has become of an account.
+/// The result of importing an account.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Outcome {
     Created,
     Replaced,
-    /// Its key exists with the same rights and state. Secrets cannot be compared.
+    /// The account's key already exists with the same permissions and state. Secrets cannot be compared.
     Exists,
     Expired,
     Failed,
@@ -71,11 +71,11 @@ struct AccountReport {
     access_key_id: String,
     parent: Option<String>,
     outcome: Outcome,
-    /// The name of its key.
+    /// The name of the account's key in Hamster.
     name: Option<String>,
     is_disabled: bool,
     policy: Option<String>,
-    /// The differences from MinIO, and the cause of a failure.
+    /// How the key behaves differently from the account in MinIO, and the cause of any failure.
     notes: Vec<String>,
 }
 
@@ -100,6 +100,7 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
             "--rename gives two buckets the same name, so the users of each would get the objects of both: write their policies by hand",
         ));
     }
+
     let path = &flags.archive;
     let file = std::fs::File::open(path).map_err(|error| files::cannot("read", path, &error))?;
     let export = Export::read(file, flags.rename.clone()).map_err(|why| {
@@ -108,6 +109,7 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
             path.display()
         ))
     })?;
+
     for rename in flags
         .rename
         .iter()
@@ -118,6 +120,7 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
             rename.old
         ));
     }
+
     let mut existing = BTreeMap::new();
     for key in key::all_keys(remote)?.keys {
         existing.insert(key.name.clone(), key);
@@ -132,6 +135,7 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
         own_id,
         existing,
     };
+
     let accounts = export.accounts(flags.root_user.as_deref(), unix_ms());
     let mut report = Report {
         is_dry_run: flags.dry_run,
@@ -139,17 +143,19 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
         other_keys: importer.keys_beside(&accounts),
         general_differences: &GENERAL_DIFFERENCES,
     };
+
     let mut outage = None;
     for account in accounts {
         let account = importer.import(account);
         let has_failed = account.outcome == Outcome::Failed;
         report.accounts.push(account);
-        // Without a cluster, each further account would wait for its own timeout.
+        // Stop if the cluster no longer responds, because each further account would wait for its own timeout.
         if has_failed && let Err(error) = key::keys_after(remote, "~") {
             outage = Some(error);
             break;
         }
     }
+
     remote.print(out, &report, &report.describe())?;
     if let Some(error) = outage {
         return Err(Error::failed(format!(
@@ -208,6 +214,7 @@ impl KeyImporter<'_> {
             policy: None,
             notes: Vec::new(),
         };
+
         match plan {
             Err(Omission::Expired) => match self.end_key(earlier_key) {
                 Ok(()) => report.outcome = Outcome::Expired,
@@ -225,6 +232,7 @@ impl KeyImporter<'_> {
                 report.notes.extend(plan.differences);
             }
         }
+
         if let Some(key) = earlier_key
             && report.outcome == Outcome::Failed
             && !key.is_disabled()
@@ -234,12 +242,14 @@ impl KeyImporter<'_> {
         report
     }
 
-    /// Disables a key that should have been replaced, because its rights may be out of date. Returns what has become of it.
+    /// Disables a key that could not be replaced, because its permissions may be out of date. Returns a note that says
+    /// whether the key was disabled.
     fn suspend(&self, key: &KeyReport) -> String {
         let name = &key.name;
         if !self.flags.replace || key.access_key_id == self.own_id {
             return format!("the key {name} keeps its earlier rights");
         }
+
         if !self.flags.dry_run
             && let Err(error) = key::disable(self.remote, name.clone())
         {
@@ -250,16 +260,18 @@ impl KeyImporter<'_> {
         format!("the key {name} is disabled, because its rights may be out of date")
     }
 
-    /// Revokes the key of an account that has expired, if an earlier run has created one that still works.
+    /// Revokes the key of an expired account, if an earlier import created that key and it still works.
     fn end_key(&self, key: Option<&KeyReport>) -> Result<()> {
         let Some(key) = key.filter(|key| !key.is_expired() && !key.is_disabled()) else {
             return Ok(());
         };
+
         if !self.flags.replace || key.access_key_id == self.own_id {
             return Err(Error::failed(
                 "it has expired at MinIO, but its key has not: revoke that key, or give --replace",
             ));
         }
+
         if !self.flags.dry_run {
             self.remote
                 .call::<RevokeKey>(&RevokeRequest::of(&key.name))?;
@@ -306,7 +318,7 @@ impl KeyImporter<'_> {
         }
         let key = self.remote.call::<CreateKey>(&request)?;
 
-        // An earlier version ignores the field in the request.
+        // A node of an earlier version ignores `is_disabled`, and has created a key that works.
         if plan.is_disabled && !key.is_disabled() {
             self.remote.call::<RevokeKey>(&RevokeRequest::of(name))?;
             return Err(Error::failed(
@@ -316,8 +328,8 @@ impl KeyImporter<'_> {
         Ok(outcome)
     }
 
-    /// Fails if the credentials that are to replace a key's were revoked, so that the key is not revoked in vain. Returns
-    /// whether the key has these credentials now.
+    /// Fails if the replacement credentials were revoked, so that the key is not revoked when it cannot be created
+    /// again. Returns whether the key already has these credentials.
     fn check_replacement(&self, request: &KeyRequest) -> Result<bool> {
         let key = KeyRequest {
             name: request.name.clone(),
@@ -330,7 +342,8 @@ impl KeyImporter<'_> {
     }
 }
 
-/// Checks what the cluster would refuse, so that a dry run shows it, and no key is revoked in vain.
+/// Checks for credentials and policies that the cluster would reject. A dry run can then report them, and no key is
+/// revoked whose replacement would fail.
 fn validate(id: &str, plan: &PlannedKey) -> Result<()> {
     if Credentials::new(id, plan.secret.clone()).is_err() {
         return Err(Error::failed(
@@ -338,6 +351,7 @@ fn validate(id: &str, plan: &PlannedKey) -> Result<()> {
              of 8 to 128 bytes: give the application a new key",
         ));
     }
+
     if let Some(policy) = &plan.policy {
         Policy::parse(policy, Holder::Key).map_err(|why| {
             Error::failed(format!("its translated policy is not valid ({why}): import it by hand with `hamster key import`"))
@@ -388,18 +402,21 @@ impl Report {
             lines.push(account.describe());
             lines.extend(account.notes.iter().map(|note| format!("         {note}")));
         }
+
         if !self.other_keys.is_empty() {
             lines.push(format!(
                 "These keys are not in the export, and stay; revoke those whose users were deleted: {}",
                 self.other_keys.join(", ")
             ));
         }
+
         lines.push("For all keys:".to_owned());
         lines.extend(
             self.general_differences
                 .iter()
                 .map(|note| format!("         {note}")),
         );
+
         lines.push(format!(
             "{} created, {} replaced, {} existing, {} expired, {} failed",
             self.count(Outcome::Created),
@@ -414,6 +431,7 @@ impl Report {
         if self.is_dry_run {
             lines.push("This was a dry run: nothing was changed.".to_owned());
         }
+
         // Names come from another server, and must not control the terminal.
         let printable: Vec<String> = lines
             .iter()
@@ -432,6 +450,7 @@ impl AccountReport {
             Outcome::Expired => "expired",
             Outcome::Failed => "FAILED",
         };
+
         let mut line = format!("{label:<9}{}", self.access_key_id);
         if let Some(name) = &self.name
             && *name != self.access_key_id

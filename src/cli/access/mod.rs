@@ -1,4 +1,4 @@
-//! The commands that decide who may store what: keys and quotas.
+//! The commands that control access and usage: keys, quotas and the audit log.
 
 pub(super) mod audit;
 pub(super) mod key;

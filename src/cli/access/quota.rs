@@ -182,7 +182,8 @@ fn run_for_prefix(flags: &Flags, prefix: String, out: Out<'_>) -> Result<()> {
     } else if let Ok(report) = remote.call::<ShowPrefixQuota>(&name) {
         report
     } else {
-        // Showing fails if the prefix is not tracked yet. Any other cause of a failure makes this call fail too.
+        // `ShowPrefixQuota` fails if the prefix is not tracked yet, so start tracking it. If the failure had another
+        // cause, this call reports it.
         notes.push("Its usage is tracked from now on. --remove ends that.".to_owned());
         remote.call::<ChangePrefixQuota>(&request)?
     };
@@ -261,7 +262,7 @@ fn prefix_row(report: &PrefixReport) -> [String; 7] {
     ]
 }
 
-/// Formats a limit with the part of it that is used, as in "7 of 10".
+/// Formats a limit together with its usage, as in "7 of 10".
 fn share(used: Option<u64>, limit: Option<u64>, format: fn(u64) -> String) -> String {
     match (used, limit) {
         (_, None) => "none".to_owned(),

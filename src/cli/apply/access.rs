@@ -1,6 +1,6 @@
-//! Plans who may use a bucket: its policy and its public access block.
+//! Plans the changes to a bucket's access control: its policy and its public access block.
 //!
-//! A tenant can have written both, and can have turned ACLs on. None of that prevents `public = false`.
+//! A tenant may have written both, and may have turned on ACLs. `public = false` must take effect in any case.
 
 use hamster_node::admin::api::{BucketReport, BucketSetting};
 use hamster_node::admin::rights::policy::{Statements, is_within};
@@ -15,9 +15,9 @@ use super::elements::{from_xml, to_xml};
 use super::file::Bucket;
 use super::steps::{Action, Phase, Step, Topic};
 
-/// The flag of a public access block that refuses public policies.
+/// The flag of a public access block that rejects public policies.
 const BLOCK_POLICY: &str = "BlockPublicPolicy";
-/// The flag that takes the effect from the ACLs of the bucket and of its objects.
+/// The flag that makes the public ACLs of the bucket and of its objects ineffective.
 const IGNORE_ACLS: &str = "IgnorePublicAcls";
 /// The flag that keeps anonymous callers out of a bucket with a public policy.
 const RESTRICT_POLICY: &str = "RestrictPublicBuckets";
@@ -30,7 +30,7 @@ pub fn public_policy(bucket: &str) -> String {
     json!({"Version": "2012-10-17", "Statement": [statement]}).to_string()
 }
 
-/// Returns the policy that denies everyone everything.
+/// Returns a policy that denies every action to everyone.
 fn closed_policy(bucket: &str) -> String {
     let resources = [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")];
     json!({"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": resources}}).to_string()
@@ -50,7 +50,8 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
         !new_policy.is_empty() && Policy::stored(&new_policy, Holder::Bucket(name)).is_public();
     let must_pass_block = is_public && !is_within(&new_policy, &old_policy);
 
-    // While the policy changes, the block has the flags of both, except for the one that would refuse the new policy.
+    // While the policy changes, the block has the flags of both the present and the wanted block. `BlockPublicPolicy`
+    // is not added yet if it would reject the new policy.
     let mut during = present.clone();
     for flag in wanted.keys().filter(|flag| is_set(&wanted, flag)) {
         if flag != BLOCK_POLICY || !must_pass_block {
@@ -74,6 +75,7 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
         Phase::Exchanges
     };
 
+    // If the file turns `BlockPublicPolicy` off, do that before storing the public policy.
     let lifts_block =
         must_pass_block && is_set(&present, BLOCK_POLICY) && !is_set(&wanted, BLOCK_POLICY);
     if lifts_block {
@@ -83,6 +85,7 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
         }
     }
 
+    // The fallback stores only what both policies allow. It runs if the new policy cannot be stored.
     let field = if bucket.public.is_some() {
         "public"
     } else {
@@ -92,7 +95,8 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
     let preview = |text: &str| planner.preview(phase, BucketSetting::Policy, field, text);
     let fallback = match preview(&restricted_part) {
         Ok(fallback) => fallback,
-        // A tenant can word a policy so that no part of it can be stored again. That must not keep the bucket public.
+        // A tenant can write a policy of which no part can be stored again. The bucket must not stay public because of
+        // that, so fall back to denying everything.
         Err(_) if bucket.public.is_some() => preview(&closed_policy(name))?,
         Err(_) => None,
     };
@@ -115,15 +119,16 @@ pub fn plan_access(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()>
         planner.add(step.providing([Topic::Policy.of(name)]))?;
     }
 
-    // A block that came before a public policy would refuse that policy in every later run.
+    // Set the final block only after the policy. If the block came first, it would reject a public policy in every
+    // later run.
     match block_step(planner, Phase::BucketGrants, &wanted)? {
         Some(step) => planner.add(step.needing(guards).needing([Topic::Policy.of(name)])),
         None => Ok(()),
     }
 }
 
-/// Returns the policy that the bucket is to have. `public` decides only what everyone may do, and keeps the other
-/// statements.
+/// Returns the policy that the bucket should have. The field `public` controls only the statements that apply to
+/// everyone, and the other statements are kept.
 fn wanted_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<String> {
     let place = planner.place.at("public");
     let name = planner.bucket.name.clone();
@@ -151,6 +156,7 @@ fn wanted_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<Strin
     if others.is_empty() {
         return Ok(for_everyone);
     }
+
     planner.plan.warnings.push(format!(
         "{place}: the bucket's policy has other statements, which stay: `hamster bucket show {name}` shows \
          them, and the field policy replaces them"
@@ -163,8 +169,8 @@ fn wanted_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<Strin
     Ok(if has_same_effect { present } else { wanted })
 }
 
-/// Returns the public access block that the bucket is to have. A flag that the file does not mention stays, unless the
-/// file removes the block.
+/// Returns the public access block that the bucket should have. A flag that the file does not mention keeps its value,
+/// unless the file removes the whole block.
 fn wanted_block(planner: &mut Planner<'_, '_>, bucket: &Bucket, present: &Table) -> Table {
     let declared = bucket.public_access_block.as_ref();
     let mut wanted = Table::new();
@@ -173,7 +179,7 @@ fn wanted_block(planner: &mut Planner<'_, '_>, bucket: &Bucket, present: &Table)
         wanted.extend(declared.cloned().unwrap_or_default());
     }
 
-    // One flag ends what the ACLs of the bucket and of all its objects grant.
+    // `IgnorePublicAcls` cancels the public grants in the ACLs of the bucket and of all its objects.
     let BucketReport {
         honours_acls,
         has_public_acl,
@@ -212,7 +218,7 @@ fn wanted_block(planner: &mut Planner<'_, '_>, bucket: &Bucket, present: &Table)
     wanted
 }
 
-/// Records the keys that the bucket may admit without permissions of their own.
+/// Records the bucket's *guests*: the keys that may be able to use it without permissions of their own.
 fn note_guests(planner: &mut Planner<'_, '_>, policies: [&str; 2]) {
     let name = &planner.bucket.name;
     let guests = &mut planner.plan.guests;
@@ -228,14 +234,16 @@ fn note_guests(planner: &mut Planner<'_, '_>, policies: [&str; 2]) {
         }
     }
 
-    // A report does not tell whether a block hides ACLs, which would take effect when it is removed.
+    // The report does not show whether a block is suppressing ACLs, which would take effect once the block is removed.
+    // Assume that it is.
     let block = planner.bucket.document(BucketSetting::PublicAccessBlock);
     if planner.bucket.honours_acls || !block.is_empty() {
         guests.insert((name.clone(), None));
     }
 }
 
-/// Returns the step that stores a policy. If the file has not spelt it out, a fault in it comes from the old policy.
+/// Returns the step that stores a policy. If the file does not contain the policy's text (`is_spelt_out` is false), an
+/// error in the policy stems from the old one, and so is a conflict rather than a mistake.
 fn policy_step(
     planner: &mut Planner<'_, '_>,
     phase: Phase,
@@ -283,7 +291,8 @@ fn policy_step(
     })
 }
 
-/// Returns a policy that gives no more than the old one, and as far as its size allows, no more than the new one.
+/// Returns a policy that allows no more than the old one. As far as the limit on its size permits, it also allows no
+/// more than the new one.
 fn common_policy(bucket: &str, old_text: &str, new_text: &str) -> String {
     let (Some(old), Some(new)) = (Statements::parse(old_text), Statements::parse(new_text)) else {
         return old_text.to_owned();
@@ -295,7 +304,8 @@ fn common_policy(bucket: &str, old_text: &str, new_text: &str) -> String {
     let holder = Holder::Bucket(bucket);
     let is_public = |text: &str| Policy::parse(text, holder).is_ok_and(|policy| policy.is_public());
     let mut common = old.intersection(&new, holder);
-    // A block that restricts the old policy would not restrict one that has ceased to be public.
+    // A public access block restricts a policy only while that policy is public. If the intersection is no longer
+    // public, its statements for everyone would escape the block, so drop them.
     if is_public(old_text) && !is_public(&common.text()) {
         common = common.without_everyone();
     }

@@ -1,8 +1,8 @@
-//! `quickstart --apply`: applies files while the node starts.
+//! `quickstart --apply`: applies files during the node's startup.
 //!
-//! A mistake in a file ends the process. A conflict with the cluster does not, because a tenant can cause one, and only
-//! a node that serves lets the operator resolve it. The node logs what it has skipped, and warns of it until its next
-//! start.
+//! A mistake in a file terminates the process. A conflict with the cluster's state does not, because a tenant can cause
+//! a conflict, and the operator needs a running node to resolve it. The node logs the changes that it has skipped, and
+//! warns about them until it is restarted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,24 +32,24 @@ use crate::cli::remote::Remote;
 
 /// The file in the data directory with the [`SpentCredentials`], as JSON.
 const SPENT_FILE: &str = "applied-keys";
-/// How often the files are applied again if the node cannot answer, and the pause before each attempt.
+/// The number of times that the files are applied again after a temporary failure, and the pause before each retry.
 const RETRIES: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The files of a node that has not started.
+/// The parsed files, which are read before the node starts.
 pub struct Declarations(Vec<File>);
 
-/// Reads the files. If the cluster is yet to be created, checks all of their contents too.
+/// Reads the files. If the cluster does not exist yet, also checks all of their contents.
 ///
 /// # Errors
-/// The first mistake, with its place.
+/// Returns the first mistake, with its file and line.
 pub fn read(paths: &[PathBuf], config: &Config) -> Result<Declarations> {
     let files = read_files(paths)?;
     let is_new = !files.is_empty()
         && !identity::exists(&config.data_dir)
         && drives::owner(&config.drives)?.is_none();
 
-    // Nobody else has changed a new cluster, so each conflict is a mistake.
+    // Nobody can have changed a new cluster, so any conflict is a mistake in the files.
     if is_new
         && let Some(conflict) =
             plan(&files, &State::default(), &Options::default())?.first_conflict()
@@ -67,11 +67,8 @@ pub fn read(paths: &[PathBuf], config: &Config) -> Result<Declarations> {
     Ok(Declarations(files))
 }
 
-/// Starts the thread that applies the files once the node can commit; `None` if there are none. A mistake in a file
-/// ends the process.
-///
-/// # Errors
-/// No thread can be started.
+/// Starts the thread that applies the files once the node can commit. Returns `None` if there are no files. A mistake
+/// in a file terminates the process.
 pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Option<SetUp>> {
     if files.is_empty() {
         return Ok(None);
@@ -117,7 +114,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
     Ok(Some(set_up))
 }
 
-/// Applies the files, again and again while that may help.
+/// Applies the files, and retries up to [`RETRIES`] times after a temporary failure.
 fn apply_patiently(files: &[File], data_dir: &Path) -> Result<Report> {
     let mut result = apply(files, data_dir);
     for _ in 0..RETRIES {
@@ -132,7 +129,8 @@ fn apply_patiently(files: &[File], data_dir: &Path) -> Result<Report> {
         result = apply(files, data_dir);
     }
 
-    // The node must not serve a secret or a right that the next start could take away.
+    // Fail if a lockout step is still pending: the node must not serve with a secret or a permission that the next
+    // startup could remove.
     let report = result?;
     if report.may_succeed_later(Phase::locks_out) {
         let causes = Vec::from_iter(report.skipped.iter().map(|(_, error)| error.to_string()));
@@ -163,11 +161,11 @@ fn apply(files: &[File], data_dir: &Path) -> Result<Report> {
     Ok(report)
 }
 
-/// The credentials that version 0.4 has set on this node. The cluster does not remember what was revoked under that
-/// version, so a start never sets them again. This version only reads them.
+/// The credentials that version 0.4 set on this node. The cluster has no record of the credentials that were revoked
+/// under that version, so startup never sets any of these again. This version reads the file, but never writes it.
 #[derive(Default, Deserialize)]
 pub struct SpentCredentials {
-    /// The SHA-256 of all credentials that each key was given, by the key's name.
+    /// The SHA-256 digests of all credentials that each key was given, by the key's name.
     keys: BTreeMap<String, Vec<String>>,
 }
 

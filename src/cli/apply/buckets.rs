@@ -1,8 +1,8 @@
-//! Plans the steps for one bucket. A declared setting is parsed and written as a node would, so that equal texts mean
-//! equal settings.
+//! Plans the steps for one bucket. Each declared setting is parsed and serialised as a node would do it, so that
+//! settings can be compared by their text.
 //!
-//! A tenant can change most settings, so an error that depends on them is a conflict of one step, and never a mistake
-//! of the file.
+//! A tenant can change most settings. An error that depends on the present settings is therefore a conflict, which
+//! fails one step, and never a mistake in the file.
 
 use std::collections::BTreeMap;
 
@@ -26,10 +26,10 @@ use super::steps::{Action, Guard, Phase, Plan, Step, Topic};
 use super::words;
 use crate::cli::values::{parse_bucket, parse_window};
 
-/// Adds the steps that create a bucket, and give it all declared settings.
+/// Adds the steps that create a bucket if necessary, and give it all declared settings.
 ///
 /// # Errors
-/// The first mistake, with its place.
+/// Returns the first mistake, with its file and line.
 pub fn plan_bucket(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -38,6 +38,7 @@ pub fn plan_bucket(
     options: &Options,
 ) -> Result<()> {
     parse_bucket(name).map_err(|why| place.error(why))?;
+
     let stored = state.buckets.get(name);
     let mut planner = Planner {
         plan,
@@ -61,10 +62,11 @@ pub fn plan_bucket(
     planner.suspend_versioning(bucket)
 }
 
-/// Checks the declaration of a bucket that `only-if-new` leaves as it is, and warns if the bucket differs from it.
+/// Checks the declaration of an existing bucket that `only-if-new` leaves unchanged, and warns if the bucket differs
+/// from the declaration.
 ///
 /// # Errors
-/// The first mistake, with its place.
+/// Returns the first mistake, with its file and line.
 pub fn check_kept(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -82,6 +84,7 @@ pub fn check_kept(
         Ok(trial.steps.len())
     };
 
+    // Planning for an empty cluster finds the mistakes. Planning for the real one finds the differences.
     count_steps(&State::default())?;
     if !matches!(count_steps(state), Ok(0)) {
         plan.warnings.push(format!(
@@ -101,14 +104,14 @@ pub struct Planner<'a, 'b> {
 }
 
 impl Planner<'_, '_> {
-    /// Adds a step that needs the bucket.
+    /// Adds a step that runs only if the bucket exists.
     pub fn add(&mut self, step: Step) -> Result<()> {
         let step = step.needing([self.guard(Topic::Bucket)]);
         self.plan.add(self.place, step)
     }
 
-    /// Checks the document that a field gives a setting. Returns a step if the bucket has another, which the caller
-    /// must add.
+    /// Validates the document that a field declares for a setting. If the bucket's present document differs, returns
+    /// the step that changes it. The caller must add that step to the plan.
     pub fn change(
         &mut self,
         phase: Phase,
@@ -125,7 +128,8 @@ impl Planner<'_, '_> {
         Ok(Some(step))
     }
 
-    /// Returns the step of [`Planner::change`] and the document that it stores, without assuming that it will run.
+    /// Like [`Planner::change`], but does not assume that the step will run. Also returns the document that the step
+    /// would store.
     pub fn preview(
         &self,
         phase: Phase,
@@ -136,7 +140,7 @@ impl Planner<'_, '_> {
         let place = self.place.at(field);
         let name = &self.bucket.name;
         let old = self.bucket.document(setting);
-        // A stored policy may be one that this version no longer accepts.
+        // Compare before parsing, because this version may no longer accept a stored policy.
         if document == old {
             return Ok(None);
         }
@@ -180,7 +184,7 @@ impl Planner<'_, '_> {
         topic.of(&self.bucket.name)
     }
 
-    /// Returns the guards of a step that keeps deleted objects.
+    /// Returns the guards that a step provides if it makes the bucket keep deleted objects.
     fn retention_guards(&self) -> [Guard; 2] {
         [Topic::Retention, Topic::BucketRestrictions].map(|topic| self.guard(topic))
     }
@@ -193,7 +197,7 @@ impl Planner<'_, '_> {
         self.bucket.document(BucketSetting::Versioning) == VERSIONING_ENABLED
     }
 
-    /// Adds a step that fails, and on which nothing depends.
+    /// Adds a step that always fails, and on which no other step depends.
     fn conflict(&mut self, field: &str, why: impl ToString) {
         self.plan
             .steps
@@ -202,7 +206,8 @@ impl Planner<'_, '_> {
 
     fn create(&mut self, bucket: &Bucket) -> Result<()> {
         let name = &self.bucket.name;
-        // A later step could not shorten the default window. Without a default, the cluster may be too old for this field.
+        // Set the window at creation, because a later step could not shorten the default window. If there is no
+        // default, omit the field, because the cluster may be too old to support it.
         let declared_window_s = declared_window_s(self.place, bucket)?;
         let request = NewBucket {
             name: name.clone(),
@@ -230,7 +235,8 @@ impl Planner<'_, '_> {
         self.plan.add(self.place, step.providing(guards))
     }
 
-    /// A file never shortens a window: an old one would destroy history.
+    /// Plans the window and the limit of the history. It never shortens the window, because an outdated file would then
+    /// destroy history.
     fn history(&mut self, bucket: &Bucket, options: &Options) -> Result<()> {
         let name = self.bucket.name.clone();
         let usage = self.state.usage.get(&name).cloned().unwrap_or_default();
@@ -284,6 +290,7 @@ impl Planner<'_, '_> {
         if phrases.is_empty() {
             return Ok(());
         }
+
         let step = Step::new(
             self.place,
             Phase::Restrictions,
@@ -334,7 +341,8 @@ impl Planner<'_, '_> {
         if (wants_lock && !has_lock) || (has_lock && bucket.retention.is_some()) {
             self.object_lock(bucket.retention.as_ref())?;
         } else if !wants_lock && self.has_default_retention()? {
-            // Whoever may configure the bucket can turn it on, and nothing ends a COMPLIANCE retention.
+            // Anyone who may configure the bucket can set a default retention, and a COMPLIANCE retention on an object
+            // can never be lifted.
             self.plan.warnings.push(format!(
                 "{}: the bucket locks every new object by a default retention that the file does not declare: \
                  declare it, or remove it with retention = {{}}",
@@ -355,6 +363,7 @@ impl Planner<'_, '_> {
             let rule = table_of("DefaultRetention", Value::Table(retention.clone()));
             lock.extend(table_of("Rule", rule));
         }
+
         let field = if retention.is_some() {
             "retention"
         } else {
@@ -511,7 +520,7 @@ impl Planner<'_, '_> {
             else {
                 continue;
             };
-            // Lifecycle rules begin to delete at once.
+            // Lifecycle rules start deleting immediately, so the settings that keep deleted objects must come first.
             if setting == BucketSetting::Lifecycle && self.has(setting) {
                 step = step.needing([self.guard(Topic::Retention)]);
             }
@@ -526,11 +535,12 @@ impl Planner<'_, '_> {
         Ok(())
     }
 
-    /// Versioning can be suspended only after the replication rules have been removed.
+    /// Plans the suspension of versioning. This comes last, because the replication rules must be removed first.
     fn suspend_versioning(&mut self, bucket: &Bucket) -> Result<()> {
         if bucket.versioning != Some(false) || !self.keeps_versions() {
             return Ok(());
         }
+
         for setting in [BucketSetting::ObjectLock, BucketSetting::Replication] {
             if self.has(setting) {
                 self.conflict(
@@ -562,7 +572,7 @@ fn is_lower(declared: Option<u64>, present: Option<u64>) -> bool {
     declared < present
 }
 
-/// Returns the targets that a setting names, each with whether it must be an S3 server.
+/// Returns the targets that a setting refers to. The flag is true if the target must be an S3 server.
 fn targets_of(value: &Setting) -> Vec<(&str, bool)> {
     match value {
         Setting::Notifications(all) => all

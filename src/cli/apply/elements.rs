@@ -1,5 +1,5 @@
-//! Converts between S3's XML documents and TOML tables with the same elements, so that the file needs no schema of its
-//! own for them. An element that is repeated is an array.
+//! Converts between S3's XML documents and TOML tables with the same elements, so that the file of `apply` needs no
+//! separate schema for these documents. A repeated element becomes an array.
 
 use futures_lite::future::block_on;
 use hamster_node::error::{Error, Result};
@@ -8,10 +8,10 @@ use s3::xml::parse::{Elements, Node};
 use s3::xml::write::Xml;
 use toml::{Table, Value};
 
-/// Returns the document with this root and these children; empty for an empty table.
+/// Returns the XML document with this root and these children, or an empty string for an empty table.
 ///
 /// # Errors
-/// A key cannot be the name of an element.
+/// Fails if a key is not a valid element name, or an array is empty.
 pub fn to_xml(root: &str, children: &Table) -> std::result::Result<String, String> {
     let mut out = Vec::new();
     if !children.is_empty() {
@@ -31,6 +31,7 @@ fn write(name: &str, value: &Value, xml: &mut Xml<'_>) -> std::result::Result<()
             quoted(name)
         ));
     }
+
     match value {
         Value::Table(children) => {
             xml.open(name);
@@ -39,7 +40,7 @@ fn write(name: &str, value: &Value, xml: &mut Xml<'_>) -> std::result::Result<()
             }
             xml.close(name);
         }
-        // Leaving out an element of a filter would widen it to the whole bucket.
+        // Reject an empty array, because omitting an element of a filter would widen the filter to the whole bucket.
         Value::Array(items) if items.is_empty() => {
             return Err(format!(
                 "{name} is an empty array: give a value, or remove it"
@@ -57,20 +58,19 @@ fn write(name: &str, value: &Value, xml: &mut Xml<'_>) -> std::result::Result<()
     Ok(())
 }
 
-/// Returns the children of a document's root; `None` for an empty document.
-///
-/// # Errors
-/// The document is not XML.
+/// Returns the children of a document's root, or `None` for an empty document. Fails if the document is not XML.
 pub fn from_xml(document: &str) -> Result<Option<Table>> {
     if document.is_empty() {
         return Ok(None);
     }
+
     let malformed = || {
         Error::failed(
             "the node has sent a malformed setting: use the same version of hamster as the node",
         )
     };
     let mut elements = Elements::new(document.as_bytes()).map_err(|_| malformed())?;
+
     let mut open: Vec<(String, Table)> = Vec::new();
     loop {
         match block_on(elements.node()).map_err(|_| malformed())? {
@@ -92,7 +92,7 @@ pub fn from_xml(document: &str) -> Result<Option<Table>> {
     }
 }
 
-/// Returns a number or a boolean if it would be written as the same text.
+/// Converts text to a boolean or a number if that converts back to the same text, and otherwise keeps the string.
 fn scalar(text: String) -> Value {
     if let Ok(flag) = text.parse() {
         return Value::Boolean(flag);

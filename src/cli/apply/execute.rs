@@ -17,11 +17,12 @@ use crate::cli::remote::Remote;
 /// Applies files to the cluster of a node.
 pub struct Run<'a> {
     pub remote: &'a Remote,
-    /// Whether to change nothing, and only to have the node check the steps.
+    /// Whether the node only checks the steps, without changing anything.
     pub is_dry_run: bool,
-    /// Receives the line of each change as soon as it is made.
+    /// Receives a one-line summary of each change as soon as the change is made.
     pub on_change: &'a mut dyn FnMut(&str) -> Result<()>,
-    /// The credentials of the keys that are being renamed. They were in use, so they count as not revoked.
+    /// The credentials of the keys that are being renamed. A rename revokes the old key, but its credentials were in
+    /// use, so the new key may revive them.
     pub renamed: Vec<KeyCredentials>,
 }
 
@@ -29,12 +30,12 @@ impl Run<'_> {
     /// Makes every change that can be made. Returns the report and the warnings.
     ///
     /// # Errors
-    /// A file has a mistake, so that nothing was changed, or the node has stopped answering.
+    /// Fails if the node stops responding, or if a file has a mistake. After a mistake, nothing has been changed.
     pub fn apply(&mut self, files: &[File], options: &Options) -> Result<(Report, Vec<String>)> {
         let mut current = plan(files, &State::for_files(self.remote, files)?, options)?;
 
-        // A thief can change a bucket until the stolen key is locked out, so the buckets are read again afterwards. The
-        // second plan repeats the steps that have failed, and reports them.
+        // Run the lockout phases first. An attacker can change a bucket until the stolen key is locked out, so read the
+        // state and plan again afterwards. The second plan retries the failed steps, and reports them.
         let mut changes = Vec::new();
         if !self.is_dry_run {
             let lockout = current.run(Phase::locks_out, self)?;
@@ -100,9 +101,10 @@ impl Run<'_> {
         })
     }
 
-    /// Revokes a key, unless the credentials of its successor would be refused. An old file must not end the key that has
-    /// replaced a stolen one. Returns a phrase about the service accounts that have ended, and one about those that
-    /// remain.
+    /// Revokes a key, unless the node would reject the credentials of its successor. That check prevents an outdated
+    /// file from revoking the key that replaced a stolen one.
+    ///
+    /// Returns phrases that list the service accounts that were revoked, and those that remain.
     fn revoke(&mut self, Revocation { name, successor }: &Revocation) -> Result<Vec<String>> {
         let pair = successor.as_ref().and_then(|key| key.pair.clone());
         if let Some(successor) = successor {
@@ -122,7 +124,7 @@ impl Run<'_> {
             return Ok(Vec::new());
         }
 
-        // The plan does not show the accounts that the key has created for others, so they stay.
+        // Keep the service accounts that the key created for other users, because the plan does not show them.
         let report = self.remote.call::<RevokeKey>(&RevokeRequest {
             successor: pair,
             keeps_created_accounts: true,
@@ -154,7 +156,7 @@ impl Run<'_> {
 impl Executor for Run<'_> {
     fn attempt(&mut self, step: &Step) -> Result<Outcome> {
         match self.call(step) {
-            // A node that still answers a read has refused only this step, as for a full disk.
+            // If the node still responds to a read, it has rejected only this step, for example because a disk is full.
             Err(error @ Error::Refused(_)) => match self.remote.call::<ListTargets>(&Empty {}) {
                 Ok(_) => Ok(Outcome::Failed(error)),
                 Err(_) => Err(error),

@@ -1,5 +1,5 @@
-//! Writes the state of a cluster as a file that would change nothing there. It has no secret, because no node reveals
-//! one.
+//! Exports the state of a cluster as a file for `apply`. Applying that file to the same cluster changes nothing. The
+//! file contains no secrets, because nodes never reveal them.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::elements::from_xml;
 use super::file::{Bucket, Contents, Key, Size, Target, Text};
 use super::state::State;
 
-/// Returns the file for a whole cluster.
+/// Returns the contents of the file for a whole cluster.
 pub(super) fn contents(state: &State) -> Result<Contents> {
     if let Some(error) = state.unreadable_buckets.values().next() {
         return Err(error.clone());
@@ -32,16 +32,19 @@ pub(super) fn contents(state: &State) -> Result<Contents> {
                 .insert(name.clone(), bucket(report, usage)?);
         }
     }
+
     for (prefix, report) in &state.prefixes {
         let quota = super::quotas::export(report);
         contents.quotas.insert(prefix.clone(), quota);
     }
+
     for (name, report) in &state.keys {
         // A file cannot declare an IAM user, and `--prune` leaves such a user alone.
         if report.iam.is_none() {
             contents.keys.insert(name.clone(), key(report));
         }
     }
+
     for (name, report) in &state.targets {
         contents.targets.insert(name.clone(), target(report));
     }
@@ -63,7 +66,7 @@ pub fn bucket_text(report: &BucketReport, usage: &UsageReport) -> Result<String>
     Ok(acl_comment(report) + &declaration)
 }
 
-/// Returns a line of comment if ACLs matter to a bucket, because a file cannot declare them.
+/// Returns a TOML comment if the bucket uses ACLs, which a file cannot declare, and otherwise an empty string.
 pub(super) fn acl_comment(report: &BucketReport) -> String {
     let name = &report.name;
     if report.has_public_acl {
@@ -78,12 +81,15 @@ pub(super) fn acl_comment(report: &BucketReport) -> String {
 fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
     let document = |setting| Some(report.document(setting)).filter(|text| !text.is_empty());
     let table = |setting| from_xml(report.document(setting));
+
     let lock = table(BucketSetting::ObjectLock)?;
     let rule = lock.as_ref().and_then(|lock| lock.get("Rule"));
     let retention = rule.and_then(|rule| rule.get("DefaultRetention")?.as_table());
+
     let policy = document(BucketSetting::Policy);
-    // `public` would also end the effect of ACLs.
+    // Do not export `public` while ACLs are on, because applying it would also disable the public ACLs.
     let is_public = policy == Some(public_policy(&report.name).as_str()) && !report.honours_acls;
+
     Ok(Bucket {
         only_if_new: None,
         versioning: document(BucketSetting::Versioning).map(|state| state == VERSIONING_ENABLED),

@@ -1,4 +1,5 @@
-//! The file of `hamster apply`: its fields, and the line of each. docs/reference/apply.md describes them.
+//! Parses the file of `hamster apply`, and records the line of each field. docs/reference/apply.md describes the
+//! fields.
 //!
 //! No error quotes the file's text, because a secret may have been written into it by mistake.
 
@@ -30,7 +31,7 @@ pub struct Contents {
     pub targets: BTreeMap<String, Target>,
 }
 
-/// The limits of a tenant or a folder. Without any, its usage is only tracked.
+/// The limits of a tenant or a folder. If no limit is given, its usage is only tracked.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quota {
@@ -40,7 +41,7 @@ pub struct Quota {
     pub history: Option<Size>,
 }
 
-/// A bucket. Each `Table` has the elements of S3's document.
+/// A bucket. Each `Table` has the same elements as the corresponding XML document of S3.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Bucket {
@@ -101,7 +102,7 @@ pub struct Target {
     pub open_to: Option<Vec<String>>,
 }
 
-/// A text, or the place where it is kept.
+/// A string that is given literally, or read from a file or an environment variable.
 #[derive(Deserialize, Serialize)]
 #[serde(
     untagged,
@@ -140,7 +141,7 @@ impl Size {
 /// A file that has been parsed.
 pub struct File {
     path: PathBuf,
-    /// The line on which each table and field is first named, by its dotted path.
+    /// The line on which each table and field first appears, by its dotted path.
     lines: BTreeMap<Vec<String>, usize>,
     pub contents: Contents,
 }
@@ -149,7 +150,7 @@ impl File {
     /// Reads and parses a file.
     ///
     /// # Errors
-    /// It cannot be read, is not TOML, or has a field that is unknown or of the wrong type.
+    /// Fails if the file cannot be read, is not TOML, or has a field that is unknown or of the wrong type.
     pub fn read(path: &Path) -> Result<File> {
         let text = files::read_secret_text(path, Secrecy::Public)
             .map_err(|error| Error::failed(error.to_string()))?;
@@ -168,9 +169,11 @@ impl File {
                 without_value(error.message())
             ))
         };
+
         let table = DeTable::parse(text).map_err(invalid)?;
         let mut lines = BTreeMap::new();
         find_lines(table.get_ref(), &[], &line_at, &mut lines);
+
         Ok(File {
             path: path.to_owned(),
             lines,
@@ -187,7 +190,7 @@ impl File {
     }
 }
 
-/// Removes the string that serde quotes when it has expected another type.
+/// Removes the quoted string from serde's error for a wrong type, because that string may be a secret.
 fn without_value(message: &str) -> String {
     match message.rsplit_once(", expected ") {
         Some((found, expected)) if found.starts_with("invalid type: string") => {
@@ -213,7 +216,7 @@ fn find_lines(
     }
 }
 
-/// A table or a field of a file. It is shown as `FILE:LINE: DOTTED.PATH`.
+/// The location of a table or a field in a file. It is displayed as `FILE:LINE: DOTTED.PATH`.
 #[derive(Clone)]
 pub struct Place<'a> {
     file: &'a File,
@@ -221,7 +224,7 @@ pub struct Place<'a> {
 }
 
 impl<'a> Place<'a> {
-    /// Returns the place of a field of this table; the table's own if the file lacks that field.
+    /// Returns the place of a field of this table, or the place of the table if the file does not have that field.
     pub fn at(&self, field: &str) -> Place<'a> {
         let mut place = self.clone();
         place.path.push(field.to_owned());
@@ -231,12 +234,12 @@ impl<'a> Place<'a> {
         place
     }
 
-    /// Returns the error for a mistake here.
+    /// Returns the error for a mistake at this place.
     pub fn error(&self, why: impl fmt::Display) -> Error {
         Error::failed(format!("{self}: {why}"))
     }
 
-    /// Returns the text of a field. A relative path begins in the file's directory.
+    /// Returns the text of a field. A relative path is resolved against the directory of the file.
     pub fn text(&self, field: &str, text: Option<&Text>) -> Result<Option<String>> {
         let place = self.at(field);
         let found = match text {
@@ -250,6 +253,7 @@ impl<'a> Place<'a> {
                 text.trim_end_matches(['\r', '\n']).to_owned()
             }
         };
+
         // An empty text would remove the setting.
         if found.is_empty() {
             return Err(place.error("its variable or file is unset or empty: give it a value"));
@@ -267,7 +271,7 @@ impl<'a> Place<'a> {
         self.text("secret", secret)
     }
 
-    /// Returns the bytes of a field.
+    /// Returns the value of a size field, in bytes.
     pub fn size(&self, field: &str, size: Option<&Size>) -> Result<Option<u64>> {
         match size {
             None => Ok(None),

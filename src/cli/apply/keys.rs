@@ -1,5 +1,5 @@
-//! Plans the steps for keys. A key's secret, its restrictions and its grants are separate steps, so that none of them
-//! waits for a later one.
+//! Plans the steps for keys. A key's secret, its restrictions and its grants are changed in separate steps, so that a
+//! change of an early phase never has to wait for one of a later phase.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +20,16 @@ use crate::cli::values::parse_period_ms;
 
 const INCOMPLETE_CREDENTIALS: &str =
     "new credentials need both access-key-id and secret: add what is missing";
-/// Why the key that signs the requests stays as it is: it could neither finish this run nor repeat it.
+/// The error for a change to the key that signs the requests. After such a change, that key could neither finish this
+/// run nor repeat it.
 const OWN_KEY: &str =
     "cannot change or revoke a key with its own credentials: declare it as it is, or use others";
 
-/// Adds the steps for the declared keys, and revokes those that the plan does not keep. The steps of the buckets are
-/// planned.
+/// Adds the steps for the declared keys, and the revocations of the keys that the plan does not keep. The steps for the
+/// buckets must already be in the plan.
 ///
 /// # Errors
-/// The first mistake, with its place.
+/// Returns the first mistake, with its file and line.
 pub fn plan_keys(
     plan: &mut Plan,
     keys: &Declared<'_, Key>,
@@ -97,9 +98,10 @@ pub fn plan_keys(
     Ok(())
 }
 
-/// Exempts the keys of the IAM API and of `mc admin` from `--prune`, and says so. The plan has the declared keys.
+/// Exempts the keys that the IAM API or `mc admin` manages from `--prune`, and warns about them. `plan.keys` must
+/// already contain the declared keys.
 pub fn keep_keys_of_other_managers(plan: &mut Plan, state: &State) {
-    /// A longer list is cut off.
+    /// The maximum number of names in one warning.
     const NAMES_SHOWN: usize = 10;
 
     let is_kept = |name: &String| {
@@ -111,7 +113,7 @@ pub fn keep_keys_of_other_managers(plan: &mut Plan, state: &State) {
     };
     let mut names_by_manager: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for key in state.keys.values() {
-        // A service account cannot outlast its user.
+        // Keep a service account only if its user is kept, because revoking the user revokes the account.
         if let Some(manager) = key.manager()
             && !plan.keys.contains(&key.name)
             && key.parent.as_ref().is_none_or(is_kept)
@@ -134,7 +136,7 @@ pub fn keep_keys_of_other_managers(plan: &mut Plan, state: &State) {
     }
 }
 
-/// Checks a declaration, and returns all that it asks for.
+/// Validates the declaration of a key, and returns a request with all of its fields.
 fn request(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -151,6 +153,7 @@ fn request(
         is_admin: key.admin.unwrap_or(false),
         is_read_only_admin: key.read_only_admin.unwrap_or(false),
     };
+
     if let Some(text) = &permissions.policy {
         let place = place.at("policy");
         let policy = Policy::parse(text, Holder::Key)
@@ -324,7 +327,7 @@ impl Planner<'_> {
             return Ok(());
         };
 
-        // These texts sort as their times do.
+        // ISO 8601 timestamps sort chronologically as strings.
         let is_earlier = expiry.is_some() && (stored.expires.is_none() || expiry < stored.expires);
         let request = KeyRequest {
             expires_ms: Some(expires_ms),
@@ -340,7 +343,8 @@ impl Planner<'_> {
         plan.add(self.place, step.showing([phrase]))
     }
 
-    /// `is_pending` tells whether other steps may have to run before a guard holds.
+    /// Adds the steps that change the key's permissions. `is_pending` reports whether other steps may have to run
+    /// before a guard holds.
     fn plan_permissions(
         &self,
         plan: &mut Plan,
@@ -382,8 +386,8 @@ impl Planner<'_> {
             return plan.add(self.place, grant(&old));
         }
 
-        // The change both takes and gives. If nothing else must come between, one command does both, and so interrupts
-        // no right.
+        // The change both removes and adds permissions. If no other step must run in between, do both in one operation,
+        // so that no permission is missing even briefly.
         let common = rights::intersection(&old, &new);
         if self.options.is_own_key(stored) || !reach.needed().iter().any(is_pending) {
             let mut exchange = restriction(&new).needing(reach.needed());
@@ -393,6 +397,7 @@ impl Planner<'_> {
             return plan.add(self.place, exchange);
         }
 
+        // Otherwise restrict the key to the common permissions first, and grant the new ones in the last phase.
         if common != old {
             plan.add(self.place, restriction(&common))?;
         }
@@ -434,8 +439,8 @@ impl Planner<'_> {
     }
 }
 
-/// Adds a step for each key that the plan does not keep. Revoking a user takes its service accounts along, so they go
-/// first. One of the `new_keys` may take over a revoked key's access key id.
+/// Adds a revocation for each key that the plan does not keep. Service accounts come first, because revoking a user
+/// also revokes its service accounts. One of the `new_keys` may take over the access key id of a revoked key.
 fn plan_revocations(
     plan: &mut Plan,
     keys: &Declared<'_, Key>,
@@ -451,7 +456,8 @@ fn plan_revocations(
     );
     revoked.sort_by_key(|key| key.parent.is_none());
 
-    // A revocation cannot be undone, and such a declaration may be meant for one of these keys.
+    // A declared key that does not exist and has no secret may be a misspelling of one of these keys. A revocation
+    // cannot be undone, so revoke nothing in that case.
     let mut absent_keys = keys
         .iter()
         .filter(|(name, _)| !state.keys.contains_key(**name));
@@ -508,12 +514,13 @@ fn plan_revocations(
     }
 }
 
-/// The keys and buckets whose changes combine with the changes of one key.
+/// The keys and buckets whose changes must be ordered with the changes of one key, because together they determine what
+/// that key can do.
 struct Reach {
     name: String,
     /// The key's own name, or `*` if it may assume roles.
     keys: String,
-    /// Patterns of names.
+    /// Patterns of bucket names.
     buckets: Vec<String>,
 }
 
@@ -530,7 +537,8 @@ impl Reach {
         }
     }
 
-    /// Adds the buckets that admit the key whatever its permissions are. They matter when it begins or ceases to work.
+    /// Adds the buckets that admit the key regardless of its permissions. These buckets matter when the key starts or
+    /// stops working.
     fn with_hosts(mut self, plan: &Plan) -> Reach {
         for (bucket, guest) in &plan.guests {
             if guest.as_ref().is_none_or(|guest| *guest == self.name) {

@@ -1,12 +1,12 @@
 //! `hamster apply`: gives a cluster the buckets, keys and targets that files declare. It fails closed:
 //!
-//! - A mistake in a file changes nothing.
-//! - New secrets and restrictions come first, and grants last. Wherever a run stops, no key and no anonymous caller has
-//!   a right to an existing bucket that neither the old state nor the new one gives.
+//! - If a file has a mistake, nothing is changed.
+//! - New secrets and restrictions come first, and grants last. Wherever a run stops, every permission of a key or an
+//!   anonymous caller on an existing bucket is one that the old state or the new state gives.
 //! - A step that fails holds back only the steps that rely on it, and makes the command fail.
 //!
-//! It depends on no record of its own, so a run that was interrupted is completed by the next, and a run without a
-//! difference commits nothing.
+//! The command keeps no state between runs. The next run therefore completes an interrupted one, and a run that finds
+//! no difference commits nothing.
 
 mod access;
 pub(super) mod at_start;
@@ -95,6 +95,7 @@ fn options(flags: &Flags, files: &[File]) -> Result<Options> {
             "--prune needs a file that declares the keys to keep: check the file, or use `hamster key revoke`",
         ));
     }
+
     let is_declared = |name: &str| {
         files
             .iter()

@@ -1,7 +1,7 @@
-//! Checks files against the state of a cluster, and derives the steps. It asks no node.
+//! Compares files with the state of a cluster, and derives the steps. This module sends no requests.
 //!
-//! A *mistake* is wrong in every cluster, and prevents the whole plan. A *conflict* depends on the cluster, and becomes
-//! a step that fails.
+//! A *mistake* is an error in a file that would be wrong for any cluster, and prevents the whole plan. A *conflict*
+//! depends on the cluster's state, and becomes a step that fails.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +22,11 @@ use super::{buckets, keys, quotas};
 pub struct Options {
     /// Whether to revoke the keys that no file declares.
     pub prunes: bool,
-    /// The names of the keys that may get credentials which were revoked or replaced.
+    /// The names of the keys that may be given credentials that were revoked or replaced.
     pub revived_keys: Vec<String>,
     /// The access key id that signs the calls to an `--endpoint`.
     pub own_id: Option<String>,
-    /// The credentials that a start must not set.
+    /// The credentials that must not be set at startup.
     pub spent: SpentCredentials,
 }
 
@@ -40,15 +40,17 @@ impl Options {
 /// The buckets, keys or targets of all files, by name.
 pub type Declared<'a, T> = BTreeMap<&'a str, (Place<'a>, &'a T)>;
 
-/// Returns the steps that the files ask for. Those of credentials and targets are included even if nothing differs.
+/// Returns the steps that the files require. The steps for credentials and targets are always included, because only
+/// the node can tell whether they differ.
 ///
 /// # Errors
-/// The first mistake, with its place.
+/// Returns the first mistake, with its file and line.
 pub fn plan(files: &[File], state: &State, options: &Options) -> Result<Plan> {
     let targets = declared(files, "targets", |contents| &contents.targets)?;
     let keys = declared(files, "keys", |contents| &contents.keys)?;
     let buckets = declared(files, "buckets", |contents| &contents.buckets)?;
 
+    // Collect the keys and targets that will exist, against which the settings of buckets are checked.
     let mut plan = Plan::default();
     plan.keys.extend(keys.keys().map(|name| (*name).to_owned()));
     if options.prunes {
@@ -70,6 +72,8 @@ pub fn plan(files: &[File], state: &State, options: &Options) -> Result<Plan> {
             state,
         )?;
     }
+
+    // Plan the buckets before the keys, whose steps depend on the guards and the guests of the buckets.
     for (name, (place, bucket)) in &buckets {
         if bucket.only_if_new == Some(true) && state.buckets.contains_key(*name) {
             buckets::check_kept(&mut plan, place, (name, bucket), state)?;
@@ -222,7 +226,7 @@ fn plan_target(
             Action::Target(request),
         )
     } else if let Err(why) = request.check_new() {
-        // The node's messages name the flags of `target add`, which are the fields here.
+        // The node's messages mention the flags of `target add`. Turn those into the names of the fields.
         Step::conflict(
             place,
             Phase::Settings,

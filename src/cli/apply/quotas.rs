@@ -9,10 +9,11 @@ use super::state::State;
 use super::steps::{Action, Phase, Plan, Step, Topic};
 use super::words;
 
-/// Adds the step that a declared quota needs, if it needs one. `declared` has the prefixes of all files.
+/// Adds the step for a declared quota, unless the cluster already has that quota. `declared` lists the prefixes that
+/// any file declares.
 ///
 /// # Errors
-/// The declaration is invalid, or overlaps another declared prefix.
+/// Fails if the declaration is invalid, or overlaps another declared prefix.
 pub fn plan_quota(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -65,7 +66,8 @@ pub fn plan_quota(
         Some(other) => Action::Conflict(overlap(other)),
         None => Action::PrefixQuota(request),
     };
-    // No key may begin to write there before the quota exists.
+
+    // Provide a guard, so that no key gains access to these buckets before the quota exists.
     let (buckets, _) = bucket_and_prefix(prefix);
     let step = Step::new(place, Phase::Restrictions, title, action).showing(phrases);
     plan.add(
@@ -84,7 +86,7 @@ pub fn export(report: &PrefixReport) -> Quota {
     }
 }
 
-/// Whether one of two different tenants contains the other, or one of two different folders.
+/// Whether the prefixes are two different tenants, or two different folders, of which one contains the other.
 fn are_nested(first: &str, second: &str) -> bool {
     if first == second || first.contains('/') != second.contains('/') {
         return false;

@@ -1,4 +1,4 @@
-//! What a cluster has of the things that a file can declare.
+//! Reads the cluster's current state of everything that a file can declare.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::cli::remote::Remote;
 #[derive(Default)]
 pub struct State {
     pub is_encrypted: bool,
-    /// The window that a new bucket gets unless it declares one, seconds.
+    /// The history window of a new bucket that does not declare one, in seconds.
     pub default_history_s: u64,
-    /// Only the buckets that were asked for.
+    /// The buckets that were requested. Other buckets are not read.
     pub buckets: BTreeMap<String, BucketReport>,
-    /// The buckets that were asked for, but could not be read, as when they were being deleted.
+    /// The buckets that were requested but could not be read, for example because they were being deleted.
     pub unreadable_buckets: BTreeMap<String, Error>,
-    /// Also has the quotas of names without a bucket.
+    /// The usage and quotas by bucket name. This includes quotas for names that have no bucket.
     pub usage: BTreeMap<String, UsageReport>,
     /// The tenants and folders that are tracked.
     pub prefixes: BTreeMap<String, PrefixReport>,
@@ -40,7 +40,8 @@ impl State {
         })
     }
 
-    /// Asks a node, which needs a quorum. `is_wanted` selects the buckets, each of which takes one call.
+    /// Reads the state from a node, which needs a quorum. `is_wanted` selects the buckets whose settings are read, at
+    /// one call per bucket.
     pub fn read(remote: &Remote, is_wanted: impl Fn(&str) -> bool) -> Result<State> {
         let mut state = State::default();
         for usage in quota::all_usage(remote)?.buckets {
@@ -56,6 +57,7 @@ impl State {
             }
             state.usage.insert(name, usage);
         }
+
         for report in quota::all_prefixes(remote)? {
             state.prefixes.insert(report.prefix.clone(), report);
         }
@@ -65,6 +67,7 @@ impl State {
         for target in remote.call::<ListTargets>(&Empty {})?.targets {
             state.targets.insert(target.name.clone(), target);
         }
+
         let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
         state.is_encrypted = status.encryption.is_some();
         let settings = remote.call::<Tune>(&TuneRequest::default())?;

@@ -1,9 +1,9 @@
 //! The steps that bring a cluster to the declared state, and the rules by which they run. Each step is one admin
 //! operation.
 //!
-//! The steps run [`Phase`] by phase, so that rights are taken away before others are given. A step that restricts
-//! something *provides* a [`Guard`], and a step that is safe only after that restriction *needs* it. A step that fails
-//! holds back the later steps that need its guards, and no others.
+//! The steps run in the order of their [`Phase`], so that permissions are removed before others are granted. A step
+//! that restricts something *provides* a [`Guard`], and a step that is safe only after that restriction *needs* the
+//! guard. A failed step holds back only those later steps that need one of its guards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,10 @@ use hamster_node::error::{Error, Result};
 
 use super::file::Place;
 
-/// The largest request of a step, bytes. The rest of a call is left for its framing.
+/// The maximum size of a step's request, in bytes. The rest of a call is reserved for framing.
 const REQUEST_BYTES_MAX: usize = CALL_BYTES_MAX - 1024;
-/// The number of differences that a line shows, and its length in characters. A tenant may have written the old
-/// settings.
+/// The maximum number of differences in a step's summary, and its maximum length in characters. The summary is limited
+/// because it quotes old settings, which a tenant may have written.
 const PHRASES_MAX: usize = 20;
 const LINE_CHARS_MAX: usize = 4000;
 
@@ -28,22 +28,23 @@ const LINE_CHARS_MAX: usize = 4000;
 pub enum Phase {
     /// Replaces secrets, and disables and revokes keys.
     Secrets,
-    /// Takes rights from keys.
+    /// Removes permissions from keys.
     KeyRestrictions,
-    /// Creates and protects buckets, and takes away rights that they give.
+    /// Creates and protects buckets, and removes permissions that buckets grant.
     Restrictions,
-    /// Replaces a setting of a bucket by one that both takes and gives.
+    /// Replaces a setting of a bucket with one that both removes and grants permissions.
     Exchanges,
-    /// Changes targets, and the settings that give no right.
+    /// Changes targets, and the settings that grant no permissions.
     Settings,
     /// Opens buckets, and removes their protections.
     BucketGrants,
-    /// Gives rights to keys, and creates keys.
+    /// Grants permissions to keys, and creates keys.
     KeyGrants,
 }
 
 impl Phase {
-    /// Whether the phase locks out someone who has stolen a key. It depends on nothing that the thief can change.
+    /// Whether the phase locks out an attacker who has stolen a key. Such a phase depends on nothing that the attacker
+    /// can change.
     pub fn locks_out(self) -> bool {
         self <= Phase::KeyRestrictions
     }
@@ -58,11 +59,11 @@ pub enum Topic {
     BucketRestrictions,
     /// The bucket has its declared policy.
     Policy,
-    /// The bucket keeps what is deleted from it.
+    /// The bucket has the settings that preserve deleted objects: history, versioning and Object Lock.
     Retention,
     /// The key has its declared secret and restrictions.
     KeyRestrictions,
-    /// So do all keys that may use the bucket.
+    /// All keys that may use the bucket have their declared secrets and restrictions.
     UsersOfBucket,
     /// The target is as declared.
     Target,
@@ -72,7 +73,7 @@ pub enum Topic {
 #[derive(Clone, Debug)]
 pub struct Guard {
     topic: Topic,
-    /// The names that it concerns. As in a policy, `*`, `?` and `$` begin a part that varies.
+    /// A pattern for the names to which the guard applies. As in a policy, `*`, `?` and `$` begin a variable part.
     pattern: String,
 }
 
@@ -87,7 +88,7 @@ impl Topic {
 }
 
 impl Guard {
-    /// Whether both guards may concern the same thing.
+    /// Whether the two guards have the same topic, and a name could match both patterns.
     pub fn overlaps(&self, other: &Guard) -> bool {
         fn fixed_start(pattern: &str) -> (&str, bool) {
             match pattern.split_once(['*', '?', '$']) {
@@ -116,30 +117,30 @@ pub enum Action {
     History(HistoryRequest),
     /// Changes a key in a way that the summary describes.
     Key(KeyRequest),
-    /// Gives a key these credentials. Only the node can tell whether they differ.
+    /// Gives a key these credentials. Only the node can tell whether they differ from the present ones.
     Credentials(KeyRequest),
-    /// Fails for this reason unless the key has these credentials already.
+    /// Fails with this message unless the key already has these credentials.
     CheckCredentials(KeyRequest, String),
     Revoke(Revocation),
-    /// Fails for this reason: the cluster's state does not allow what the file declares.
+    /// Always fails with this message, because the cluster's state does not allow what the file declares.
     Conflict(String),
 }
 
-/// A change, and the place that asks for it.
+/// One change, with the place in a file that requires it.
 pub struct Step {
-    /// Begins its errors.
+    /// The place, with which the step's error messages begin.
     place: String,
     pub phase: Phase,
-    /// Such as "change the key app".
+    /// The start of the summary, such as "change the key app".
     title: String,
-    /// The differences, without a secret.
+    /// The differences that the summary lists. They contain no secrets.
     phrases: Vec<String>,
     pub action: Action,
-    /// Whether a dry run cannot have the node check it, because it relies on earlier steps.
+    /// Whether the step relies on earlier steps, so that the node cannot check it in a dry run.
     pub relies_on_earlier_steps: bool,
     pub provides: Vec<Guard>,
     needs: Vec<Guard>,
-    /// The part of the change that only restricts. It runs if the whole change cannot.
+    /// The part of the change that only restricts. It runs if the whole change fails or is held back.
     pub fallback: Option<Box<Step>>,
 }
 
@@ -159,7 +160,7 @@ impl Step {
         }
     }
 
-    /// Creates a step that fails for this reason.
+    /// Creates a step that always fails with this message.
     pub fn conflict(place: impl ToString, phase: Phase, why: impl ToString) -> Step {
         Step::new(
             place,
@@ -169,7 +170,7 @@ impl Step {
         )
     }
 
-    /// Adds the differences that the step's line shows.
+    /// Adds differences to the step's summary.
     pub fn showing(mut self, phrases: impl IntoIterator<Item = String>) -> Step {
         self.phrases.extend(phrases);
         self
@@ -187,7 +188,7 @@ impl Step {
         self
     }
 
-    /// Returns one line for the operator, with further differences that the node has found.
+    /// Returns a one-line summary for the operator. `found` lists further differences that the node has reported.
     fn summary(&self, found: &[String]) -> String {
         let phrases = Vec::from_iter(self.phrases.iter().chain(found));
         let mut line = self.title.clone();
@@ -207,7 +208,8 @@ impl Step {
         shown
     }
 
-    /// Adds the place to an error. Its exit code still tells whether the node could be asked.
+    /// Prefixes an error with the step's place. [`Error::Refused`] is preserved, so that the exit code still shows
+    /// whether the node was unavailable.
     fn failed(&self, error: &Error) -> Error {
         let message = format!("{}: {error}", self.place);
         match error {
@@ -219,9 +221,9 @@ impl Step {
 
 /// The result of an attempt at a step.
 pub enum Outcome {
-    /// The cluster was as declared already.
+    /// The cluster already matched the declaration.
     Unchanged,
-    /// The change was made. The phrases are the differences that only the node knew.
+    /// The change was made. The phrases describe the differences that only the node could detect.
     Changed(Vec<String>),
     Failed(Error),
 }
@@ -231,17 +233,14 @@ pub trait Executor {
     /// Attempts a step.
     ///
     /// # Errors
-    /// No further step could succeed either.
+    /// Fails only if no further step could succeed either. The failure of a single step is [`Outcome::Failed`].
     fn attempt(&mut self, step: &Step) -> Result<Outcome>;
 
-    /// Tells the operator of a change that was made.
-    ///
-    /// # Errors
-    /// The line cannot be written.
+    /// Reports a completed change to the operator.
     fn announce(&mut self, summary: &str) -> Result<()>;
 }
 
-/// What has become of the steps.
+/// The results of the steps.
 #[derive(Default)]
 pub struct Report {
     /// A line for each change that was made.
@@ -250,7 +249,7 @@ pub struct Report {
     pub skipped: Vec<(Phase, Error)>,
 }
 
-/// The steps, and what else their planning has found.
+/// The steps, with the warnings and the facts that were collected while planning them.
 #[derive(Default)]
 pub struct Plan {
     /// Within a phase, the steps run in this order.
@@ -258,12 +257,12 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// Whether the cluster will encrypt.
     pub is_encrypted: bool,
-    /// Every target that will exist, with whether it is an S3 server.
+    /// Every target that will exist, by name. The value is true for an S3 server.
     pub targets: BTreeMap<String, bool>,
     /// The name of every key that will exist.
     pub keys: BTreeSet<String>,
-    /// The declared buckets that may admit, before or after the plan, a key without permissions. Each has the key's
-    /// name, or `None` for all keys.
+    /// The declared buckets that, before or after the plan, may admit a key that has no permissions of its own. Each
+    /// entry has the bucket's name and the key's name, or `None` for all keys.
     pub guests: BTreeSet<(String, Option<String>)>,
 }
 
@@ -276,10 +275,7 @@ pub struct Revocation {
 }
 
 impl Plan {
-    /// Adds the step that a place of a file asks for.
-    ///
-    /// # Errors
-    /// Its request is too large to be sent.
+    /// Adds a step for a place in a file. Fails if the step's request is too large to be sent.
     pub fn add(&mut self, place: &Place<'_>, step: Step) -> Result<()> {
         let bytes = match &step.action {
             Action::Target(request) => json_request_bytes(request),
@@ -308,7 +304,7 @@ impl Plan {
     /// Runs the steps of the selected phases.
     ///
     /// # Errors
-    /// The executor has given up.
+    /// Fails if the executor returns an error, which means that it cannot continue.
     pub fn run(
         &self,
         is_selected: impl Fn(Phase) -> bool,
@@ -318,7 +314,7 @@ impl Plan {
         steps.sort_by_key(|step| step.phase);
 
         let mut report = Report::default();
-        // Each guard that does not hold, with the place of the failure that is its first cause.
+        // Each guard that does not hold, with the place of the step whose failure is the root cause.
         let mut broken: Vec<(&Guard, &str)> = Vec::new();
         for step in steps {
             let is_needed = |guard: &Guard| step.needs.iter().any(|need| need.overlaps(guard));
@@ -326,6 +322,7 @@ impl Plan {
                 .iter()
                 .find(|(guard, _)| is_needed(guard))
                 .map(|(_, place)| *place);
+
             let is_done = match obstacle {
                 Some(cause) if !matches!(step.action, Action::Conflict(_)) => {
                     let why = format!("held back until {cause} is applied ({})", step.summary(&[]));
@@ -351,7 +348,7 @@ impl Plan {
 }
 
 impl Report {
-    /// Whether a step of the selected phases has failed because the node could not carry it out at the time.
+    /// Whether a step of the selected phases has failed for a temporary reason, so that a retry may succeed.
     pub fn may_succeed_later(&self, is_selected: impl Fn(Phase) -> bool) -> bool {
         let mut skipped = self.skipped.iter();
         skipped.any(|(phase, error)| is_selected(*phase) && matches!(error, Error::Refused(_)))

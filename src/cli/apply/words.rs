@@ -1,5 +1,5 @@
-//! Describes the changes of a bucket's settings and quotas in plain words. An element without words of its own is shown
-//! under its name, so that no difference is hidden.
+//! Describes the changes to a bucket's settings and quotas in plain words. An XML element that has no special wording
+//! is shown under its own name, so that no difference is hidden.
 
 use hamster_node::admin::api::{BucketSetting, VERSIONING_ENABLED};
 use hamster_node::admin::rights;
@@ -51,7 +51,7 @@ pub fn setting(setting: BucketSetting, old: &str, new: &str) -> Vec<String> {
     phrases
 }
 
-/// Describes the change of a limit of bytes, for which 0 means none; `None` if the file leaves it as it is.
+/// Describes the change of a limit in bytes, where 0 means no limit. Returns `None` if the limit does not change.
 pub fn byte_limit(subject: &str, old: Option<u64>, declared: Option<u64>) -> Option<String> {
     limit(subject, old, declared, |bytes| match Size::of(bytes) {
         Size::Bytes(bytes) => counted(bytes, "byte"),
@@ -74,7 +74,7 @@ fn limit(
     text::change(subject, old, new)
 }
 
-/// Returns the children of a document's root. A tenant's document that cannot be read has none.
+/// Returns the children of a document's root, or an empty table if a tenant's document cannot be parsed.
 fn elements(document: &str) -> Table {
     from_xml(document).ok().flatten().unwrap_or_default()
 }
@@ -232,7 +232,7 @@ fn lifecycle_action(verb: &str, mut action: Table) -> String {
     words.join(" ").trim_end().to_owned()
 }
 
-/// Returns a phrase such as "with index document suffix index.html"; empty for an empty table.
+/// Returns a phrase such as "with index document suffix index.html", or an empty string for an empty table.
 fn with_elements(table: Table) -> String {
     let mut phrases = Vec::new();
     add_elements(&mut phrases, "", table);

@@ -13,16 +13,17 @@ use crate::cli::Out;
 use crate::cli::remote::Remote;
 use crate::cli::values::parse_duration;
 
-/// The bounds of the pause between two questions of `--wait`, milliseconds. The pause is random, so that two nodes do not
-/// keep refusing each other's reservation.
+/// The range of the pause between two requests of `--wait`, in milliseconds. The pause is random, so that two nodes do
+/// not keep blocking each other's reservation.
 const PAUSE_MS: Range<u64> = 1000..3000;
-/// `--wait` gives its reason after this long, and then at every `REPORT_INTERVAL`.
+/// `--wait` first prints the reason for waiting after this long, and then once per `REPORT_INTERVAL`.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(4);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// `--wait` gives up on a node that has not served for this long, because a restart may be its cure. An election takes
-/// less time.
+/// `--wait` stops waiting once the node has not served requests for this long, because a restart may be the fix. An
+/// election takes less time.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(15);
-/// `--wait` gives up once all running nodes have wanted to stop for this long. A node that is restarting returns sooner.
+/// `--wait` stops waiting once all running nodes have been asking to stop for this long. A node that is merely
+/// restarting returns sooner.
 const ALL_STOPPING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flags of `can-stop`.
@@ -44,7 +45,7 @@ pub struct Flags {
     reserve: bool,
 }
 
-/// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.
+/// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let request = CanStopRequest {
@@ -78,7 +79,8 @@ fn ask(remote: &Remote, request: &CanStopRequest) -> Result<StopVerdict> {
     })
 }
 
-/// Asks until the answer is yes, the time is up, or waiting is of no use. Returns the last answer.
+/// Repeats the request until the answer is yes, the time limit is reached, or further waiting cannot help. Returns the
+/// last answer.
 fn wait(
     remote: &Remote,
     mut request: CanStopRequest,
@@ -100,7 +102,7 @@ fn wait(
             Ok(verdict) if verdict.can_stop || verdict.is_final => return answer,
             Ok(verdict) if !verdict.is_node_unready => served_at = now(),
             Err(Error::Usage(_)) => return answer,
-            // An error may pass, as during an election. The last one is returned.
+            // An error may be temporary, for example during an election. If it persists, the last one is returned.
             Ok(_) | Err(_) => {}
         }
         if !answer

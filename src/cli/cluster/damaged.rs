@@ -28,15 +28,18 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
         for object in page.objects {
             damaged_objects.add(object);
         }
+
         unverified_drives = unverified_drives.max(page.unverified_drives);
         cursor = page.cursor;
         if cursor.is_empty() || damaged_objects.count() > limit {
             break;
         }
     }
+
     let truncated = damaged_objects.count() > limit;
     let mut objects = damaged_objects.into_objects();
     objects.truncate(limit);
+
     let mut lines: Vec<String> = objects.iter().map(line).collect();
     if objects.iter().any(|object| object.is_shared) {
         lines.push(
@@ -50,6 +53,7 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
             "more than {limit} objects are damaged: raise --limit to list them all"
         ));
     }
+
     if unverified_drives > 0 {
         lines.push(format!(
             "the list may be incomplete, because the shards on {} are not verified: repeat \
@@ -59,6 +63,7 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     } else if objects.is_empty() && !truncated {
         lines.push("no object is unavailable or lost".to_owned());
     }
+
     let report = serde_json::json!({
         "objects": objects,
         "truncated": truncated,

@@ -10,6 +10,7 @@ use crate::cli::{Out, print_line};
 pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: false };
     let state = connection.call::<api::ChangeEncryption>(&call)?;
+
     print_line(
         out,
         format_args!(

@@ -70,11 +70,13 @@ pub fn list(ListFlags { remote, all }: &ListFlags, out: Out<'_>) -> Result<()> {
 /// Re-encodes all blobs to the cluster's profile.
 pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>) -> Result<()> {
     const DONE: &str = "all objects have the cluster's profile";
+
     let remote = &flags.remote;
     let initial_progress = remote.call::<api::Optimize>(&JobRequest {
         confirmed: *yes,
         ..flags.request()
     })?;
+
     if initial_progress.state == ProgressState::Done {
         return remote.print(out, &initial_progress, DONE);
     } else if flags.cancel {
@@ -93,6 +95,7 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
         }
         return remote.print(out, &initial_progress, &text);
     }
+
     remote.say(
         out,
         &format!(
@@ -108,6 +111,7 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
 pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let initial_report = remote.call::<api::Scrub>(&flags.request())?;
+
     if flags.cancel {
         return remote.print(
             out,
@@ -121,6 +125,7 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
             "the scrub has started: `hamster jobs` shows the progress",
         );
     }
+
     remote.say(
         out,
         "scrubbing all drives and the metadata; after Ctrl-C it continues in the background",
@@ -128,6 +133,7 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
     let report = remote.watch(out, || remote.call::<api::Scrub>(&JobRequest::default()))?;
     let lines: Vec<String> = report.nodes.iter().map(node_line).collect();
     remote.conclude(out, &report, &report, "the scrub", &lines.join("\n"))?;
+
     let problems = scrub_problems(&report.nodes);
     if !problems.is_empty() {
         return Err(Error::failed(format!(
@@ -146,6 +152,7 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
         else {
             continue;
         };
+
         if before.rebuilds < node.rebuilds {
             repairs.push(format!(
                 "the metadata store of {name} was damaged, and has been rebuilt: check its disk"
@@ -185,6 +192,7 @@ fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
             counted(damaged, "damaged shard")
         ));
     }
+
     for node in nodes {
         let name = &node.name;
         if let Some(why) = &node.inconsistency {

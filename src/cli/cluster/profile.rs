@@ -26,6 +26,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         remote,
         yes,
     } = flags;
+
+    // The node applies a harmless change immediately, and returns a question for any other.
     let request = ProfileRequest {
         profile,
         confirmed: false,
@@ -34,6 +36,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     for fact in &report.facts {
         remote.say(out, fact)?;
     }
+
     if !report.applied {
         remote.confirm(out, &report, &report.question, yes)?;
         report = remote.call::<ChangeProfile>(&ProfileRequest {
@@ -41,6 +44,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             ..request
         })?;
     }
+
     let ProfileReport {
         profile, pinned, ..
     } = &report;

@@ -33,6 +33,7 @@ pub fn run(Flags { remote, no_wait }: &Flags, out: Out<'_>) -> Result<()> {
             "the rotation has begun: `hamster status` shows its progress",
         );
     }
+
     let progress = remote.watch(out, || send(remote, JobAction::Show))?;
     let done = "the CA was replaced: every member has a new certificate, and earlier join tokens are \
          invalid.\nAnyone who knows a member's HAMSTER_CLUSTER_SECRET can still join.";

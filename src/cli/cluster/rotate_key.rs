@@ -11,7 +11,8 @@ use crate::cli::{Out, print_line};
 
 /// The interval at which the rotation's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The command gives up once this many polls have found an obstacle. A copy that moves to another drive takes fewer.
+/// The command fails once this many polls have found an obstacle to rewriting a mirror. A mirror that is merely moving
+/// to another drive is obstructed for fewer polls.
 const OBSTRUCTED_POLLS_MAX: u32 = 15;
 
 /// Starts the rotation and waits for it to finish. The rotation continues without this command; run
@@ -26,6 +27,7 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             state.master_key
         ),
     )?;
+
     let mut shown_blobs = 0;
     while !state.retiring_key.is_empty() {
         park_timeout(POLL_INTERVAL);
@@ -41,6 +43,7 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             )?;
             shown_blobs = pending_blobs;
         }
+
         // Ignore a status from before the rotation began.
         if let Some(polled) = status.encryption
             && polled.master_key == state.master_key
@@ -59,7 +62,8 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     )
 }
 
-/// Waits until a recovery from the drives of the running nodes needs only this master key. Fails if a node cannot renew its copies.
+/// Waits until the mirrors of all running nodes are encrypted with this master key, so that a recovery from their
+/// drives needs no other key. Fails if a node cannot rewrite its mirrors.
 fn wait_for_copies(connection: &Connection, master_key: &str, out: Out<'_>) -> Result<()> {
     let mut has_announced_wait = false;
     let mut obstructed_polls = 0;

@@ -40,6 +40,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         }
         None => issue(flags)?,
     };
+
     let is_loopback = address
         .parse()
         .is_ok_and(|address: SocketAddr| address.ip().is_loopback());
@@ -49,14 +50,16 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
              HOST:PORT, or run `hamster serve` with --listen or --advertise"
         ));
     }
+
     print_line(out, format_args!("{token}"))
 }
 
 /// Issues a token with the key in the data directory.
 fn issue(flags: &Flags) -> Result<TokenReport> {
     let identity = identity::load(&flags.connection.data_dir)?;
-    // The token vouches for the generation.
+    // Check the directory's generation first, because the token vouches for it.
     data_dir::check_generation(&flags.connection.data_dir)?;
+
     let address = match &flags.address {
         Some(address) => address.clone(),
         None => {
@@ -71,6 +74,7 @@ fn issue(flags: &Flags) -> Result<TokenReport> {
             }
         }
     };
+
     Ok(TokenReport {
         token: Token::issue(&identity, address.clone(), flags.ttl)?,
         address,

@@ -62,7 +62,7 @@ pub struct RemoveFlags {
     yes: bool,
 }
 
-/// The JSON result of a command that has waited.
+/// The JSON result of a command that has waited for its change to complete.
 #[derive(Serialize)]
 struct Watched<'a> {
     #[serde(flatten)]
@@ -78,6 +78,7 @@ pub fn drain(flags: DrainFlags, out: Out<'_>) -> Result<()> {
         no_wait,
     } = flags;
     let report = target.change::<api::Drain>(out, target.request(), yes)?;
+
     let remote = &target.remote;
     let name = &report.name;
     let flags = target.to_flags();
@@ -88,11 +89,13 @@ pub fn drain(flags: DrainFlags, out: Out<'_>) -> Result<()> {
             &format!("{name} is draining: `hamster status` shows the progress"),
         );
     }
+
     remote.say(
         out,
         &format!("draining {name}; after Ctrl-C it continues in the background"),
     )?;
     let progress = &remote.watch(out, || remote.call::<api::GetDrainProgress>(&report.target))?;
+
     let success_text = format!("{name} is drained: remove it with `hamster remove {flags}`");
     remote.conclude(
         out,
@@ -121,9 +124,10 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
         ..target.request()
     };
     let report = target.change::<api::Remove>(out, request, yes)?;
+
     let remote = &target.remote;
     let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
-        // The process of a node exits when the node is removed.
+        // A node's process exits when the node is removed, so a stopped local node means success.
         Err(_) if report.is_local && remote.connection.is_stopped() => Ok(Progress {
             state: ProgressState::Done,
             ..Progress::default()
@@ -131,8 +135,10 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
         Err(error) if report.is_local => Err(Error::refused(error.to_string())),
         polled => polled,
     };
+
     let name = &report.name;
     let progress = &remote.watch(out, poll)?;
+
     let next_step = match report.target.drive {
         Some(_) => "take it out of the node's --drive flags",
         None => "its process exits if it still runs, and its data directory cannot be used again",
@@ -167,8 +173,8 @@ impl TargetFlags {
         }
     }
 
-    /// Prints the consequences of a change and makes it, after a confirmation if the node needs
-    /// one.
+    /// Prints the consequences of a change, and makes the change. If the node requires a confirmation, asks the
+    /// operator first.
     fn change<O>(&self, out: Out<'_>, request: ChangeRequest, yes: bool) -> Result<ChangeReport>
     where
         O: Operation<Request = ChangeRequest, Response = ChangeReport>,
@@ -177,9 +183,11 @@ impl TargetFlags {
         for fact in &report.facts {
             self.remote.say(out, fact)?;
         }
+
         if report.applied {
             return Ok(report);
         }
+
         self.remote.confirm(out, &report, &report.question, yes)?;
         self.remote.call::<O>(&ChangeRequest {
             confirmed: true,

@@ -48,8 +48,7 @@ fn parse_status(text: &str) -> std::result::Result<u32, &'static str> {
         .ok_or("expected a status such as 404, or a class such as 5xx")
 }
 
-/// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard
-/// error.
+/// Prints requests until Ctrl-C. Any gap in the output is reported on standard error.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let filter = Filter {
@@ -62,6 +61,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         filter,
         local_only: false,
     };
+
     let mut response = Ok(remote.call::<ReadTrace>(&request)?);
     let mut missing = Vec::new();
     let mut requests_left = flags.count.unwrap_or(usize::MAX);
@@ -73,18 +73,22 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             },
             other => other?,
         };
+
         if !page.started.is_empty() {
             note(format_args!(
                 "tracing {} from now on",
                 page.started.join(", ")
             ));
         }
+
+        // Report each reason only when it first appears.
         for reason in &page.missing {
             if !missing.contains(reason) {
                 note(format_args!("requests are missing: {reason}"));
             }
         }
         missing = page.missing;
+
         let mut text = String::new();
         for request in page.requests.iter().take(requests_left) {
             if remote.json {
@@ -97,12 +101,14 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         if !write_unless_closed(out, &text)? {
             break;
         }
+
         if page.dropped > 0 {
             note(format_args!(
                 "{} left out, because there are too many: add a filter",
                 counted(page.dropped, "request")
             ));
         }
+
         requests_left = requests_left.saturating_sub(page.requests.len());
         park_timeout(POLL_INTERVAL);
         response = remote.call::<ReadTrace>(&request);
@@ -118,7 +124,7 @@ fn escaped(field: &Option<String>) -> String {
     field.as_deref().unwrap_or("-").escape_debug().to_string()
 }
 
-/// Formats a request. A key cannot add lines or escape sequences.
+/// Formats a request. Text from clients is escaped, so that a key cannot add lines or escape sequences.
 fn line(request: &TracedRequest) -> String {
     let key = request
         .key
@@ -138,6 +144,7 @@ fn line(request: &TracedRequest) -> String {
         bytes(request.bytes_in.max(request.bytes_out)).replace(' ', ""),
         millis(request.duration_us),
     );
+
     let stages = request.stages_us.unwrap_or_default();
     for (name, micros) in [
         ("auth", stages.auth),
@@ -153,6 +160,7 @@ fn line(request: &TracedRequest) -> String {
             let _ = write!(line, " {name}={}", millis(micros));
         }
     }
+
     if let Some(code) = &request.error {
         let _ = write!(line, " {code}");
     }

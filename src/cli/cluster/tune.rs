@@ -122,6 +122,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     } else {
         settings.default_cors.join(",")
     };
+
+    // A node of an earlier version silently ignores the settings that it does not know, so check each result.
     if flags
         .default_acls
         .is_some_and(|acls| acls != settings.default_acls)
@@ -200,6 +202,7 @@ fn describe(settings: &Settings, origins: &str) -> Vec<String> {
             on_or_off(settings.signature_v2 != Some(false))
         ),
     ];
+
     if let Some(limit) = settings.bucket_limit {
         lines.push(format!("bucket-limit {limit}"));
     }
@@ -207,6 +210,7 @@ fn describe(settings: &Settings, origins: &str) -> Vec<String> {
     if let Some(limit_bytes) = settings.audit_limit_bytes {
         lines.push(format!("audit-limit {}", bytes(limit_bytes)));
     }
+
     if let Some(Labels {
         name,
         zone,

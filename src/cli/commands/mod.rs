@@ -52,7 +52,7 @@ Prints the version of this binary. `hamster status` shows the versions of the no
     },
 ];
 
-/// A row of the table.
+/// A command with its help texts: one row of the table.
 pub struct Command {
     pub name: &'static str,
     /// One line for the list of commands and for `-h`.
@@ -74,10 +74,11 @@ impl Command {
             if is_table(paragraph) {
                 long_about.push_str(paragraph);
             } else {
-                // clap wraps it again.
+                // Join the lines, because clap wraps the paragraph again.
                 long_about.push_str(&paragraph.replace('\n', " "));
             }
         }
+
         environment::with_variables((self.flags)(clap::Command::new(self.name)))
             .about(self.summary)
             .long_about(long_about)
@@ -110,7 +111,8 @@ pub fn parser() -> clap::Command {
         .subcommands(all().map(Command::parser))
 }
 
-/// clap has headings for flags, but not for commands.
+/// Returns the template of the main help. It lists the commands itself, because clap has headings for flags but not for
+/// commands.
 fn help_template() -> String {
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
     for (heading, commands) in GROUPS {

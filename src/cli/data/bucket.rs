@@ -73,6 +73,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                 object_lock,
                 history_window_s: history,
             })?;
+
             let versioning = versioning.then(|| VERSIONING_ENABLED.to_owned());
             for (setting, document) in [
                 (BucketSetting::Versioning, versioning),
@@ -87,6 +88,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                     })?;
                 }
             }
+
             report_creation(&remote, name, history, out)
         }
         Action::List => {
@@ -103,7 +105,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     }
 }
 
-/// Says which history a new bucket has, because it may come from the cluster's default.
+/// Reports a new bucket with its history window, which may come from the cluster's default.
 fn report_creation(
     remote: &Remote,
     name: String,
@@ -114,6 +116,7 @@ fn report_creation(
         bucket: name.clone(),
         ..HistoryRequest::default()
     })?;
+
     if let Some(window_s) = requested_window_s.filter(|window_s| *window_s > history.window_s) {
         return Err(Error::failed(format!(
             "the bucket {name} was created without a history, because the node runs an older \
@@ -135,6 +138,7 @@ fn show(remote: &Remote, name: String, out: Out<'_>) -> Result<()> {
         bucket: name,
         ..QuotaRequest::default()
     })?;
+
     let text = format!(
         "{}\n\n# Created {}\n{}",
         quota::table(std::slice::from_ref(&usage)).trim_end(),

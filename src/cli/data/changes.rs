@@ -1,4 +1,7 @@
-//! `hamster history --changes`: lists who has changed what and when, sums that up, and suggests a rewind.
+//! `hamster history --changes`: lists who changed what and when, summarises the changes, and suggests a rewind.
+//!
+//! A *burst* is a series of deletes and overwrites by one caller without a long pause. The suggested rewind goes back
+//! to just before the burst that looks most like damage.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,13 +20,13 @@ use crate::cli::cluster::status::page::Page;
 use crate::cli::remote::Remote;
 use crate::cli::values::parse_time;
 
-/// A caller's deletes and overwrites form one burst while no pause between them is longer than this, seconds.
+/// The longest pause within a burst, in seconds.
 const BURST_PAUSE_MAX_S: u64 = 60;
 
-/// Maximum number of bursts that the summary names.
+/// The maximum number of bursts in the summary.
 const BURSTS_MAX: usize = 4;
 
-/// The flags that choose among the changes.
+/// The flags that filter the changes.
 #[derive(clap::Args, Default)]
 pub struct Filter {
     /// List only the changes of keys with this prefix
@@ -54,15 +57,15 @@ pub struct Filter {
 /// The result with `--json`.
 #[derive(Serialize)]
 struct Report {
-    /// In the order of time; none with `--summary`.
+    /// The changes in chronological order. Empty with `--summary`.
     changes: Vec<HistoryChange>,
-    /// By minute and caller.
+    /// The counts by minute and caller.
     summary: Vec<ChangeCount>,
     /// The burst of deletes and overwrites that is most likely the damage.
     burst: Option<Burst>,
-    /// The next most likely ones.
+    /// The next most likely bursts.
     other_bursts: Vec<Burst>,
-    /// The command that undoes that burst, and all changes after it.
+    /// The command that undoes `burst`, and all changes after it.
     rewind: Option<String>,
 }
 
@@ -70,22 +73,22 @@ struct Report {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Burst {
     caller: String,
-    /// The second of the first. Its view shows the bucket just before.
+    /// The second of the burst's first change. The view of that second shows the bucket just before the burst.
     from_s: u64,
     until_s: u64,
     deleted: u64,
     overwritten: u64,
-    /// How many of those objects had lived for less than a minute.
+    /// How many of the deleted and overwritten objects had existed for less than a minute.
     short_lived: u64,
     /// Whether the caller is a rewind.
     is_rewind: bool,
-    /// Whether a rewind has changed objects since, and so may have undone the burst already.
+    /// Whether a rewind has changed objects since the burst, and so may have undone it already.
     precedes_rewind: bool,
     /// Whether the bucket's latest rewind has undone the burst.
     is_undone: bool,
 }
 
-/// Counts by the first second of their interval, and then by caller.
+/// Counts of changes, keyed by the first second of their interval and then by caller.
 #[derive(Default)]
 struct Counts(BTreeMap<(u64, String), ChangeCount>);
 
@@ -97,7 +100,7 @@ pub fn run(remote: &Remote, history: &HistoryReport, filter: &Filter, out: Out<'
     let mut by_minute = Counts::default();
     by_second.0.values().for_each(|it| by_minute.add(it, 60));
 
-    // The seconds of a dropped span have no view to return to.
+    // Ignore the seconds in a dropped span, because they have no view to rewind to.
     for span in &history.dropped_spans {
         let dropped = span.after_s + 1..=span.until_s;
         by_second
@@ -127,7 +130,7 @@ pub fn run(remote: &Remote, history: &HistoryReport, filter: &Filter, out: Out<'
     remote.print(out, &report, &report.text(filter))
 }
 
-/// Says how many objects each caller has written and destroyed from one second up to another, or up to now.
+/// Describes how many objects each caller created, overwrote and deleted from `since_s` to `until_s`, or until now.
 pub(super) fn describe_span(
     remote: &Remote,
     bucket: &str,
@@ -159,7 +162,7 @@ pub(super) fn describe_span(
     Ok(lines.collect())
 }
 
-/// Returns the changes that pass the filter in the order of time, and their counts by second.
+/// Returns the changes that pass the filter, in chronological order, and their counts by second.
 fn read(remote: &Remote, bucket: &str, filter: &Filter) -> Result<(Vec<HistoryChange>, Counts)> {
     let prefix = filter.key.as_ref().or(filter.prefix.as_ref());
     let mut request = ListHistoryRequest {
@@ -212,7 +215,8 @@ fn has_restored(rewind: &RewindReport, prefix: &str) -> bool {
     has_finished && rewind.failed + rewind.skipped == 0 && prefix.starts_with(&rewind.prefix)
 }
 
-/// Returns the bursts of deletes and overwrites, the most likely damage first. `completed` is the latest rewind, if it has succeeded.
+/// Returns the bursts of deletes and overwrites, with the most likely damage first. `completed` is the latest rewind,
+/// if that succeeded.
 fn likely_damage(by_second: &Counts, completed: Option<&RewindReport>) -> Vec<Burst> {
     let mut by_caller: BTreeMap<&str, Vec<&ChangeCount>> = BTreeMap::new();
     for count in by_second
@@ -222,6 +226,7 @@ fn likely_damage(by_second: &Counts, completed: Option<&RewindReport>) -> Vec<Bu
     {
         by_caller.entry(&count.caller).or_default().push(count);
     }
+
     let runs = by_caller
         .values()
         .flat_map(|counts| counts.chunk_by(is_without_pause));
@@ -242,10 +247,10 @@ fn is_without_pause(earlier: &&ChangeCount, later: &&ChangeCount) -> bool {
     later.from_s - earlier.from_s <= BURST_PAUSE_MAX_S
 }
 
-/// Returns the bursts in a run of one caller's seconds that has no long pause.
+/// Returns the bursts in a *run*: a series of one caller's per-second counts without a long pause.
 ///
-/// An application that keeps replacing its temporary files has one endless run. So in a long run, only the seconds count in which
-/// older objects were destroyed.
+/// An application that keeps replacing its temporary files produces one endless run. A long run is therefore reduced to
+/// the seconds in which older objects were destroyed.
 fn bursts_in_run(run: &[&ChangeCount]) -> Vec<Burst> {
     let whole = Burst::of(run);
     let mut with_older = run.to_vec();
@@ -254,7 +259,8 @@ fn bursts_in_run(run: &[&ChangeCount]) -> Vec<Burst> {
         return vec![whole];
     }
 
-    // The damage may have begun with a few new objects.
+    // The damage may have begun with a few short-lived objects, so extend the first burst back to the start of the run
+    // if that is close.
     let mut bursts: Vec<Burst> = with_older
         .chunk_by(is_without_pause)
         .map(Burst::of)
@@ -266,7 +272,7 @@ fn bursts_in_run(run: &[&ChangeCount]) -> Vec<Burst> {
 }
 
 impl Burst {
-    /// Sums up one caller's counts, which must be in the order of time. There must be at least one.
+    /// Sums one caller's counts, which must be in chronological order and must not be empty.
     fn of(counts: &[&ChangeCount]) -> Burst {
         Burst {
             caller: counts[0].caller.clone(),
@@ -285,7 +291,8 @@ impl Burst {
         self.until_s - self.from_s <= BURST_PAUSE_MAX_S
     }
 
-    /// How much the burst looks like damage. Short-lived objects weigh a tenth of the others, and nothing in a long burst.
+    /// Scores how much the burst looks like damage. A short-lived object counts a tenth as much as an older one, and
+    /// does not count at all in a long burst.
     fn weight(&self) -> u64 {
         let older = (self.deleted + self.overwritten).saturating_sub(self.short_lived);
         let short_lived = if self.is_brief() { self.short_lived } else { 0 };
@@ -355,6 +362,7 @@ impl Report {
                 text.trim()
             );
         };
+
         let scope = if filter.key.is_some() {
             "It also rewinds the other keys that begin with this key.\n"
         } else if filter.caller.is_some() {

@@ -64,9 +64,11 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         ..HistoryRequest::default()
     };
     let mut report = remote.call::<ChangeHistory>(&request)?;
+
     if flags.changes {
         return changes::run(remote, &report, &flags.filter, out);
     }
+
     if let Some(key) = flags.purge {
         let question = format!(
             "Erase the earlier objects of {} in the bucket {bucket} for good?",
@@ -75,6 +77,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         remote.confirm(out, &report, &question, flags.yes)?;
         return purge(remote, bucket, key, out);
     }
+
     if let Some(after_s) = flags.drop_after {
         let question = question_to_drop(remote, &report, after_s, flags.drop_until)?;
         remote.confirm(out, &report, &question, flags.yes)?;
@@ -82,6 +85,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         report = remote.call::<ChangeHistory>(&request)?;
     }
 
+    // Shortening the window destroys history, so it needs a confirmation.
     if let Some(window_s) = flags.window
         && window_s < report.window_s
     {
@@ -98,6 +102,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         remote.confirm(out, &report, &question, flags.yes)?;
         request.confirmed = true;
     }
+
     if flags.window.is_some() || flags.limit.is_some() {
         request.window_s = flags.window;
         request.limit_bytes = flags.limit;
@@ -106,7 +111,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     remote.print(out, &report, &describe(&report))
 }
 
-/// Returns the question that says what dropping a span would destroy.
+/// Returns the confirmation question, which describes what dropping a span would destroy.
 fn question_to_drop(
     remote: &Remote,
     report: &HistoryReport,
@@ -158,6 +163,7 @@ fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<(
         key,
         cursor: Vec::new(),
     };
+
     let mut erased = 0;
     loop {
         let report = remote.call::<PurgeHistory>(&request)?;
@@ -167,6 +173,7 @@ fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<(
             break;
         }
     }
+
     let key = quoted(&request.key);
     if erased == 0 {
         return Err(Error::failed(format!(
@@ -174,6 +181,7 @@ fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<(
              one whole key"
         )));
     }
+
     let text =
         format!("erased the history of {key}; its present object and versions, if any, remain");
     remote.print(out, &serde_json::json!({ "erased": erased }), &text)
@@ -187,6 +195,7 @@ fn describe(report: &HistoryReport) -> String {
         page.paragraph("covers", &span);
         page.paragraph("newest", &report.view_name(to_s));
     }
+
     for span in &report.dropped_spans {
         let after = iso8601_seconds(span.after_s);
         let until = iso8601_seconds(span.until_s);
@@ -199,6 +208,7 @@ fn describe(report: &HistoryReport) -> String {
         );
         page.paragraph("warning", &warning);
     }
+
     let size = bytes(report.bytes);
     let size = match report.limit_bytes {
         Some(limit) => format!("{size} of at most {}", bytes(limit)),
@@ -206,6 +216,7 @@ fn describe(report: &HistoryReport) -> String {
         None => size,
     };
     page.paragraph("size", &size);
+
     if let Some(rewind) = &report.rewind {
         page.paragraph("rewind", &rewind::summary(rewind));
     }
@@ -222,6 +233,7 @@ fn table(reports: &[UsageReport]) -> String {
         return "no bucket keeps a history: to begin, run `hamster history BUCKET --window 7d`"
             .to_owned();
     }
+
     let row = |usage: &UsageReport| {
         [
             usage.bucket.clone(),

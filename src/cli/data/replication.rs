@@ -19,7 +19,7 @@ use crate::cli::remote::{
     LINE_INTERVAL, POLL_INTERVAL, Remote, STUCK_TIMEOUT, UNREACHABLE_TIMEOUT,
 };
 
-/// A lag is the difference of two nodes' clocks, and may be too short by this much.
+/// The lag is computed from the clocks of two nodes, and may be too short by this much.
 const CLOCK_MARGIN: Duration = Duration::from_secs(10);
 
 /// The flags of `replication`.
@@ -77,6 +77,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                 bucket: bucket.clone(),
                 cancel,
             })?;
+
             if cancel {
                 return remote.print(
                     out,
@@ -87,13 +88,14 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             if no_wait {
                 return remote.print(out, &started, "The verification runs in the background.");
             }
+
             let rules = wait_for_verification(&remote, &bucket, out)?;
             conclude(&remote, &bucket, &rules, allow_differing, out)
         }
     }
 }
 
-/// Returns the rules of all pages, by bucket.
+/// Returns the rules from all pages, sorted by bucket.
 pub(crate) fn all_rules(remote: &Remote, mut request: RulesRequest) -> Result<Vec<Rule>> {
     let mut rules: Vec<Rule> = Vec::new();
     loop {
@@ -133,7 +135,8 @@ fn name_of(rule: &Rule) -> String {
     }
 }
 
-/// Writes a line for each rule that scans its bucket, and for each whose target fails or refuses a notification.
+/// Writes a line for each rule that is scanning its bucket, and for each rule whose target fails or rejects a
+/// notification.
 pub(crate) fn write_details(page: &mut Page, rules: &[Rule]) {
     for rule in rules {
         if let Some(scan) = describe_scan(rule) {
@@ -157,17 +160,20 @@ pub(crate) fn write_details(page: &mut Page, rules: &[Rule]) {
 fn status(remote: &Remote, bucket: Option<String>, limit: usize, out: Out<'_>) -> Result<()> {
     let is_detailed = bucket.is_some();
     let rules = replication_rules(remote, bucket)?;
+
     let mut page = Page::default();
     write_rules(&mut page, &rules);
     write_details(&mut page, &rules);
     if rules.is_empty() {
         page.text.push_str("No replication rule is enabled.");
     }
+
     let mut all_failed = Vec::new();
     for rule in rules.iter().filter(|_| is_detailed) {
         if let Some(verification) = verification_of(rule) {
             page.text += &format!("\n{}\n", describe(rule, verification));
         }
+
         let failed = failed_copies(remote, rule, limit)?;
         if !failed.is_empty() {
             page.text += &format!("\n{} cannot copy:\n", name_of(rule));
@@ -183,6 +189,7 @@ fn status(remote: &Remote, bucket: Option<String>, limit: usize, out: Out<'_>) -
         }
         all_failed.extend(failed);
     }
+
     remote.print(
         out,
         &serde_json::json!({"rules": rules, "failed": all_failed}),
@@ -219,6 +226,7 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
         surplus,
         ..
     } = *verification;
+
     let opening = if verification.is_done {
         "the last verification compared"
     } else {
@@ -229,6 +237,7 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
         name_of(rule),
         counted(compared, "version")
     );
+
     for (count, keys, finding) in [
         (
             verification.differing,
@@ -253,7 +262,8 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
     text
 }
 
-/// Polls a bucket's replication rules until each is done, and returns them. `progress` describes one that is not.
+/// Polls a bucket's replication rules until all are done, and returns them. `progress` returns a description of a rule
+/// that is not done yet, and `None` for one that is.
 fn poll(
     remote: &Remote,
     bucket: &str,
@@ -264,6 +274,7 @@ fn poll(
     let mut worked_at = now();
     let mut shown_at = now();
     let mut numbers = None;
+
     loop {
         let mut rules = match replication_rules(remote, Some(bucket.to_owned())) {
             Err(Error::Refused(_)) if answered_at.elapsed() < UNREACHABLE_TIMEOUT => {
@@ -273,6 +284,7 @@ fn poll(
             result => result?,
         };
         answered_at = now();
+
         rules.retain(|rule| rule.state() != RuleState::Removed);
         let present: Vec<u64> = rules.iter().map(|rule| rule.number).collect();
         if present.is_empty() || *numbers.get_or_insert_with(|| present.clone()) != present {
@@ -280,6 +292,7 @@ fn poll(
                 "the bucket {bucket} has no replication rule that is enabled, or its rules have just changed"
             )));
         }
+
         let mut lines = Vec::new();
         for rule in &rules {
             let Some(text) = progress(rule)? else {
@@ -298,6 +311,7 @@ fn poll(
                 waiting.unwrap_or_default()
             ));
         }
+
         let Some(first) = lines.first() else {
             return Ok(rules);
         };
@@ -306,6 +320,7 @@ fn poll(
                 "replication is stuck, and will continue when it can. {first}"
             )));
         }
+
         if shown_at.elapsed() >= LINE_INTERVAL {
             shown_at = now();
             remote.say(out, &lines.join("\n"))?;
@@ -338,10 +353,12 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
             .replication
             .as_ref()
             .map_or(0, |replication| replication.failed);
-        // A replica that does not respond may have lost what it had.
+
+        // Keep waiting while the replica does not respond, because it may have lost objects.
         if !has_earlier_changes && failed == 0 && rule.last_error.is_none() {
             return Ok(None);
         }
+
         if failed > 0
             && failing_since
                 .entry(rule.number)
@@ -354,12 +371,14 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
                 counted(failed, "version")
             )));
         }
+
         Ok(Some(format!(
             "{}, with a backlog of {}",
             describe_scan(rule).unwrap_or_else(|| json_name(rule.state())),
             counted(rule.backlog, "change")
         )))
     })?;
+
     if let Some(rule) = rules
         .iter()
         .find(|rule| rule.state() == RuleState::Incomplete)
@@ -378,6 +397,7 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
             rule.target
         )));
     }
+
     remote.print(
         out,
         &serde_json::json!({"rules": rules}),
@@ -402,6 +422,7 @@ fn conclude(
             differing += verification.differing;
         }
     }
+
     remote.print(out, &serde_json::json!({"rules": rules}), &lines.join("\n"))?;
     if failed > 0 {
         let count = counted(failed, "version");

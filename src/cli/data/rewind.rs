@@ -18,7 +18,7 @@ use crate::cli::Out;
 use crate::cli::remote::{LINE_INTERVAL, POLL_INTERVAL, Remote, UNREACHABLE_TIMEOUT};
 use crate::cli::values::parse_time;
 
-/// The number of keys of each kind that a preview names, unless it is a dry run.
+/// The number of keys of each kind that a preview lists. A dry run lists all of them.
 const EXAMPLES: usize = 5;
 
 /// The flags of `rewind`.
@@ -54,12 +54,12 @@ pub struct Flags {
     cancel: bool,
 }
 
-/// The keys of one kind in a preview.
+/// The totals for one kind of change in a preview.
 #[derive(Default, Serialize)]
 struct Tally {
     objects: u64,
     bytes: u64,
-    /// All of them in a dry run, otherwise the first few.
+    /// All keys in a dry run, and otherwise the first few.
     keys: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ struct Preview {
     settings_ms: u64,
     obstacles: Vec<String>,
     warnings: Vec<String>,
-    /// By how much the history would grow.
+    /// The number of bytes by which the history would grow.
     history_bytes: u64,
     /// The second whose state was compared.
     since_s: u64,
@@ -209,6 +209,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         })?;
         return follow(remote, history, rewind, out);
     };
+
     let request = RewindRequest {
         bucket: bucket.to_owned(),
         to_s,
@@ -217,7 +218,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         ..RewindRequest::default()
     };
 
-    // Repeating the command of a running rewind follows it.
+    // If the same rewind is already running, follow it instead of starting another.
     if let Some(rewind) = latest
         && rewind.is_running
         && rewind.to_s == to_s
@@ -244,13 +245,14 @@ fn preview_and_start(
     let view = history.view_name(request.to_s);
     let scope = of_prefix(&request.prefix);
 
-    // A rewind that holds this view must still succeed once, even if nothing is left to do.
+    // An incomplete rewind holds its view until a rewind to that view succeeds. So run the rewind even if no object
+    // differs.
     let is_held = |held: &HeldViewReport| {
         held.to_s == request.to_s && held.prefix.starts_with(&request.prefix)
     };
     let releases_view = !flags.dry_run && history.held_views.iter().any(is_held);
     if preview.objects() == 0 && preview.skipped.is_empty() && !releases_view {
-        // A thief may have changed only settings, such as the bucket's policy.
+        // An attacker may have changed only settings, such as the bucket's policy, so list those changes.
         let mut lines = vec![format!("no object{scope} differs from {view}")];
         lines.extend(preview.lines_of_settings());
         return remote.print(out, &preview, &lines.join("\n"));
@@ -263,6 +265,7 @@ fn preview_and_start(
         }
         return remote.print(out, &preview, &text);
     }
+
     remote.say(out, &text)?;
     if !preview.obstacles.is_empty() {
         return Err(Error::failed(format!(
@@ -281,6 +284,7 @@ fn preview_and_start(
         let question = "Restore the objects under these settings?";
         remote.confirm(out, &preview, question, flags.accept_settings)?;
     }
+
     let time = iso8601_seconds(request.to_s);
     let question = format!("Rewind the objects{scope} in the bucket {bucket} to {time}?");
     remote.confirm(out, &preview, &question, flags.yes)?;
@@ -293,7 +297,8 @@ fn preview_and_start(
     follow_unless_detached(flags, history, rewind, out)
 }
 
-/// Stops the running rewind. If none is running, or with `--yes` on a node, gives up the held views.
+/// Stops the running rewind. If none is running, or with `--yes` on a node, also releases the views that incomplete
+/// rewinds hold.
 fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     let mut request = CancelRequest {
@@ -305,12 +310,13 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
         history = remote.call::<CancelRewind>(&request)?;
     }
 
-    // Stopping a rewind is urgent and harmless, so it never waits for the answer to a question.
+    // Stopping a rewind is urgent and harmless, so it happens before any question. Releasing views destroys history,
+    // and needs a confirmation.
     let is_on_node = remote.connection.endpoint.is_none();
     let may_give_up = !is_running || (is_on_node && flags.yes);
     let mut loss = String::new();
     if may_give_up && !history.held_views.is_empty() {
-        // With an S3 credential the call is denied, so there is nothing to ask.
+        // With S3 credentials the node denies the call, so do not ask in that case.
         loss = describe_loss(&history);
         let question = format!("{loss} Give that up?");
         remote.confirm(out, &history, &question, flags.yes || !is_on_node)?;
@@ -326,7 +332,7 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
     remote.print(out, &rewind, &text)
 }
 
-/// Says which views are held, and when each would expire if it were given up.
+/// Describes the held views, and when each would expire if it were released.
 fn describe_loss(history: &HistoryReport) -> String {
     let describe = |held: &HeldViewReport| {
         let expiry = if held.is_outside_window {
@@ -382,6 +388,7 @@ fn follow(
             Ok(report) => report,
         };
         answered_at = now();
+
         let latest = history.rewind.take();
         let same = latest.filter(|it| it.id == rewind.id && it.started_s == rewind.started_s);
         rewind = same.ok_or_else(|| {
@@ -390,6 +397,7 @@ fn follow(
                 history.bucket
             ))
         })?;
+
         if rewind.is_running && shown_at.elapsed() >= LINE_INTERVAL {
             remote.say(out, &summary(&rewind))?;
             shown_at = now();
@@ -408,7 +416,7 @@ struct Conclusion {
     skipped_keys: Vec<SkippedKey>,
 }
 
-/// Prints the result of a rewind that has ended, and the keys that it has skipped. Fails unless it has restored every key.
+/// Prints the result of a finished rewind, and the keys that it skipped. Fails unless it restored every key.
 fn conclude(
     remote: &Remote,
     history: &HistoryReport,
@@ -465,7 +473,7 @@ fn conclude(
     Err(Error::failed(problem))
 }
 
-/// Returns the keys that a rewind has left alone, and that still differ from its view.
+/// Returns the keys that a rewind skipped, and that still differ from its view.
 fn skipped_keys(remote: &Remote, bucket: &str, rewind: &RewindReport) -> Result<Vec<SkippedKey>> {
     if rewind.skipped == 0 {
         return Ok(Vec::new());
@@ -488,7 +496,7 @@ fn skipped_keys(remote: &Remote, bucket: &str, rewind: &RewindReport) -> Result<
     Ok(keys)
 }
 
-/// Returns the command that rewinds the keys with a prefix to a second.
+/// Returns the command line that rewinds the keys with this prefix to the second `to_s`.
 pub(super) fn command(bucket: &str, to_s: u64, prefix: &str) -> String {
     let mut command = format!("hamster rewind {bucket} --to {}", iso8601_seconds(to_s));
     if !prefix.is_empty() {
@@ -497,7 +505,7 @@ pub(super) fn command(bucket: &str, to_s: u64, prefix: &str) -> String {
     command
 }
 
-/// Says that a view is held, and how to end that.
+/// Describes a held view, and how to release it.
 pub(super) fn describe_held(bucket: &str, held: &HeldViewReport) -> String {
     format!(
         "the history from {} on is kept until `{}` has succeeded, on a node or with the same \
@@ -531,6 +539,7 @@ pub(super) fn summary(rewind: &RewindReport) -> String {
     } else {
         "finished".to_owned()
     };
+
     let mut line = format!(
         "to {}{}, {state}: {} restored ({}), {} deleted",
         iso8601_seconds(rewind.to_s),
@@ -539,6 +548,7 @@ pub(super) fn summary(rewind: &RewindReport) -> String {
         bytes(rewind.restored_bytes),
         rewind.deleted
     );
+
     if rewind.skipped > 0 {
         line += &format!(", {} skipped because clients changed them", rewind.skipped);
     }

@@ -140,7 +140,7 @@ struct Settings {
     allow_unencrypted: Option<bool>,
 }
 
-/// Returns settings unless no flag has set any of them.
+/// Returns the settings, or `None` if no flag has set any of them.
 fn if_given<T: Default + PartialEq>(settings: T) -> Option<T> {
     (settings != T::default()).then_some(settings)
 }
@@ -156,6 +156,7 @@ impl Settings {
             Some(path) => Some(key::read(path)?),
             None => None,
         };
+
         Ok(TargetRequest {
             name: self.name,
             webhook: if_given(WebhookSettings {
@@ -218,6 +219,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                     target.rules.to_string(),
                 ]
             };
+
             let mut page = Page::default();
             page.table(
                 ["target", "kind", "address", "rules"],
@@ -231,6 +233,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                 name: name.clone(),
                 bucket,
             })?;
+
             if report.is_working || remote.json {
                 remote.print(
                     out,
@@ -297,10 +300,12 @@ fn show(remote: &Remote, name: String, out: Out<'_>) -> Result<()> {
         ..RulesRequest::default()
     };
     let rules = replication::all_rules(remote, request)?;
+
     let mut targets = remote.call::<ListTargets>(&Empty {})?.targets.into_iter();
     let target = targets.find(|target| target.name == name);
     let target =
         target.ok_or_else(|| Error::failed(format!("the target {name} has just been removed")))?;
+
     let mut page = Page::default();
     page.text = describe(&target);
     write_rules(&mut page, &rules);
@@ -352,6 +357,7 @@ fn describe(target: &TargetReport) -> String {
         ),
         ("signing key", target.signing_key.clone()),
     ];
+
     let mut text = String::new();
     for (label, value) in fields {
         if let Some(value) = value {

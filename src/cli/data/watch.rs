@@ -32,7 +32,7 @@ pub struct Flags {
     count: Option<usize>,
 }
 
-/// Prints changes until Ctrl-C. Fails rather than leaving one out.
+/// Prints changes until Ctrl-C. Fails rather than skip a change.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let mut request = ChangesRequest {
         bucket: flags.bucket,
@@ -42,12 +42,14 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         Err(Error::Usage(cause)) => return Err(Error::Failed(cause)),
         result => result?,
     };
+
     if request.cursor.is_none() {
         note(format_args!(
             "watching {} from the cursor {}",
             request.bucket, page.cursor
         ));
     }
+
     let mut changes_left = flags.count.unwrap_or(usize::MAX);
     loop {
         let mut text = String::new();
@@ -61,15 +63,17 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             text.push('\n');
             changes_left -= 1;
         }
+
         if !write_unless_closed(out, &text)? || changes_left == 0 {
             return Ok(());
         }
+
         request.cursor = Some(page.cursor);
         page = next_page(&flags.connection, &request)?;
     }
 }
 
-/// Waits for a node that restarts, and for an election.
+/// Reads the next page. Retries while the node restarts or an election is in progress.
 fn next_page(connection: &Connection, request: &ChangesRequest) -> Result<ChangePage> {
     let began = now();
     loop {

@@ -30,7 +30,7 @@ pub struct Flags {
 
 /// Fetches the backup into a temporary file, verifies it, and renames it.
 pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
-    // A rename would replace a device or a pipe, such as /dev/stdout.
+    // The final rename would replace a device or a pipe, such as /dev/stdout.
     if file
         .symlink_metadata()
         .is_ok_and(|metadata| !metadata.is_file())
@@ -40,6 +40,8 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
             file.display()
         )));
     }
+
+    // Verify the backup under a temporary name, so that a failure never destroys an earlier backup.
     let mut partial_file = file.as_os_str().to_owned();
     partial_file.push(format!(".{}.partial", std::process::id()));
     let partial_file = PathBuf::from(partial_file);
@@ -52,6 +54,7 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
     }
     let (size, summary) = verified?;
     files::rename(&partial_file, file)?;
+
     let totals = summary.totals;
     let (_, index) = summary.end.unwrap_or_default();
     let report = serde_json::json!({
@@ -60,6 +63,7 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
         "objects": totals.objects,
         "log_index": index,
     });
+
     let buckets = counted(totals.buckets, "bucket");
     let objects = counted(totals.objects, "object");
     let text = format!(
@@ -79,6 +83,7 @@ fn fetch(remote: &Remote, path: &Path) -> Result<u64> {
         .mode(0o600)
         .open(path)
         .map_err(failed)?;
+
     let mut request = BackupRequest::default();
     loop {
         let chunk = remote.call::<ReadBackup>(&request)?;
@@ -87,6 +92,7 @@ fn fetch(remote: &Remote, path: &Path) -> Result<u64> {
             id: chunk.id,
             offset: request.offset + chunk.bytes.len() as u64,
         };
+
         if chunk.is_last {
             file.sync_all().map_err(failed)?;
             return Ok(request.offset);

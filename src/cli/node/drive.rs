@@ -74,6 +74,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
                 request.confirmed = true;
                 report = remote.call::<SetDriveClass>(&request)?;
             }
+
             let mut lines = vec![match &report.class {
                 Some(class) => format!("drive {} is an {class}", report.number),
                 None => format!(
@@ -106,6 +107,7 @@ fn add(
         .and_then(|path| path.into_os_string().into_string().ok());
     let path = absolute
         .ok_or_else(|| Error::usage(format!("{} is not a valid UTF-8 path", path.display())))?;
+
     let request = AddDriveRequest {
         path: path.clone(),
         replaces,
@@ -119,6 +121,7 @@ fn add(
             ..request
         })?;
     }
+
     let mut text = if added.is_new {
         format!(
             "{path} is drive {}; shards move to it in the background\n",

@@ -99,8 +99,10 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         cluster_name: flags.cluster.clone(),
         ..record
     };
+
     user::become_owner(&flags.data_dir, &[])?;
     let record = phase::init(&DataDir::lock(&flags.data_dir)?, &record)?;
+
     print_line(
         out,
         format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name),

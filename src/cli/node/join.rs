@@ -59,7 +59,7 @@ pub struct JoinFlags {
 }
 
 impl JoinFlags {
-    /// Refuses a `--force` that would have no effect.
+    /// Rejects a `--force` that would have no effect.
     pub fn check_force(&self) -> Result<()> {
         if self.force && self.replaces.is_none() {
             return Err(Error::usage(
@@ -80,10 +80,8 @@ impl JoinFlags {
         }
     }
 
-    /// The member that a node with `--peer` replaces, if that member has its name or its address.
-    ///
-    /// # Errors
-    /// `--replaces` is not an id.
+    /// The member that a node with `--peer` replaces, provided that the member has the node's name or address. Fails if
+    /// `--replaces` is not a node id.
     pub fn replaces_former_self(&self) -> Result<Replaces<'static>> {
         let Some(text) = &self.replaces else {
             return Ok(Replaces::FormerSelf {
@@ -136,6 +134,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         flags.listen.unwrap_or(config::LISTEN_ADDRESS),
         flags.advertise.as_deref(),
     )?;
+
     // Validate the token before taking the lock, which would create the directory.
     let token = flags.join.token.read()?.ok_or_else(|| {
         Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
@@ -144,6 +143,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     if !flags.readmit {
         flags.join.check_force()?;
     }
+
     user::become_owner(&flags.data_dir, &flags.drive)?;
     let record = if flags.readmit {
         readmit(flags, &token, record, out)?
@@ -155,6 +155,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
             flags.join.replaces(),
         )?
     };
+
     print_line(
         out,
         format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name),
@@ -189,7 +190,7 @@ fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> 
                 ));
             }
             Some(local) => {
-                // The cluster compares the position only if the timeline is not its own.
+                // The cluster compares the position only if this timeline differs from the cluster's.
                 record.timeline = local.timeline;
                 position = Some(local.position);
             }
@@ -217,8 +218,8 @@ fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> 
     Ok(record)
 }
 
-/// Returns the record of the member that is readmitted: from its identity, or else from its drives
-/// and `new_record`.
+/// Returns the record of the member to readmit. The record comes from the node's identity. If the identity is lost, it
+/// is `new_record` with the node id found on the drives.
 fn readmitted_record(flags: &Flags, new_record: NodeRecord) -> Result<NodeRecord> {
     let Some(identity) = identity::salvage(&flags.data_dir)? else {
         let node = drives::owner(&flags.drive)?.ok_or_else(|| {
@@ -231,6 +232,7 @@ fn readmitted_record(flags: &Flags, new_record: NodeRecord) -> Result<NodeRecord
         })?;
         return Ok(NodeRecord { node, ..new_record });
     };
+
     let old_record = identity.record;
     let listen = flags
         .listen

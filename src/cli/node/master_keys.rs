@@ -1,4 +1,4 @@
-//! The flags that name the master keys of a node.
+//! The flags that specify the master keys of a node.
 
 use std::path::PathBuf;
 

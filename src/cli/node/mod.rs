@@ -22,7 +22,7 @@ use hamster_node::startup::{self, Launch, Outside, Ready};
 use crate::outbound::Outbound;
 use crate::web::{self, Gateway};
 
-/// Returns the usual launch. `ready` runs once the node serves.
+/// Returns the launch options that `serve` and `quickstart` share. `ready` is called once the node serves requests.
 fn launch(ready: Ready) -> Launch {
     Launch::new(Box::new(|addresses: &Addresses| {
         if cfg!(unoptimised) {
@@ -35,7 +35,7 @@ fn launch(ready: Ready) -> Launch {
     }))
 }
 
-/// Runs a node with its admin port until it has shut down. `credentials` begins with the root credential.
+/// Runs a node with its admin port until it shuts down. The first element of `credentials` is the root credentials.
 fn run(config: Config, data: DataDir, credentials: Vec<Credentials>, launch: Launch) -> Result<()> {
     let gateway = Gateway::default();
     let outside = Outside {
@@ -47,6 +47,7 @@ fn run(config: Config, data: DataDir, credentials: Vec<Credentials>, launch: Lau
     };
     let prepared = startup::prepare(config, data, credentials, launch, outside)?;
     replies::set_limit(prepared.memory.replies);
+
     let plan = &prepared.plan;
     web::start(web::Port {
         addresses: plan.ports.addresses.clone(),
@@ -59,5 +60,6 @@ fn run(config: Config, data: DataDir, credentials: Vec<Credentials>, launch: Lau
         health: plan.telemetry.health.clone(),
         gateway,
     })?;
+
     startup::run(prepared)
 }

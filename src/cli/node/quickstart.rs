@@ -1,7 +1,7 @@
 //! `hamster quickstart`: creates and serves a one-node cluster, and prints shell lines that
 //! configure a client.
 //!
-//! A second run keeps the credential and the data.
+//! A second run keeps the credentials and the data.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -64,6 +64,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     } else {
         Some(default_cors::rules(&flags.default_cors).map_err(Error::usage)?)
     };
+
     if config.s3.is_empty() {
         return Err(Error::usage(
             "quickstart needs the S3 port: omit --no-s3, or run `hamster serve`",
@@ -75,10 +76,12 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
              serve` to join, or unset HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
         ));
     }
+
     let declarations = at_start::read(&flags.apply, &config)?;
     startup::begin(&config)?;
     automatic::restore_if_lost(&config)?;
     user::refuse_root(&config.data_dir, &config.drives)?;
+
     let data = DataDir::lock(&config.data_dir)?;
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
@@ -91,19 +94,20 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
             },
         )?;
     }
+
     let given_credentials = credentials::from_environment(environment)?;
     let is_given = given_credentials.is_some();
     let credentials = match given_credentials {
         Some(credentials) => credentials,
         None => credentials::quickstart(data.path())?,
     };
-    // The output of a container often goes to a log, so a secret that the operator knows already is
-    // not printed.
+    // Do not print a secret that the operator supplied, because the output of a container often goes to a log.
     let credentials_to_print = if is_given {
         None
     } else {
         Some(credentials.clone())
     };
+
     let region = config.settings.region.clone();
     let s3_scheme = scheme(config.tls.as_ref());
     let bucket = buckets.first().map_or("BUCKET", String::as_str).to_owned();
@@ -125,10 +129,11 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
             );
         }
     });
+
     let credentials = credentials::accepted(credentials, environment)?;
     let mut launch = super::launch(on_ready);
     launch.buckets = buckets;
-    // Scripts take any answer of a health check as their signal to begin, and do not retry.
+    // Scripts treat any response to a health check as the signal to begin, and do not retry, so open the S3 port last.
     launch.opens_s3_late = true;
     launch.default_cors = default_cors;
     launch.set_up = at_start::spawn(declarations, data.path())?;
@@ -162,6 +167,7 @@ fn instructions(
                 .to_owned()
         }
     };
+
     let endpoint = dial_address(address);
     format!(
         "\

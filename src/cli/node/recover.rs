@@ -66,14 +66,15 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         ));
     }
     if flags.from.is_none() && flags.drive.is_empty() && !holds_node(&flags.connection.data_dir)? {
-        // Taking the lock would create the directory.
+        // Fail now if there is no node, because taking the lock would create the directory.
         identity::load(&flags.connection.data_dir)?;
     }
 
-    // The backup may be readable only by root.
+    // Open the backup before switching to the directory's owner, because it may be readable only by root.
     let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
     user::become_owner(&flags.connection.data_dir, &flags.drive)?;
     let data = DataDir::lock(&flags.connection.data_dir)?;
+
     let master_keys = flags.keys.sources();
     let options = RecoveryOptions {
         from: backup.as_ref(),
@@ -242,7 +243,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     lines
 }
 
-/// Returns the warnings about damage, other timelines, and requests that take effect after all.
+/// Returns the warnings about damage, about other timelines, and about uncommitted requests that the recovery applies.
 fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     let findings = &recovery.findings;
     let mut lines = Vec::new();
@@ -414,7 +415,7 @@ fn join_paths(paths: &[PathBuf]) -> String {
         .join(", ")
 }
 
-/// Lets the node delete the unnamed shards of the drives whose orphan sweep is held.
+/// Lets the node delete the unreferenced shards on the drives whose orphan sweep is on hold.
 fn release_sweep(flags: &Flags, drives: &[HeldDrive], out: Out<'_>) -> Result<()> {
     for drive in drives {
         print_line(out, format_args!("{}", drive.release_warning()))?;

@@ -249,7 +249,7 @@ pub fn with_short_help(parser: clap::Command) -> clap::Command {
         if COMMON_FLAGS.contains(&flag.get_id().as_str()) {
             return flag;
         }
-        // A manual page describes such a flag only by its long help.
+        // Also set the long help, because a manual page describes a hidden flag only by its long help.
         let help = flag.get_long_help().or(flag.get_help()).cloned();
         let help = help.expect("every flag has a help text");
         flag.long_help(help).hide_short_help(true)
@@ -277,11 +277,14 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         ));
     }
 
-    // What follows would take a node that this user cannot read for a new or a damaged one.
+    // Check the permissions first. The steps below would mistake a data directory that this user cannot read for a new
+    // or damaged one.
     if !identity::is_absent(&serve.data_dir) {
         access::check_data_dir(&serve.data_dir)?;
     }
-    // A lost data directory gets its labels back from the drives.
+
+    // Labels without a token are accepted if the data directory is lost, because the node is then restored from its
+    // drives.
     let is_lost = identity::is_absent(&serve.data_dir) && drives::owner(&serve.drive)?.is_some();
     let token = match join_flags.token.read() {
         Ok(None)
@@ -307,6 +310,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         None if config.s3.is_empty() => Vec::new(),
         None => return Err(credentials::missing()),
     };
+
     if token.is_none() {
         automatic::restore_if_lost(&config)?;
     }
@@ -329,6 +333,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     if let Some((token, record)) = pending_join {
         join(&data, &token, &record, join_flags.replaces())?;
     }
+
     if forms_cluster && let Some(secret) = &secret {
         let record = labels.record(
             config.listen.unwrap_or(config::LISTEN_ADDRESS),
@@ -359,6 +364,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             data.path().display()
         ),
     )?;
+
     let mut launch = super::launch(on_ready);
     launch.cluster_secret = secret;
     launch.volume_claims = volume_claims;
@@ -373,8 +379,7 @@ fn labels_match_node(labels: &Labels, data_dir: &Path) -> bool {
         || matches!(identity::salvage(data_dir), Ok(Some(identity)) if labels.matches(&identity.record))
 }
 
-/// Returns the token and the record with which a new node joins; `None` if the data directory
-/// already holds a node.
+/// Returns the token and the record with which a new node joins, or `None` if the data directory already holds a node.
 fn prepare_join(
     token: Option<String>,
     labels: &Labels,
@@ -392,6 +397,7 @@ fn prepare_join(
         }
         return identity::load(data_dir).map(|_| None);
     };
+
     if !identity::exists(data_dir) {
         Token::parse(&token)?;
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
@@ -400,6 +406,7 @@ fn prepare_join(
             labels.record(listen, config.advertise.as_deref())?,
         )));
     }
+
     let record = identity::load(data_dir)?.record;
     if Token::parse(&token).is_ok_and(|token| token.cluster != record.cluster) {
         return Err(Error::refused(format!(
@@ -429,6 +436,7 @@ pub fn config(flags: Flags) -> Result<Config> {
     let accepts_any_region = s3.region.is_none();
     let region = s3.region.unwrap_or_else(|| config::REGION.to_owned());
     config::check_region(&region)?;
+
     let sso = flags.sso.config(admin.console_url.as_deref())?;
     let console = match admin.console_url {
         Some(url) => ConsoleLink::Url(url),
@@ -437,6 +445,7 @@ pub fn config(flags: Flags) -> Result<Config> {
             is_tls: admin.admin_tls_cert.is_some(),
         },
     };
+
     if telemetry.access_log == LogFormat::Off && telemetry.access_log_file.is_some() {
         return Err(Error::usage(
             "--access-log-file needs --access-log text or --access-log json",
@@ -446,6 +455,8 @@ pub fn config(flags: Flags) -> Result<Config> {
     let health = health
         .map(|path| config::check_health(path, s3.s3_health_over_bucket))
         .transpose()?;
+
+    // Check the addresses of all ports against each other.
     let s3_addresses = if s3.no_s3 { Vec::new() } else { s3.s3 };
     let mut ports: Vec<_> = s3_addresses
         .iter()
@@ -461,6 +472,7 @@ pub fn config(flags: Flags) -> Result<Config> {
     ports.extend(telemetry.metrics.map(|address| ("--metrics", address)));
     ports.extend(cluster.listen.map(|address| ("--listen", address)));
     config::check_ports(ports.into_iter())?;
+
     let proxies = TrustedProxies::new(s3.trust_proxy);
     Ok(Config {
         data_dir: flags.data_dir,
@@ -536,6 +548,7 @@ fn ready_line(addresses: &Addresses) -> String {
             .collect::<Vec<_>>()
             .join(" "),
     };
+
     let metrics = addresses
         .metrics
         .map(|address| format!(", metrics {address}"))

@@ -32,7 +32,8 @@ pub struct SsoFlags {
 }
 
 impl SsoFlags {
-    /// Validates the flags. Returns `None` if single sign-on is off. The provider is not called, so a node starts without it.
+    /// Validates the flags. Returns `None` if single sign-on is off. This does not contact the provider, so a node can
+    /// start while the provider is down.
     pub fn config(self, console_url: Option<&str>) -> Result<Option<SsoConfig>> {
         let (Some(issuer), Some(client_id), Some(console_url)) =
             (self.sso_issuer, self.sso_client_id, console_url)
@@ -44,6 +45,7 @@ impl SsoFlags {
                 "cannot use {console_url} for single sign-on: --console-url must be an https URL without a query"
             )));
         }
+
         let ca = match &self.sso_ca {
             Some(path) => files::read(path, Secrecy::Public)?,
             None => Vec::new(),
@@ -51,6 +53,7 @@ impl SsoFlags {
         let ca = String::from_utf8_lossy(&ca).into_owned();
         Provider::new(&issuer, &ca)
             .map_err(|why| Error::usage(format!("cannot use --sso-issuer and --sso-ca: {why}")))?;
+
         let scopes = if self.sso_scope.is_empty() {
             "profile email".to_owned()
         } else {

@@ -94,6 +94,7 @@ pub fn run(
             quoted(name)
         )));
     }
+
     if !watch {
         let mut text = render(&report, Window::of_output(), ListedDrives::All, cores);
         if report.status.health.status() != Severity::Ok
@@ -105,6 +106,7 @@ pub fn run(
         }
         return remote.print(out, &report, &text);
     }
+
     let mut latest = Ok(report);
     loop {
         // The window may have been resized.
@@ -114,6 +116,7 @@ pub fn run(
         } else {
             ListedDrives::All
         };
+
         let text = match latest {
             Ok(report) if remote.json => serde_json::json!(report).to_string(),
             Ok(report) => frame(&render(&report, window, listed, cores), window),
@@ -128,6 +131,7 @@ pub fn run(
             }
             Err(error) => return Err(error),
         };
+
         if !crate::cli::write_unless_closed(out, &format!("{text}\n"))? {
             return Ok(());
         }
@@ -170,11 +174,12 @@ impl Window {
 }
 
 fn page_for(window: Option<Window>) -> Page {
-    // Erasing the rest of a line would take a character in the last column with it.
+    // Leave the last column empty, because erasing the rest of a line would also erase a character in that column.
     Page::with_width(window.map_or(WIDTH, |window| window.columns - 1))
 }
 
-/// Formats the status. A terminal gets colours, unless the user has declined them (<https://no-color.org>).
+/// Formats the status. Output to a terminal is coloured, unless the user has turned colours off
+/// (<https://no-color.org>).
 fn render(
     Report { status, traffic }: &Report,
     window: Option<Window>,
@@ -189,6 +194,7 @@ fn render(
     if let Some(traffic) = traffic {
         traffic::write_traffic(&mut page, traffic);
     }
+
     let is_declined =
         environment("NO_COLOR").is_some() || environment("TERM").as_deref() == Some("dumb");
     if window.is_some() && !is_declined {
@@ -198,19 +204,21 @@ fn render(
     }
 }
 
-/// Adds the time to a text. For a terminal, cuts it to the window and makes it overwrite the
-/// previous one.
+/// Builds one frame of `--watch`: the current time, followed by the text. On a terminal, the frame is truncated to the
+/// window, and overwrites the previous frame.
 fn frame(text: &str, window: Option<Window>) -> String {
     let text = format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end());
     let Some(window) = window else {
         return format!("{text}\n");
     };
+
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    // The cursor takes the last row.
+    // Keep the last row free for the cursor.
     if lines.len() >= window.rows {
         let hidden = lines.split_off(window.rows - 2).len();
         lines.push(format!("({hidden} more lines without --watch)"));
     }
-    // Go to the top, and do not wrap lines. Erase the rest of each line, and of the screen.
+
+    // Move the cursor to the top, turn off line wrapping, and erase the rest of each line and of the screen.
     format!("\x1b[H\x1b[?7l{}\x1b[J\x1b[?7h", lines.join("\x1b[K\n"))
 }

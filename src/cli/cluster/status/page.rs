@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use hamster_node::health::Severity;
 
-/// The longest line, in characters.
+/// The maximum width of a line, in characters.
 pub const WIDTH: usize = 100;
-/// No page is laid out for fewer columns.
+/// The minimum width of a page, even in a narrower window.
 const WIDTH_MIN: usize = 40;
 /// The width of the labels in front of paragraphs.
 const LABEL_WIDTH: usize = 10;
@@ -41,7 +41,7 @@ impl Page {
         self.hang(label, LABEL_WIDTH, text);
     }
 
-    /// Writes an item of a list below a paragraph. Its further lines align with the end of `marker`.
+    /// Writes a list item below a paragraph. Continuation lines are indented past `marker`.
     pub fn item(&mut self, marker: &str, text: &str) {
         let label = format!("{:LABEL_WIDTH$}{marker}", "");
         self.hang(&label, label.len() + 1, text);
@@ -54,7 +54,7 @@ impl Page {
         }
     }
 
-    /// Gives the first `word` after the byte offset `start` the colour of a severity.
+    /// Highlights the first occurrence of `word` after the byte offset `start` in the colour of a severity.
     pub fn highlight(&mut self, start: usize, word: &str, severity: Severity) {
         if let Some(offset) = self.text[start..].find(word) {
             let start = start + offset;
@@ -92,7 +92,7 @@ impl Page {
         self.marked_table(heads, rows.into_iter().map(|row| (row, None)));
     }
 
-    /// Like [`Page::table`]. Each row that has a severity gets its colour.
+    /// Like [`Page::table`], but each row that has a severity is highlighted in that severity's colour.
     pub fn marked_table<const N: usize>(
         &mut self,
         heads: [&str; N],
@@ -102,6 +102,8 @@ impl Page {
             .into_iter()
             .chain(rows)
             .collect();
+
+        // Fit each column to its longest cell, and then narrow the widest columns until the table fits.
         let mut widths = [0; N];
         for (row, _) in &rows {
             for (width, cell) in widths.iter_mut().zip(row) {
@@ -114,6 +116,7 @@ impl Page {
                 *widest -= 1;
             }
         }
+
         self.text.push('\n');
         for (row, severity) in rows {
             let cells = row
@@ -153,13 +156,13 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Replaces the middle of a text that is too long by `~`. Names and paths tend to differ at their
-/// ends.
+/// Replaces the middle of an overlong text with `~`. Both ends are kept, because names and paths tend to differ there.
 fn shorten(text: &str, width: usize) -> String {
     let characters: Vec<char> = text.chars().collect();
     if characters.len() <= width {
         return text.to_owned();
     }
+
     let head = width.saturating_sub(1) / 2;
     let tail = width / 2;
     characters[..head]

@@ -12,7 +12,7 @@ const HEADS: [&str; 9] = [
     "bucket", "target", "rule", "state", "lag", "backlog", "done", "failed", "missed",
 ];
 
-/// Whether a rule needs an operator.
+/// Whether a rule needs an operator's attention.
 pub fn has_problem(rule: &Rule) -> bool {
     let has_failures = rule
         .replication
@@ -34,7 +34,7 @@ pub fn write_rules<'a>(page: &mut Page, rules: impl IntoIterator<Item = &'a Rule
     }
 }
 
-/// Says how far a rule's scan has come, if that is known.
+/// Describes the progress of a rule's scan, if it is known.
 pub fn describe_scan(rule: &Rule) -> Option<String> {
     let scan = rule.replication.as_ref()?.scan?;
     let mut text = format!(

@@ -43,19 +43,21 @@ const CLASS_HEADS: [&str; 8] = [
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ListedDrives {
     All,
-    /// Only those with a problem of their own, to save room.
+    /// Only the drives and rules that have a problem, to save space on the screen.
     Faulty,
 }
 
 /// Writes the status: the verdict, the data, the nodes and their drives, the rules and the jobs.
 pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     write_health(page, &status.health);
+
     page.text.push('\n');
     write_data(page, status);
     write_cluster(page, status);
     write_write_paths(page, status);
     write_keys(page, status);
     write_classes(page, &status.data.classes);
+
     let members = &status.members;
     let mut by_name: Vec<&Member> = members.iter().collect();
     by_name.sort_by_key(|member| (member.name.len(), &member.name));
@@ -67,12 +69,14 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
         )
     });
     page.marked_table(NODE_HEADS, member_rows);
+
     if members.iter().any(has_notable_drives) {
         write_drives(page, members, listed);
     }
     write_drive_counts(page, members, |drive| {
         drive.slow || drive.counts.is_some_and(|counts| counts.has_faults())
     });
+
     write_rules(
         page,
         status
@@ -108,6 +112,7 @@ fn write_classes(page: &mut Page, classes: &[Class]) {
     if classes.is_empty() {
         return;
     }
+
     let rows = classes.iter().map(|class| {
         let mut profile = class.profile.clone().unwrap_or("-".to_owned());
         if let Some(narrowed) = &class.narrowed_profile {
@@ -149,6 +154,7 @@ fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
             }
         }
     }
+
     if !drives.is_empty() {
         write_drive_table(page, &drives);
     }
@@ -163,6 +169,7 @@ fn write_drive_table(page: &mut Page, drives: &[ListedDrive<'_>]) {
         page.marked_table(DRIVE_HEADS, rows);
         return;
     }
+
     let rows = drives.iter().map(|(member, drive, mark)| {
         let [node, number, path, state, shards, used, free, capacity] = drive_row(member, drive);
         let class = drive.class.clone().unwrap_or("-".to_owned());
@@ -206,6 +213,7 @@ pub fn drives_of(member: &Member) -> String {
         .collect();
     write_drive_table(&mut page, &drives);
     write_drive_counts(&mut page, std::slice::from_ref(member), |_| true);
+
     for drive in &member.drives {
         let label = format!("drive {}", drive.number);
         if let Some(serial) = &drive.serial {
@@ -221,13 +229,15 @@ pub fn drives_of(member: &Member) -> String {
     page.text.trim_start().to_owned()
 }
 
-/// Formats the jobs, each with its last error. A job that is idle and has nothing to report is listed only if `shows_idle`.
+/// Formats the jobs, each with its last error. An idle job with nothing to report is listed only if `shows_idle` is
+/// set.
 pub fn jobs(status: &Status, shows_idle: bool) -> String {
     let mut page = Page::default();
     let has_work_left = |job: &Job| {
         let mut pending = status.data.pending.by_reason();
         pending.any(|(reason, count)| reason == job.name && count.blobs > 0)
     };
+
     let (listed, idle): (Vec<&Job>, Vec<&Job>) = status
         .jobs
         .iter()
@@ -240,12 +250,14 @@ pub fn jobs(status: &Status, shows_idle: bool) -> String {
             &format!("{}, which --all lists", counted(idle.len() as u64, "job")),
         );
     }
+
     for job in &status.jobs {
         if let (Some(error), Some(age_ms)) = (&job.last_error, job.last_error_age_ms) {
             let age = duration(Duration::from_millis(age_ms));
             page.paragraph("error", &format!("{}, {age} ago: {error}", job.name));
         }
     }
+
     if !status.data.is_current {
         page.paragraph(
             "note",
@@ -257,6 +269,7 @@ pub fn jobs(status: &Status, shows_idle: bool) -> String {
             "some objects cannot be repaired or moved now: see `hamster status`",
         );
     }
+
     for member in &status.members {
         if member.is_counted() && status.of(member).is_none() {
             let note = format!(
@@ -269,12 +282,13 @@ pub fn jobs(status: &Status, shows_idle: bool) -> String {
     page.text.trim_start().to_owned()
 }
 
-/// Writes where the metadata is, and the age of the oldest of the nodes' latest checks.
+/// Writes where the metadata is stored, and the time since the last check on the node that was checked least recently.
 fn write_metadata(page: &mut Page, status: &Status) {
     let reports = status.members.iter().filter_map(|member| status.of(member));
     let nodes: Vec<_> = reports
         .filter_map(|report| report.metadata.as_ref())
         .collect();
+
     let mut text = match nodes.len() {
         0 => return,
         1 => "in 1 data directory".to_owned(),
@@ -284,6 +298,7 @@ fn write_metadata(page: &mut Page, status: &Status) {
     if drives > 0 {
         text += &format!(" and on {}", counted(drives as u64, "drive"));
     }
+
     let ages: Option<Vec<u64>> = nodes.iter().map(|node| node.check_age_ms).collect();
     match ages.and_then(|ages| ages.into_iter().max()) {
         Some(ms) => text += &format!(", checked {} ago", duration(Duration::from_secs(ms / 1000))),
@@ -341,6 +356,7 @@ fn write_cluster(page: &mut Page, status: &Status) {
         "cluster",
         &format!("{} ({})", status.cluster_name, status.cluster_id),
     );
+
     let own_member = status.member(status.number);
     let name = own_member.map_or("", |member| &member.name);
     let io = match status.io() {
@@ -361,6 +377,7 @@ fn write_cluster(page: &mut Page, status: &Status) {
             status.version
         ),
     );
+
     if let Some(raft) = &status.raft {
         let role = json_name(raft.state());
         let term = raft.term;
@@ -375,10 +392,10 @@ fn write_cluster(page: &mut Page, status: &Status) {
     }
 }
 
-/// The most drives that are named as using threads.
+/// The maximum number of drives that are listed by name as using threads.
 const NAMED_DRIVES_MAX: usize = 3;
 
-/// Says how the drives are written. If they differ, it names those that use threads.
+/// Writes which I/O interface the drives use for writes. If they use both, lists the drives that use threads.
 fn write_write_paths(page: &mut Page, status: &Status) {
     let mut on_ring = 0_u64;
     let mut on_threads = Vec::new();
@@ -393,6 +410,7 @@ fn write_write_paths(page: &mut Page, status: &Status) {
             }
         }
     }
+
     let ring = format!("through io_uring on {}", counted(on_ring, "drive"));
     let text = match (on_ring, on_threads.len()) {
         (0, 0) => return,
@@ -406,7 +424,7 @@ fn write_write_paths(page: &mut Page, status: &Status) {
     page.paragraph("writes", &text);
 }
 
-/// Writes the encryption state, and the nodes that lack a required master key.
+/// Writes the encryption state, and the nodes that are missing a required master key.
 fn write_keys(page: &mut Page, status: &Status) {
     let Some(Encryption {
         master_key: master,
@@ -416,6 +434,7 @@ fn write_keys(page: &mut Page, status: &Status) {
     else {
         return;
     };
+
     let mut text = format!("AES-256-GCM, master key {master}");
     if !retiring.is_empty() {
         text.push_str(&format!(
@@ -424,8 +443,9 @@ fn write_keys(page: &mut Page, status: &Status) {
         ));
     }
     page.paragraph("keys", &text);
+
     for member in &status.members {
-        // A node that is not ready has a finding, which names the key.
+        // Skip a node that is not ready, because its health finding already mentions the key.
         let Some(report) = status
             .of(member)
             .filter(|report| report.waits_for.is_empty())
@@ -503,7 +523,7 @@ fn drive_state(member: &Member, drive: &Drive) -> String {
     }
 }
 
-/// Names the most serious problem of a drive, if it has any.
+/// Returns the most serious problem of a drive, if it has any.
 fn worst_condition(member: &Member, drive: &Drive) -> Option<String> {
     let condition = if !member.reachable {
         "down"
@@ -550,6 +570,7 @@ fn write_drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Dr
             ]);
         }
     }
+
     if !rows.is_empty() {
         let heads = [
             "node", "drive", "device", "errors", "corrupt", "hangs", "slow", "read ms", "write ms",
@@ -587,6 +608,7 @@ fn job_row(status: &Status, job: &Job) -> [String; 7] {
         }
         _ => "-".to_owned(),
     };
+
     [
         job.name.clone(),
         state.to_owned(),
@@ -612,7 +634,7 @@ fn load_cells(cores: &[Core]) -> [String; 3] {
     ]
 }
 
-/// Formats requests per second, so that a few do not look like none.
+/// Formats requests per second. A low rate gets a decimal place, so that it does not look like zero.
 fn request_rate(rate: f64) -> String {
     if rate > 0.0 && rate < 10.0 {
         format!("{rate:.1}")

@@ -6,7 +6,7 @@ use hamster_node::text::bytes;
 
 use super::page::Page;
 
-/// Writes a table of the buckets and one of the keys, and names the nodes that are missing from both.
+/// Writes the table of buckets and the table of keys, and lists the nodes whose traffic is missing from them.
 pub fn write_traffic(page: &mut Page, report: &TrafficReport) {
     for (noun, all_rates) in [("bucket", &report.buckets), ("key", &report.keys)] {
         if all_rates.is_empty() {

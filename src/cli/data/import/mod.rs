@@ -23,7 +23,7 @@ use crate::cli::remote::{admin_key, ask, http_agent};
 use crate::cli::values::parse_bucket;
 use crate::cli::{Out, print_line};
 
-/// The progress is shown again after this long without an event.
+/// The progress display is refreshed after this long without an event.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The import fails when no server has responded and no byte has moved for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -99,6 +99,7 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
         "HAMSTER_SOURCE_ACCESS_KEY_ID",
         "HAMSTER_SOURCE_SECRET_ACCESS_KEY",
     ];
+
     if flags.from == flags.to {
         return Err(Error::usage("--from and --to are the same server"));
     }
@@ -107,6 +108,7 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
             "--to-bucket renames one bucket: name exactly one BUCKET",
         ));
     }
+
     let source_key = credentials::read_credentials(&environment, NAMES)?.ok_or_else(|| {
         Error::usage(format!(
             "import needs an access key for the source: set {}",
@@ -115,11 +117,13 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
     })?;
     let token = credentials::variable_or_file(&environment, "HAMSTER_SOURCE_SESSION_TOKEN")?;
     let token = token.as_deref().map(String::as_str);
+
     let source_signer = Signer::new(&source_key, token, &flags.from_region);
     let target_signer = Signer::new(&admin_key("import")?, None, &flags.to_region);
     let ca = flags.ca.as_deref();
     let source = Client::new(flags.from.clone(), http_agent(ca)?, Some(source_signer));
     let target = Client::new(flags.to.clone(), http_agent(ca)?, Some(target_signer));
+
     let options = Options {
         buckets: flags.buckets.clone(),
         new_name: flags.to_bucket.clone(),
@@ -143,6 +147,7 @@ fn confirm_deletes(flags: &Flags) -> Result<()> {
     if !flags.prefix.is_empty() {
         place += &format!(", under {}", flags.prefix);
     }
+
     ask(&format!(
         "--delete permanently deletes all that {} lacks from {} (in {place}), including what clients \
          have written there; --dry-run lists it. Continue?",
@@ -150,7 +155,7 @@ fn confirm_deletes(flags: &Flags) -> Result<()> {
     ))
 }
 
-/// Shows the events until the import has ended. Returns the totals.
+/// Shows the events until the import ends, and returns the totals.
 fn follow(events: &flume::Receiver<Event>, is_json: bool, out: Out<'_>) -> Result<Summary> {
     let mut summary = Summary::default();
     let mut progress = Progress::new();
@@ -160,6 +165,7 @@ fn follow(events: &flume::Receiver<Event>, is_json: bool, out: Out<'_>) -> Resul
             Err(RecvTimeoutError::Disconnected) => return Ok(summary),
             received => received.ok(),
         };
+
         if !matches!(event, None | Some(Event::Retrying(_))) {
             last_progress_at = now();
         } else if last_progress_at.elapsed() > STALL_TIMEOUT {
@@ -169,6 +175,7 @@ fn follow(events: &flume::Receiver<Event>, is_json: bool, out: Out<'_>) -> Resul
                 progress.retry_note()
             )));
         }
+
         if let Some(event) = &event {
             summary.add(event);
             progress.add(event);
@@ -197,11 +204,13 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             "this is a dry run: the lines below say what would be done"
         ));
     }
+
     let (result_sender, result) = flume::bounded(1);
     spawn_thread("import", move || {
         let _ = result_sender.send(importer.run());
     })
     .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
+
     let summary = follow(&events, flags.json, out)?;
     let text = if flags.json {
         serde_json::json!({ "totals": summary, "dry_run": flags.dry_run }).to_string()
@@ -211,6 +220,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         summary.to_string()
     };
     print_line(out, format_args!("{text}"))?;
+
     let Ok(outcome) = result.recv() else {
         return Err(Error::failed(
             "the import stopped unexpectedly: run it again",

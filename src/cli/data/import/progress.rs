@@ -1,4 +1,4 @@
-//! Shows the progress of an import on standard error: a bar in a terminal, and otherwise a line now and then.
+//! Shows the progress of an import on standard error: as a bar on a terminal, and otherwise as a periodic line.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Amount {
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// Returns the amount in the unit of the bar.
+    /// Returns the amount in the unit of the bar: bytes, plus [`VERSION_COST_BYTES`] per version.
     fn work(self) -> u64 {
         self.bytes
             .saturating_add(self.versions * VERSION_COST_BYTES)
@@ -35,7 +35,7 @@ impl Amount {
 
 /// The state of the display.
 pub struct Progress {
-    /// It is hidden unless standard error is a terminal.
+    /// The bar, which is hidden unless standard error is a terminal.
     bar: ProgressBar,
     bucket: String,
     done: Amount,
@@ -102,7 +102,7 @@ impl Progress {
         self.bar.suspend(print)
     }
 
-    /// Names the reason for the latest retry, in parentheses; empty if there was none.
+    /// Returns the reason for the latest retry in parentheses, or an empty string if there is none.
     pub fn retry_note(&self) -> String {
         self.retry
             .as_ref()
@@ -110,21 +110,25 @@ impl Progress {
             .unwrap_or_default()
     }
 
-    /// Shows the progress, if that is due.
+    /// Shows the progress, unless it was shown too recently.
     pub fn show(&mut self, summary: &Summary) {
         let elapsed = self.shown_at.elapsed();
         if elapsed < BAR_INTERVAL || (elapsed < LINE_INTERVAL && self.bar.is_hidden()) {
             return;
         }
+
+        // Smooth the rate over about `LINE_INTERVAL`.
         let rate = (summary.bytes - self.shown_bytes) as f64 / elapsed.as_secs_f64();
         let weight = (elapsed.as_secs_f64() / LINE_INTERVAL.as_secs_f64()).min(1.0);
         self.rate += (rate - self.rate) * weight;
+
         let speed = format!("{}/s{}", bytes(self.rate as u64), self.retry_note());
         if self.bar.is_hidden() {
             note(format_args!("{}: {summary}; {speed}", self.bucket));
         } else {
             self.draw_bar(&speed);
         }
+
         if self.done.work() > self.shown_work {
             self.retry = None;
         }
@@ -143,6 +147,7 @@ impl Progress {
             ));
             return;
         }
+
         // A retry sends bytes again, and the source can grow after it was counted.
         let total = self.total;
         self.bar.set_length(total.work());

@@ -1,11 +1,11 @@
-//! Formats the verdict: each cause once, with its consequences and one next step.
+//! Formats the health verdict. Each cause appears once, with its consequences and one next step.
 
 use hamster_node::health::report::json_name;
 use hamster_node::health::{Check, Health, Severity};
 
 use super::page::Page;
 
-/// The most checks of one kind that a finding shows. Many faulty drives must not push an error off
+/// The maximum number of checks of one kind that a finding shows, so that many faulty drives cannot push an error off
 /// the screen.
 const CHECKS_PER_KIND: usize = 3;
 
@@ -14,12 +14,14 @@ pub(super) fn write_health(page: &mut Page, health: &Health) {
     let start = page.text.len();
     page.paragraph("health", &verdict);
     page.highlight(start, &verdict, health.status());
+
     for finding in &health.findings {
         let severity = finding.status();
         let name = match severity {
             Severity::Ok => "note".to_owned(),
             Severity::Warn | Severity::Error => json_name(severity),
         };
+
         let start = page.text.len();
         let mut label = format!("  {name}");
         for cause in messages(&health.checks_at(&finding.causes)) {
@@ -29,6 +31,7 @@ pub(super) fn write_health(page: &mut Page, health: &Health) {
         if severity != Severity::Ok {
             page.highlight(start, &name, severity);
         }
+
         for consequence in messages(&health.checks_at(&finding.consequences)) {
             page.item("-", &consequence);
         }
@@ -36,7 +39,7 @@ pub(super) fn write_health(page: &mut Page, health: &Health) {
     }
 }
 
-/// Returns the messages of some checks, with a count in place of too many of one kind.
+/// Returns the messages of the checks. Beyond [`CHECKS_PER_KIND`] checks of one kind, a count replaces the rest.
 fn messages(checks: &[&Check]) -> Vec<String> {
     let mut messages = Vec::new();
     for same_kind in checks.chunk_by(|first, second| first.name == second.name) {
