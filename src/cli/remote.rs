@@ -43,8 +43,8 @@ pub struct Connection {
     pub data_dir: PathBuf,
     /// URL of a node's admin port, instead of --data-dir
     ///
-    /// It needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, and refuses
-    /// operations that can destroy data or reveal the cluster's keys.
+    /// This needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY. Operations that can destroy data
+    /// or reveal the cluster's keys are not allowed through the admin port.
     #[arg(long, value_name = "URL", global = true, help_heading = "Connection")]
     pub endpoint: Option<Endpoint>,
     /// CA certificates (PEM) for an https --endpoint [default: the system's]

@@ -15,19 +15,19 @@ use crate::cli::values::parse_time;
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// List only the changes by the access key or the role with this name or access key id
+    /// List only the changes made by this access key or role, given by its name or access key id
     #[arg(long, value_name = "NAME")]
     key: Option<String>,
-    /// List only the changes of the bucket, access key or target with this name, or of a tenant ('alice-*')
+    /// List only the changes to this bucket, access key, target or tenant ('alice-*')
     #[arg(long, value_name = "NAME")]
     about: Option<String>,
-    /// List only the changes from this time on, such as 2027-01-02T14:00:00Z or "12h ago"
+    /// List only the changes since this time, such as 2027-01-02T14:00:00Z or "12h ago"
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// List only the changes up to this time
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<u64>,
-    /// Maximum number of records to list; the latest are kept
+    /// Maximum number of records to list; if there are more, the latest are listed
     #[arg(long, value_name = "N", default_value_t = 1000)]
     limit: usize,
 }

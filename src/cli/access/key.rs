@@ -44,7 +44,7 @@ enum Action {
         /// File with the secret access key; - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         secret_file: PathBuf,
-        /// Accept credentials that were revoked or replaced, also for a key that still exists
+        /// Accept credentials that were revoked or replaced, and restore them to the key if it still exists
         #[arg(long)]
         revive: bool,
     },
@@ -57,7 +57,7 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Change a key; permission flags replace all of its permissions
+    /// Change a key; any permission flag replaces all of the key's permissions
     Update {
         #[command(flatten)]
         settings: Settings,
@@ -73,7 +73,7 @@ enum Action {
     Rotate {
         /// Name of the key
         name: String,
-        /// Let the old credentials work for this long, such as 24h
+        /// Keep the old credentials valid for this long, such as 24h
         #[arg(long, value_name = "TIME", value_parser = parse_period_ms)]
         grace: Option<u64>,
     },
@@ -87,7 +87,8 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Delete a key; its presigned URLs, its sessions and the service accounts that it has or created stop working too
+    /// Delete a key. Its presigned URLs, its sessions, and the service accounts that it owns or created stop working
+    /// too
     Revoke {
         /// Name of the key
         name: String,
@@ -97,7 +98,7 @@ enum Action {
     },
     /// Show which policy statement allows or denies a request; exits with 1 if it is denied
     Check {
-        /// Name of the key, root or anonymous
+        /// Name of the key; the names root and anonymous are also accepted
         name: String,
         /// Action, such as s3:GetObject
         action: String,
@@ -118,15 +119,15 @@ struct Settings {
     /// Allow getting and listing the objects of this bucket or prefix, or of all buckets with '*'; repeatable
     #[arg(long, value_name = "BUCKET[/PREFIX]", help_heading = "Permissions")]
     read: Vec<String>,
-    /// Allow putting and deleting the objects of this bucket or prefix, and without a prefix, creating the bucket;
-    /// this does not include --read
+    /// Allow putting and deleting the objects of this bucket or prefix. Without a prefix, also allow creating the
+    /// bucket. This does not include --read
     #[arg(long, value_name = "BUCKET[/PREFIX]", help_heading = "Permissions")]
     write: Vec<String>,
-    /// File with a policy in AWS's JSON; - for standard input
+    /// File with a policy in AWS's JSON format; - for standard input
     #[arg(long, value_name = "FILE", help_heading = "Permissions")]
     policy: Option<PathBuf>,
-    /// Allow everything in S3 that no policy denies; without --policy, also allow managing keys and
-    /// operating the cluster
+    /// Allow every S3 action that no policy denies. Without --policy, also allow managing keys and operating the
+    /// cluster
     #[arg(long, help_heading = "Permissions")]
     admin: bool,
     /// Allow read-only admin commands and viewing the console; this gives no access to objects
@@ -163,8 +164,8 @@ struct Settings {
         help_heading = "Web identity"
     )]
     oidc_subject: Vec<String>,
-    /// Claim that a token must have, such as groups=admins, with * and ? as wildcards; repeatable.
-    /// One value must match for each name
+    /// Claim that a token must have, such as groups=admins, with * and ? as wildcards; repeatable. If a name is
+    /// repeated, one of its patterns must match
     #[arg(long, value_name = "NAME=PATTERN", value_parser = parse_claim, requires = "oidc_issuer", help_heading = "Web identity")]
     oidc_claim: Vec<ClaimRule>,
     /// CA certificates (PEM) for the issuer's HTTPS [default: the system's]
@@ -175,7 +176,7 @@ struct Settings {
         help_heading = "Web identity"
     )]
     oidc_ca: Option<PathBuf>,
-    /// The issuer's public keys (JWKS), if the cluster cannot fetch them
+    /// File with the issuer's public keys (JWKS), if the cluster cannot fetch them
     #[arg(
         long,
         value_name = "FILE",

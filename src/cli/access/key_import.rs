@@ -32,10 +32,10 @@ pub struct Flags {
     /// Name of MinIO's root user, to import its service accounts too
     #[arg(long, value_name = "NAME")]
     root_user: Option<String>,
-    /// A bucket that was imported with --to-bucket; repeatable
+    /// Old and new name of a bucket that was imported with --to-bucket; repeatable
     #[arg(long, value_name = "OLD=NEW", value_parser = parse_rename)]
     rename: Vec<Rename>,
-    /// Revoke each key that has the access key id of an account, and create it again
+    /// Revoke and recreate each existing key that has the access key id of an imported account
     #[arg(long)]
     replace: bool,
     /// Accept credentials that were revoked or replaced in this cluster

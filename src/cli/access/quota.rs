@@ -21,16 +21,16 @@ pub struct Flags {
     remote: Remote,
     /// Bucket, tenant ('alice-*') or folder (home/alice/) to show or to limit [default: show all]
     name: Option<String>,
-    /// Maximum size of its versions, uploaded parts and metadata, such as 500GiB, or none
+    /// Maximum total size of versions, uploaded parts and metadata, such as 500GiB, or none
     #[arg(long, value_name = "SIZE", requires = "name", value_parser = size_or("none"))]
     bytes: Option<u64>,
-    /// Maximum number of its versions, delete markers and open uploads, or none
+    /// Maximum total number of versions, delete markers and open uploads, or none
     #[arg(long, value_name = "COUNT", requires = "name", value_parser = count_or("none"))]
     objects: Option<u64>,
     /// Maximum number of a tenant's buckets, or none
     #[arg(long, value_name = "COUNT", requires = "name", value_parser = count_or("none"))]
     buckets: Option<u64>,
-    /// Maximum size of a tenant's or a folder's history, or default for the same as --bytes
+    /// Maximum size of a tenant's or a folder's history; the value default uses the limit of --bytes
     #[arg(long, value_name = "SIZE", requires = "name", value_parser = size_or("default"))]
     history: Option<u64>,
     /// Remove the limits of a tenant or a folder, and stop tracking its usage

@@ -42,19 +42,19 @@ use crate::cli::remote::{Remote, admin_key};
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// File that declares buckets, keys and targets; several are applied as one
+    /// File that declares buckets, keys and targets; several files are applied together
     #[arg(value_name = "FILE", required_unless_present = "export")]
     files: Vec<PathBuf>,
     /// Show the differences, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Revoke the keys and roles that no file declares, except those of the IAM API and of `mc admin`
+    /// Revoke the keys and roles that no file declares, except those that the IAM API or `mc admin` manages
     #[arg(long)]
     prune: bool,
     /// Give this key the declared credentials even if they were revoked or replaced; repeatable
     #[arg(long, value_name = "KEY")]
     revive: Vec<String>,
-    /// Print the cluster's present state as such a file, without secrets
+    /// Print the cluster's current state in the format of such a file, without secrets
     #[arg(long, conflicts_with_all = ["files", "dry_run", "prune", "revive"])]
     export: bool,
 }

@@ -31,7 +31,7 @@ const ALL_STOPPING_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// Name, number or id of the node to stop [default: the node that is asked]
+    /// Name, number or id of the node to stop [default: the node that this command connects to]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// The same as --node
@@ -40,7 +40,7 @@ pub struct Flags {
     /// Wait up to this long for the answer YES, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
-    /// Announce that the node that is asked is to stop: after a YES, all other nodes get NO for a minute
+    /// Reserve the stop for the node that this command connects to: after a YES, all other nodes get NO for a minute
     #[arg(long, conflicts_with_all = ["node", "operand"])]
     reserve: bool,
 }

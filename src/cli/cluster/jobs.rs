@@ -18,7 +18,7 @@ pub struct Flags {
     /// Stop the job instead of starting it
     #[arg(long)]
     cancel: bool,
-    /// Return at once, without showing the progress
+    /// Return immediately, without showing the progress
     #[arg(long)]
     no_wait: bool,
 }
@@ -42,7 +42,7 @@ impl Flags {
 pub struct OptimizeFlags {
     #[command(flatten)]
     job: Flags,
-    /// Go ahead even if objects would tolerate fewer failures, or a node is still joining
+    /// Proceed even if objects would tolerate fewer failures, or a node is still joining
     #[arg(long)]
     yes: bool,
 }

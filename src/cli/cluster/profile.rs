@@ -9,7 +9,7 @@ use crate::cli::remote::Remote;
 /// The flags of `profile`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// Data and parity shards to pin, such as 4+2, or auto to follow the size of the cluster
+    /// Numbers of data and parity shards to pin, such as 4+2, or auto to choose them by the size of the cluster
     #[arg(value_name = "K+M|auto")]
     profile: Option<String>,
     #[command(flatten)]

@@ -19,7 +19,7 @@ struct TargetFlags {
     /// The same as --node
     #[arg(value_name = "NODE", conflicts_with = "node")]
     operand: Option<String>,
-    /// Number or path of one of its drives [default: the whole node]
+    /// Number or path of one of the node's drives [default: the whole node]
     #[arg(long, value_name = "DRIVE")]
     drive: Option<String>,
 }
@@ -29,11 +29,11 @@ struct TargetFlags {
 pub struct DrainFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Do not ask for confirmation, even if the profile is lowered, fewer failures are tolerated or
-    /// space is short
+    /// Do not ask for confirmation, even if the drain lowers the profile, reduces fault tolerance or leaves too little
+    /// space
     #[arg(long, alias = "reencode")]
     yes: bool,
-    /// Return at once, without showing the progress
+    /// Return immediately, without showing the progress
     #[arg(long)]
     no_wait: bool,
 }
@@ -43,7 +43,7 @@ pub struct DrainFlags {
 pub struct UndrainFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Do not ask for confirmation, even if fewer failures are tolerated
+    /// Do not ask for confirmation, even if the change reduces fault tolerance
     #[arg(long)]
     yes: bool,
 }
@@ -56,8 +56,8 @@ pub struct RemoveFlags {
     /// Remove the node or drive even if it still holds shards
     #[arg(long)]
     force: bool,
-    /// Do not ask for confirmation, even if objects are lost, the profile is lowered, fewer
-    /// failures are tolerated or an upgrade can no longer be rolled back
+    /// Do not ask for confirmation, even if the removal loses objects, lowers the profile, reduces fault tolerance or
+    /// prevents the rollback of an upgrade
     #[arg(long)]
     yes: bool,
 }

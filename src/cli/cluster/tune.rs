@@ -22,42 +22,42 @@ pub struct Flags {
     /// Bytes per second that each node writes for repair, drain and rebalancing, such as 100MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate_or_default)]
     repair_rate: Option<u64>,
-    /// Maximum bytes per second that each node's scrub reads [default: 200MiB]
+    /// Maximum bytes per second that the scrub reads on each node [default: 200MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_rate_or_default)]
     scrub_rate: Option<u64>,
     /// Time in which the continuous scrub reads every shard once [default: 14d]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     scrub_interval: Option<u64>,
-    /// How long a node or drive is down before its shards are rebuilt elsewhere [default: 10m]
+    /// How long a node or drive must be down before its shards are rebuilt elsewhere [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     out_delay: Option<u64>,
-    /// Longest time between two checks and checkpoints of the metadata [default: 24h]
+    /// Maximum time between two checkpoints of the metadata, each of which also checks it [default: 24h]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     backup_interval: Option<u64>,
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     default_acls: Option<bool>,
-    /// Give new buckets a history for point-in-time recovery, such as 7d. A bucket can be deleted
-    /// only after its history has been turned off on a node [default: off]
+    /// Give new buckets a history with this window for point-in-time recovery, such as 7d. Such a bucket cannot be
+    /// deleted until its history has been turned off on a node [default: off]
     #[arg(long, value_name = "WINDOW|off", value_parser = parse_default_window)]
     default_history: Option<u64>,
-    /// Allow pages from this origin to use the buckets that have no CORS rules, such as
-    /// https://app.example.com or '*'; repeatable [default: off]
+    /// Allow web pages from this origin, such as https://app.example.com or '*', to use the buckets that have no CORS
+    /// rules; repeatable [default: off]
     #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
     #[allow(rustdoc::bare_urls)]
     default_cors: Vec<String>,
-    /// Behave as MinIO does where its clients depend on that, and serve the `mc admin` commands for
-    /// users, policies and quotas [default: off]
+    /// Imitate MinIO where its clients depend on its behaviour, and serve the `mc admin` commands for users, policies
+    /// and quotas [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     minio_compat: Option<bool>,
-    /// Place objects on SSDs or hard drives by their size and storage class [default: on, unless
-    /// version 0.3 has founded the cluster]
+    /// Place objects on SSDs or hard drives by their size and storage class [default: on, unless the cluster was
+    /// created by version 0.3]
     #[arg(long, value_name = "on|off", value_parser = parse_switch_on_by_default)]
     drive_classes: Option<bool>,
-    /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
+    /// Maximum number of changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
     #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
-    /// Maximum size of the audit log on each node, of which each key gets a sixteenth [default: 128MiB]
+    /// Maximum size of the audit log on each node; each key may use a sixteenth of it [default: 128MiB]
     #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
     audit_limit: Option<u64>,
     /// Maximum number of buckets in the cluster [default: 100000]
@@ -66,10 +66,10 @@ pub struct Flags {
     /// Accept Signature Version 2 in headers, presigned URLs and forms [default: on]
     #[arg(long, value_name = "on|off", value_parser = parse_switch_on_by_default)]
     signature_v2: Option<bool>,
-    /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
+    /// Confirm that the clock of a one-node cluster is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
     trust_clock: bool,
-    /// Accept labels that tolerate fewer failures, or drive classes that take more space
+    /// Proceed even if new labels reduce fault tolerance, or drive classes use more space
     #[arg(long)]
     yes: bool,
     /// Name, number or id of the node whose labels to show or change
@@ -81,7 +81,7 @@ pub struct Flags {
     /// Physical machine of that node
     #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
     host: Option<String>,
-    /// Capacity of that node, which sets its share of new shards [default: the size of its drives]
+    /// Capacity of that node, which determines its share of new shards [default: the size of its drives]
     #[arg(
         long,
         value_name = "SIZE",

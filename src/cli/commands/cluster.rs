@@ -16,15 +16,15 @@ pub const MONITORING: &[Command] = &[
         name: "status",
         summary: "Show the health and the load of the cluster",
         description: "\
-Prints the verdict (OK, WARN or ERROR), and each cause with its consequences and a next step. The
-space, the nodes, their drives and the running jobs follow. It also works without a quorum. Rates
-and latencies cover the last 5 to 10 seconds.
+Prints the health verdict (OK, WARN or ERROR), and each problem with its consequences and a next
+step. It then shows the space, the nodes, their drives and the running jobs. The command also works
+without a quorum. Rates and latencies cover the last 5 to 10 seconds.
 
   tolerates  how many more failures of one kind leave every object readable; for nodes, hosts and
              zones, the cluster must also keep its quorum
   used       space that shards occupy on the node
-  room       size of the large objects that still fit on a class of drives
-  small      profile of the small objects of a class, which are stored as copies
+  room       total size of the large objects that still fit on a class of drives
+  small      profile of a class's small objects, which are stored as whole copies
   traffic    bytes that clients send and receive
   busy       share of time in which the cores ran tasks
   4xx/s      client errors per second; 5xx/s are server errors
@@ -74,8 +74,8 @@ that took 0.1 ms or more:
         name: "jobs",
         summary: "Show the progress and the errors of the background jobs",
         description: "\
-Sums each job over the nodes that respond. `done` counts objects and parts since each node
-started, and shards for the scrub.",
+The figures for each job are totals over the nodes that respond. `done` is the number of objects
+and parts processed since each node started; for the scrub, it is the number of shards.",
         examples: &["hamster jobs --data-dir /var/lib/hamster"],
         flags: jobs::ListFlags::augment_args,
         run: |matches, out| jobs::list(&flags(matches)?, out),
@@ -88,7 +88,8 @@ Prints the state, bucket, key and version of each object, or the id of an open u
 unavailable object can be read again when its nodes and drives return. A lost object has too few
 intact shards.
 
-A copy can share the shards of its original. Both are then listed, and marked as shared.",
+An object that was made by an S3 copy can share the shards of its original. Both objects are then
+listed, and marked as shared.",
         examples: &[
             "hamster damaged --data-dir /var/lib/hamster",
             "hamster damaged --limit 100000 --json",
@@ -104,12 +105,13 @@ pub const OPERATIONS: &[Command] = &[
         name: "can-stop",
         summary: "Check whether a node can be stopped safely",
         description: "\
-Prints YES if, without the node, the others are ready, keep a quorum, and can read every object and
-store new ones. You can ask any member.
+Prints YES if the other nodes are ready and, without this node, would keep a quorum and could read
+every object and store new ones. You can ask any member.
 
---wait ends early if the cluster has fewer than three nodes, if the node has not served requests for
-15 seconds, or if all nodes ask with --reserve. If some are down, the others must do so for two
-minutes. While it waits, the reason also appears in the log of the node that is asked.
+--wait stops early if waiting cannot help: if the cluster has fewer than three nodes, if the node
+has not served requests for 15 seconds, or if all nodes are asking to stop with --reserve. If some
+nodes are down, it stops once all the others have been asking for two minutes. While the command
+waits, the node that it connects to also logs the reason.
 
 Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         examples: &[
@@ -123,9 +125,9 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         name: "drive",
         summary: "Add, replace or list the drives of a running node",
         description: "\
-Run it on the node's machine. The directory must exist, be empty, and belong to the node's user.
-The node remembers the drive, so its flags need no change. To retire a drive, use `hamster drain`
-and then `hamster remove`.",
+Run this command on the node's machine. A new drive's directory must exist, be empty, and belong to
+the node's user. The node remembers the drive, so you need not change its flags. To retire a drive,
+use `hamster drain` and then `hamster remove`.",
         examples: &[
             "hamster drive list",
             "hamster drive add /mnt/disk4",
@@ -139,7 +141,8 @@ and then `hamster remove`.",
         summary: "Move all shards off a node or a drive",
         description: "\
 Shows what will move, and waits until no shards are left. If the node or drive is down, its shards
-are rebuilt from the others. After Ctrl-C the drain continues; `hamster undrain` cancels it.",
+are rebuilt from the remaining shards. The drain continues after Ctrl-C; `hamster undrain` cancels
+it.",
         examples: &[
             "hamster drain --node node-3",
             "hamster drain --node node-3 --drive /mnt/disk2 --no-wait",
@@ -151,8 +154,8 @@ are rebuilt from the others. After Ctrl-C the drain continues; `hamster undrain`
         name: "undrain",
         summary: "Let a drained node or drive hold shards again",
         description: "\
-Rebalancing moves shards back to it. This also cancels the removal of a node, unless that is
-complete.",
+Rebalancing then moves shards back to the node or drive. This command also cancels the removal of a
+node, unless the removal is already complete.",
         examples: &[
             "hamster undrain --node node-3",
             "hamster undrain --node node-3 --drive 2",
@@ -164,9 +167,10 @@ complete.",
         name: "remove",
         summary: "Permanently remove a drained node or drive from the cluster",
         description: "\
-Refuses if the node or drive still holds shards, or if the remaining voters would have no quorum.
-With --force it abandons the shards, after showing which objects would be lost. A removal cannot be
-undone: the node's process exits, and the machine can return only with a new data directory.",
+Fails if the node or drive still holds shards, or if the remaining voters would have no quorum.
+With --force, the command shows which objects would be lost, and then abandons the shards. A
+removal cannot be undone: the node's process exits, and the machine can rejoin only with a new data
+directory.",
         examples: &[
             "hamster remove --node node-3",
             "hamster remove --node node-3 --drive 2 --force",
@@ -179,8 +183,8 @@ undone: the node's process exits, and the machine can return only with a new dat
         summary: "Re-encode all objects to the cluster's current profile",
         description: "\
 After you add nodes or drives, repair re-encodes only the objects that need more parity. This
-command re-encodes the rest at the repair rate, which saves space or adds parity. After Ctrl-C the
-job continues.",
+command re-encodes all other objects, which saves space or adds parity. It runs at the repair rate,
+and continues after Ctrl-C.",
         examples: &[
             "hamster optimize --data-dir /var/lib/hamster",
             "hamster optimize --cancel",
@@ -192,8 +196,8 @@ job continues.",
         name: "scrub",
         summary: "Read and verify every shard and the metadata now",
         description: "\
-Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. After Ctrl-C
-the scrub continues.
+Each node begins a new pass at the scrub rate, and repair rebuilds any damaged shards. The scrub
+continues after Ctrl-C.
 
 Exit code: 0 everything is intact, 1 something is damaged or was not read.",
         examples: &[
@@ -207,12 +211,12 @@ Exit code: 0 everything is intact, 1 something is damaged or was not read.",
         name: "profile",
         summary: "Show or pin the erasure-coding profile",
         description: "\
-An object is stored as K data and M parity shards, and survives the loss of any M. By default the
-profile depends on the number of nodes and drives. If the new profile has more parity, existing
-objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-encode them.
+An object is stored as K data and M parity shards, and survives the loss of any M of them. By
+default, the profile depends on the number of nodes and drives. If the new profile has more parity,
+existing objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-encode them.
 
-A class of drives that is too small for the profile has fewer data shards. The command shows the
-profile of each class.",
+If a class of drives has too few drives for the profile, its objects get fewer data shards. The
+command shows the profile of each class.",
         examples: &[
             "hamster profile",
             "hamster profile 8+3",
@@ -226,7 +230,7 @@ profile of each class.",
         summary: "Show or change the cluster's settings and a node's labels",
         description: "\
 A change applies to the whole cluster, and survives restarts. The value `default` resets a setting.
-After a change of labels, shards move to restore their spread over zones and hosts.",
+If you change a node's labels, shards move so that they are again spread across zones and hosts.",
         examples: &[
             "hamster tune --repair-rate 200MiB",
             "hamster tune --out-delay 1h --scrub-interval default",
@@ -239,15 +243,15 @@ After a change of labels, shards move to restore their spread over zones and hos
         name: "quota",
         summary: "Show the usage of buckets, tenants and folders, or limit it",
         description: "\
-A tenant, such as 'alice-*', is all buckets whose names begin with that prefix. A folder, such as
-home/alice/, is the keys of one bucket that begin with it. Naming either makes the cluster track
-its exact usage from then on, even without a limit. Tenants cannot be nested, and neither can
-folders.
+A tenant, such as 'alice-*', consists of all buckets whose names begin with a prefix. A folder,
+such as home/alice/, consists of the keys in one bucket that begin with a prefix. Once you pass a
+tenant or a folder to this command, the cluster tracks its exact usage, even if you set no limit.
+Tenants cannot be nested, and neither can folders.
 
-Versions, delete markers and open uploads count as objects. Versions, uploaded parts and the
-metadata beyond its first MiB count as bytes. A write that would exceed a quota gets 403
-QuotaExceeded, but an object can still be deleted. A quota belongs to its name: you can set it
-before creating a bucket, and it remains after the bucket is deleted.",
+Versions, delete markers and open uploads count as objects. Versions, uploaded parts and metadata
+count as bytes, but the first MiB of metadata is free. A write that would exceed a quota fails with
+403 QuotaExceeded, but objects can still be deleted. A quota is tied to a name: you can set it
+before creating the bucket, and it remains after the bucket is deleted.",
         examples: &[
             "hamster quota --data-dir /var/lib/hamster",
             "hamster quota photos --bytes 500GiB --objects none",

@@ -12,8 +12,8 @@ pub const DATA: &[Command] = &[
         name: "bucket",
         summary: "Create, list, show and delete buckets",
         description: "\
-It needs no S3 client, and with --data-dir no credentials. To change a bucket's settings, use
-`hamster apply` or an S3 client.",
+This command needs no S3 client. With --data-dir, it needs no credentials either. To change a
+bucket's settings, use `hamster apply` or an S3 client.",
         examples: &[
             "hamster bucket create photos --versioning",
             "hamster bucket create backups --history 7d",
@@ -27,14 +27,17 @@ It needs no S3 client, and with --data-dir no credentials. To change a bucket's 
         name: "history",
         summary: "Set up point-in-time recovery, and see who has changed what",
         description: "\
-With a window, a bucket keeps what is replaced or deleted, with or without versioning. `hamster
-rewind` restores it to any second of that window, and --changes helps to find the right one. Any S3
-client can also read it at such a time, under a name such as photos--at-20270102t140000z (UTC). A
-bucket with a long name has a shorter one for that, which this command shows.
+A bucket with a history keeps replaced and deleted objects for a period called its window, with or
+without versioning. `hamster rewind` restores the bucket to any second of the window, and --changes
+helps you find the right one.
 
-No S3 credential can destroy history or raise its limit: --purge, --drop-after, a shorter --window
-and a higher --limit work only on a node, with --data-dir. A bucket cannot be deleted while it has
-a history.",
+A view shows the bucket as it was at one second. Any S3 client can read a view under a bucket name
+such as photos--at-20270102t140000z (UTC). If the bucket's name is long, its views use a shorter
+name, which this command shows.
+
+S3 credentials can neither destroy history nor raise its limit: --purge, --drop-after, a shorter
+--window and a higher --limit work only on a node, with --data-dir. A bucket cannot be deleted
+while it has a history.",
         examples: &[
             "hamster history photos --window 7d --limit 500GiB",
             "hamster history photos",
@@ -48,12 +51,13 @@ a history.",
         name: "rewind",
         summary: "Restore a bucket to an earlier time (point-in-time recovery)",
         description: "\
-It shows what would return, change and be deleted, and asks. Then the cluster restores or deletes
-the objects that differ, also after Ctrl-C or a restart. It leaves keys alone that clients change
-after the preview, and removes no version of a versioned bucket. Another rewind undoes it.
+Shows which objects would be brought back, changed and deleted, and asks for confirmation. The
+cluster then restores or deletes the objects that differ, and continues after Ctrl-C or a restart.
+A rewind skips the keys that clients change after the preview, and never removes a version from a
+versioned bucket. You can undo it with another rewind.
 
-The bucket needs a window from `hamster history`. To find the time, run `hamster history BUCKET
---changes`. The command exits with 1 if a key was skipped or could not be restored.",
+The bucket must have a history; see `hamster history`. To find the right time, run `hamster history
+BUCKET --changes`. The command exits with 1 if a key was skipped or could not be restored.",
         examples: &[
             "hamster rewind photos --to 2027-01-02T14:00:00Z",
             "hamster rewind photos --to 2027-01-02T14:00:00Z --prefix 2026/ --dry-run",
@@ -63,11 +67,12 @@ The bucket needs a window from `hamster history`. To find the time, run `hamster
     },
     Command {
         name: "import",
-        summary: "Copy buckets from another S3 server, with their history",
+        summary: "Copy buckets from another S3 server, with all their versions",
         description: "\
-Copies and verifies all versions and delete markers with their times, ETags, tags and locks, and
-the settings of the buckets. It never changes the source. Run it again to resume, or to catch up.
-It lists what it could not copy, and exits with 1 if a version or a bucket is missing.
+Copies and verifies all versions and delete markers, with their times, ETags, tags and locks, and
+copies the settings of the buckets. The source is never changed. Run the command again to resume,
+or to catch up with later changes. It lists everything that it could not copy, and exits with 1 if
+a version or a bucket is missing.
 
 Set the source's credentials in HAMSTER_SOURCE_ACCESS_KEY_ID and HAMSTER_SOURCE_SECRET_ACCESS_KEY
 (and HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and
@@ -85,8 +90,8 @@ HAMSTER_SECRET_ACCESS_KEY.",
         summary: "Manage the destinations of notifications and replication",
         description: "\
 A target is a webhook, a Kafka topic or an S3 server. A bucket's notification or replication
-configuration names it by the ARN that `add` prints. Secrets are stored encrypted, and are never
-shown. A target that fails is retried, and catches up by itself.",
+configuration refers to a target by the ARN that `add` prints. Secrets are stored encrypted, and
+are never shown. If a target fails, the cluster retries, and the target catches up automatically.",
         examples: &[
             "hamster target add thumbnails --webhook https://app.example.com/events",
             "hamster target add audit --kafka 192.0.2.5:9092 --topic s3-events",
@@ -103,14 +108,15 @@ shown. A target that fails is retried, and catches up by itself.",
         description: "\
 `status` shows for each rule:
 
-  lag      age of the oldest change that the replica lacks
+  lag      age of the oldest change that has not reached the replica
   backlog  changes that the rule has yet to handle
-  failed   versions that cannot be copied, and are retried
-  missed   changes dropped by a full log, if the rule copies deletions
+  failed   versions that could not be copied, and are being retried
+  missed   changes that were dropped from a full change log, if the rule copies deletions
 
-`verify` compares both buckets, and copies what is missing. It deletes nothing, but overwrites the
-tags of copies: after a failover, use `wait`. After Ctrl-C it continues. It exits with 1 if a
-version could not be repaired, or if a current object is not current at the replica.",
+`verify` compares the bucket with its replica, and copies what is missing. It deletes nothing, but
+it overwrites the tags at the replica, so use `wait` instead after a failover. It continues after
+Ctrl-C. It exits with 1 if a version could not be repaired, or if the current version of an object
+is not the current version at the replica.",
         examples: &[
             "hamster replication status --data-dir /var/lib/hamster",
             "hamster replication verify photos",
@@ -122,8 +128,9 @@ version could not be repaired, or if a current object is not current at the repl
         name: "watch",
         summary: "Print the changes of a bucket as lines of JSON",
         description: "\
-Prints each change once, in commit order, with a cursor. With --cursor, it continues after that
-change, at any node and up to 24 hours later. It fails rather than skip a change.",
+Prints each change once, in commit order, with a cursor. With --cursor, the command resumes after
+that change. A cursor works on any node, for up to 24 hours. The command fails rather than skip a
+change.",
         examples: &[
             "hamster watch photos",
             "hamster watch photos --prefix 2026/ --cursor 00000000000000000000002A-d68f0b43",
@@ -135,28 +142,31 @@ change, at any node and up to 24 hours later. It fails rather than skip a change
         name: "backup",
         summary: "Write a backup of the metadata while the cluster runs",
         description: "\
-The file is a snapshot of all buckets, object names, versions, locks, settings and shard
-locations. It contains no object data and no private keys. `hamster recover --from` restores it
-for use with the surviving drives.",
+The file is a snapshot of all buckets, object names, versions, locks, settings and shard locations.
+It contains no object data and no private keys. `hamster recover --from` restores the metadata from
+it; the object data must come from the surviving drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),
     },
     Command {
         name: "recover",
-        summary: "Restart a cluster that has lost its quorum or metadata for good",
+        summary: "Restart a cluster after permanent loss of its quorum or metadata",
         description: "\
-Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with
-2; with --force it makes that node the only voter. The other survivors return with `hamster join
---readmit`. Do not use it while the missing nodes may come back.
+Stop all surviving nodes, and run this command on one of them. Without --force, it only explains
+what would be lost, and exits with 2. With --force, it makes that node the only voter. The other
+survivors then rejoin with `hamster join --readmit`. Do not recover while the missing nodes may
+still come back.
 
-It uses whatever is intact in the data directory and on the drives. With --drive or --from, the
-data directory may be empty. To test a backup, omit --drive.
+The recovery uses whatever is intact in the data directory and on the drives. With --drive or
+--from, the data directory may be empty. To test a backup, omit --drive.
 
-It also ends an inconsistency that no rebuild repairs, by keeping the objects that are left.
+A recovery also resolves inconsistent metadata that a rebuild cannot repair. It keeps the objects
+that the metadata still lists.
 
-If no recovery is waiting, --confirm releases the shards that the node keeps because a drive does
-not match the metadata (`sweep_held` in `hamster status`).",
+--confirm has a second use. If a drive does not match the metadata (`sweep_held` in `hamster
+status`), the node keeps the unreferenced shards on that drive. If no recovery is waiting for
+confirmation, --confirm lets the node delete those shards.",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
             "hamster recover --from hamster.backup --drive /mnt/d1 --drive /mnt/d2 --force",

@@ -28,7 +28,7 @@ const OTHER: &[Command] = &[
         name: "completions",
         summary: "Print a completion script for a shell",
         description: "\
-Save it where the shell looks for completions. The Debian package installs it.",
+Save the script where your shell looks for completions. The Debian package installs it for you.",
         examples: &["hamster completions bash"],
         flags: help::CompletionFlags::augment_args,
         run: |matches, out| help::completions(&flags(matches)?, out),

@@ -15,15 +15,15 @@ pub const SETUP: &[Command] = &[
         name: "serve",
         summary: "Run a node",
         description: "\
-Runs the node in a data directory that `init` or `join` created, until SIGTERM or Ctrl-C. With a
-token, a new node first joins the cluster.
+Runs the node in a data directory that `init` or `join` created, until SIGTERM or Ctrl-C. If you
+give a token, a new node first joins the cluster.
 
-Set the root credentials in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in
-the same variables with the suffix _FILE. All nodes need the same credentials.
+Set the root credentials in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY. To read them from
+files instead, add the suffix _FILE to these variables. All nodes need the same credentials.
 
 With --peer and HAMSTER_CLUSTER_SECRET, nodes form a cluster without `init` and tokens. Give every
-node the same list. The first node in it creates the cluster once all the others have confirmed
-that they are empty.
+node the same list of peers. The first node in the list creates the cluster once all the others
+have confirmed that they are empty.
 
 Certificates are reloaded when their files change.",
         examples: &[
@@ -37,9 +37,9 @@ Certificates are reloaded when their files change.",
         name: "quickstart",
         summary: "Run a one-node cluster for trying Hamster",
         description: "\
-Creates a cluster, root credentials and a bucket unless they exist, serves S3, and prints shell
-lines that configure the aws CLI. To choose the credentials, set HAMSTER_ACCESS_KEY_ID and
-HAMSTER_SECRET_ACCESS_KEY.",
+Creates a cluster, root credentials and a bucket, unless they already exist. It then serves S3, and
+prints shell commands that configure the aws CLI. To choose the credentials yourself, set
+HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY.",
         examples: &[
             "hamster quickstart",
             "hamster quickstart --data-dir /data --s3 :9000 --bucket photos --bucket backups",
@@ -56,8 +56,8 @@ HAMSTER_SECRET_ACCESS_KEY.",
         summary: "Set up buckets, keys and targets from a file",
         description: "\
 Checks the whole file, and then changes only what differs: new secrets and restrictions first, and
-grants last. What the file does not mention stays as it is. It never deletes a bucket or enables a
-key. If it is interrupted, run it again. The file is TOML:
+grants last. Anything that the file does not mention stays as it is. The command never deletes a
+bucket or enables a disabled key. If it is interrupted, run it again. The file is TOML:
 
   [buckets.photos]
   versioning = true
@@ -67,8 +67,9 @@ key. If it is interrupted, run it again. The file is TOML:
   secret = { env = \"GALLERY_SECRET\" }
   read = [\"photos\"]
 
-A change that conflicts with the cluster is skipped, with the grants that rely on it. The others are
-made, and the command fails. Credentials that were revoked or replaced come back only with --revive.",
+If a change conflicts with the state of the cluster, the command skips that change and the grants
+that rely on it, makes all other changes, and then fails. Credentials that were revoked or replaced
+are restored only with --revive.",
         examples: &[
             "hamster apply hamster.toml --dry-run",
             "hamster apply hamster.toml --endpoint https://node-1.example.com:9001",
@@ -93,8 +94,8 @@ once per cluster, then start the node with `hamster serve`. Other nodes use `ham
         name: "token",
         summary: "Print a token that lets one node join the cluster",
         description: "\
-Run it on any member. The token is a secret, admits one node, and expires. The member may be
-stopped now, but must be running when the new node joins.",
+Run this command on any member. The token is a secret, admits one node, and expires. The member
+need not be running when you create the token, but must be running when the new node joins.",
         examples: &["hamster token --data-dir /var/lib/hamster --ttl 14d"],
         flags: token::Flags::augment_args,
         run: |matches, out| token::run(&flags(matches)?, out),
@@ -103,12 +104,12 @@ stopped now, but must be running when the new node joins.",
         name: "join",
         summary: "Add a new node to an existing cluster",
         description: "\
-Run it on the new node, with a token from `hamster token`. Then start the node with `hamster
-serve`. A join that failed can be repeated.
+Run this command on the new node, with a token from `hamster token`. Then start the node with
+`hamster serve`. If a join fails, you can repeat it.
 
-With --readmit, a stopped member rejoins: it keeps its shards and fetches the metadata from the
-cluster. Use it after `hamster recover` on another node, or if the data directory is stale or
-lost.",
+With --readmit, a stopped member rejoins: it keeps its shards, and fetches the metadata from the
+cluster. Use --readmit after `hamster recover` on another node, or if the data directory is stale
+or lost.",
         examples: &[
             "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file token.txt",
             "hamster join --listen 192.0.2.4:7946 --token-file token.txt --replaces node-3",
@@ -125,8 +126,8 @@ pub const SECURITY: &[Command] = &[
         name: "key",
         summary: "Manage the access keys of applications and people",
         description: "\
-A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A
-change is in effect on all nodes when the command returns.",
+A key can do only what its permissions or a bucket's policy allow. Its secret is shown only once.
+When the command returns, the change is in effect on all nodes.",
         examples: &[
             "hamster key create gallery --read photos --write photos",
             "hamster key create backup --policy append-only.json --expires 365d --json",
@@ -141,8 +142,9 @@ change is in effect on all nodes when the command returns.",
         name: "audit",
         summary: "List who has changed keys, buckets and the cluster",
         description: "\
-Each line has the time, the route, the caller, the change and its new values. The records are
-stored with the changes, so every node lists the same. Reads and writes of objects are not recorded.",
+Each line has the time, the route by which the request arrived, the caller, the change and its new
+values. The records are stored together with the changes, so every node lists the same records.
+Reads and writes of objects are not recorded.",
         examples: &[
             "hamster audit --data-dir /var/lib/hamster",
             "hamster audit --about photos",
@@ -166,8 +168,8 @@ unencrypted. Encryption cannot be turned off, and encrypted objects are lost wit
         summary: "Replace the master key",
         description: "\
 First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The
-cluster rewraps the objects' data keys, without rewriting the objects. The command waits until no
-object needs the old key. After Ctrl-C the rotation continues.",
+cluster re-encrypts each object's data key, without rewriting the object. The command waits until
+no object needs the old key. The rotation continues after Ctrl-C.",
         examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
         flags: Connection::augment_args,
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
@@ -176,9 +178,9 @@ object needs the old key. After Ctrl-C the rotation continues.",
         name: "rotate-ca",
         summary: "Replace the certificate authority of the cluster port",
         description: "\
-Run it after removing a machine that you no longer trust, or if ca.key is lost or leaked. No node
-restarts, but every member must be up. After Ctrl-C the rotation continues; run the command again
-to watch it.",
+Run this command after removing a machine that you no longer trust, or if ca.key is lost or leaked.
+No node needs to restart, but every member must be up. The rotation continues after Ctrl-C; run the
+command again to watch it.",
         examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
         flags: rotate_ca::Flags::augment_args,
         run: |matches, out| rotate_ca::run(&flags(matches)?, out),

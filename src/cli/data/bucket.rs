@@ -35,8 +35,8 @@ enum Action {
         /// Turn on Object Lock and versioning; neither can be turned off again
         #[arg(long)]
         object_lock: bool,
-        /// Keep a history for point-in-time recovery, such as 7d, or off [default: as set by
-        /// `hamster tune --default-history`]
+        /// Keep a history with this window for point-in-time recovery, such as 7d, or off [default: as set by `hamster
+        /// tune --default-history`]
         #[arg(long, value_name = "WINDOW", value_parser = parse_window)]
         history: Option<u64>,
         /// Storage class of objects that are written without one: EXPRESS_ONEZONE keeps them on
@@ -46,7 +46,7 @@ enum Action {
     },
     /// List the buckets with their usage
     List,
-    /// Show a bucket's usage, and its settings as `hamster apply` takes them
+    /// Show a bucket's usage, and its settings in the format of `hamster apply`
     Show {
         /// Name of the bucket
         name: String,

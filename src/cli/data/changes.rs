@@ -29,10 +29,10 @@ const BURSTS_MAX: usize = 4;
 /// The flags that filter the changes.
 #[derive(clap::Args, Default)]
 pub struct Filter {
-    /// List only the changes of keys with this prefix
+    /// List only the changes to keys with this prefix
     #[arg(long, value_name = "TEXT", requires = "changes")]
     prefix: Option<String>,
-    /// List only the changes of the object with this key
+    /// List only the changes to the object with this key
     #[arg(
         long,
         value_name = "KEY",
@@ -40,10 +40,10 @@ pub struct Filter {
         conflicts_with = "prefix"
     )]
     key: Option<String>,
-    /// List only the changes by the access key, role, person or lifecycle rule with this name
+    /// List only the changes made by the access key, role, person or lifecycle rule with this name
     #[arg(long, value_name = "NAME", requires = "changes")]
     caller: Option<String>,
-    /// List only the changes from this time on, such as 2027-01-02T14:00:00Z or "12h ago"
+    /// List only the changes since this time, such as 2027-01-02T14:00:00Z or "12h ago"
     #[arg(long, value_name = "TIME", requires = "changes", value_parser = parse_time)]
     since: Option<u64>,
     /// List only the changes up to this time

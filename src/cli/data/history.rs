@@ -20,22 +20,24 @@ use crate::cli::values::{parse_time, parse_window, size_or, window_text};
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// Bucket to show or to change [default: list those with a history]
+    /// Bucket to show or to change [default: list the buckets that have a history]
     bucket: Option<String>,
     /// How long to keep the history, such as 7d, or off
     #[arg(long, value_name = "DURATION", requires = "bucket", value_parser = parse_window)]
     window: Option<u64>,
-    /// Size of the history from which objects cannot be replaced or deleted, such as 500GiB, or none. Raising it works only on a node
+    /// Maximum size of the history, such as 500GiB, or none. At the limit, objects cannot be replaced or deleted. The
+    /// limit can be raised only on a node
     #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = size_or("none"))]
     limit: Option<u64>,
-    /// Erase the earlier objects of this key from all views
+    /// Erase the replaced and deleted objects with this key from the history
     #[arg(long, value_name = "KEY", requires = "bucket", conflicts_with_all = ["window", "limit"])]
     purge: Option<String>,
-    /// Destroy the views after this time, and the objects that only they show, such as an attacker's junk
+    /// Destroy the views after this time, and the objects that appear only in those views, such as an attacker's
+    /// uploads
     #[arg(long, value_name = "TIME", requires = "bucket", value_parser = parse_time,
         conflicts_with_all = ["window", "limit", "purge"])]
     drop_after: Option<u64>,
-    /// Last second whose view --drop-after destroys [default: now]
+    /// End of the span that --drop-after destroys, inclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "drop_after", value_parser = parse_time)]
     drop_until: Option<u64>,
     /// List the changes with their time and caller, and suggest a rewind to just before the most likely damage

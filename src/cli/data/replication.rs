@@ -33,7 +33,7 @@ pub struct Flags {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Show the progress of each rule; for one bucket, also the versions that cannot be copied
+    /// Show the progress of each rule; with a bucket, also list the versions that cannot be copied
     Status {
         /// Bucket to show [default: all]
         bucket: Option<String>,
@@ -46,14 +46,14 @@ enum Action {
         /// Bucket to wait for
         bucket: String,
     },
-    /// Compare a bucket with its replicas, and copy what they lack
+    /// Compare a bucket with its replicas, and copy what they are missing
     Verify {
         /// Bucket to compare
         bucket: String,
-        /// Return at once; `hamster replication status` shows the result
+        /// Return immediately; `hamster replication status` shows the result
         #[arg(long)]
         no_wait: bool,
-        /// Exit with 0 even if the replica shows other objects, as it does after a failover
+        /// Exit with 0 even if the replica's current objects differ, as they do after a failover
         #[arg(long)]
         allow_differing: bool,
         /// Cancel the running verification

@@ -28,28 +28,29 @@ pub struct Flags {
     remote: Remote,
     /// Bucket to restore
     bucket: String,
-    /// Time to restore, such as 2027-01-02T14:00:00Z or "90m ago" [default: follow the latest rewind]
+    /// Time to rewind to, such as 2027-01-02T14:00:00Z or "90m ago" [default: show the progress of the latest rewind]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     to: Option<u64>,
     /// Restore only the keys with this prefix
     #[arg(long, value_name = "TEXT", requires = "to")]
     prefix: Option<String>,
-    /// Bring back only what was deleted or replaced, and keep the objects that were added later
+    /// Restore only the objects that were deleted or replaced, and keep those that were added later
     #[arg(long, requires = "to")]
     keep_new: bool,
-    /// Change nothing, and list every key that would return, change or go
+    /// Change nothing, and list every key that would be brought back, changed or deleted
     #[arg(long, requires = "to")]
     dry_run: bool,
     /// Do not ask for confirmation. This does not imply --accept-settings
     #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
-    /// Restore even if changed settings would lock, expire or replicate the objects
+    /// Proceed even if settings that have changed since then would lock, expire or replicate the restored objects
     #[arg(long, requires = "to", conflicts_with = "dry_run")]
     accept_settings: bool,
     /// Start the rewind, and do not wait for it
     #[arg(long, requires = "to", conflicts_with = "dry_run")]
     detach: bool,
-    /// Stop the running rewind; what it has restored stays. On a node, repeat this or add --yes to give up the views that rewinds hold
+    /// Stop the running rewind; the objects that it has restored stay. An incomplete rewind keeps its history from
+    /// expiring: to release that history, repeat this on a node, or add --yes there
     #[arg(long, conflicts_with = "to")]
     cancel: bool,
 }

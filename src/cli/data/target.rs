@@ -41,7 +41,7 @@ enum Action {
         /// Name of the target
         name: String,
     },
-    /// Send a test message, or check the key at an S3 server
+    /// Send a test message, or check the credentials at an S3 server
     Test {
         /// Name of the target
         name: String,
@@ -55,7 +55,7 @@ enum Action {
     Discard {
         #[command(flatten)]
         selection: Selection,
-        /// Confirm that they will never be delivered
+        /// Confirm that the notifications will never be delivered
         #[arg(long)]
         yes: bool,
     },
@@ -82,13 +82,13 @@ struct Settings {
     /// File with the webhook's bearer token, the SASL password or the secret access key; - for standard input
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Remove that secret
+    /// Remove the target's secret
     #[arg(long, conflicts_with = "secret_file")]
     no_secret: bool,
     /// File with the CA certificates for the target's TLS, or `system` [default: system]
     #[arg(long, value_name = "FILE")]
     target_ca: Option<PathBuf>,
-    /// Let non-admin keys send this bucket's notifications here, or all with '*'; repeatable
+    /// Let non-admin keys send the notifications of this bucket to the target, or of all buckets with '*'; repeatable
     #[arg(long, value_name = "BUCKET", value_delimiter = ',')]
     open_to: Vec<String>,
     /// Undo --open-to; the existing rules stay
@@ -135,7 +135,7 @@ struct Settings {
     /// Maximum bytes per second to that server (at least 256KiB), or none [default: none]
     #[arg(long, value_name = "SIZE", value_parser = size_or("none"), help_heading = "S3")]
     bandwidth: Option<u64>,
-    /// Whether objects that are encrypted here may be stored there in plain text [default: off]
+    /// Whether objects that are encrypted in this cluster may be stored unencrypted on that server [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch, help_heading = "S3")]
     allow_unencrypted: Option<bool>,
 }

@@ -19,7 +19,7 @@ pub struct Flags {
     /// Begin after the change with this cursor [default: begin now]
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
-    /// Print only the changes of keys with this prefix
+    /// Print only the changes to keys with this prefix
     #[arg(
         long,
         value_name = "TEXT",

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The flags of `backup`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// File to write; an earlier backup is replaced only by a complete one
+    /// File to write; an existing backup is replaced only once the new one is complete
     file: PathBuf,
     #[command(flatten)]
     remote: Remote,

@@ -27,8 +27,7 @@ pub struct Flags {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Add an empty directory as a drive, or reattach a drive that has moved, was replaced or kept
-    /// corrupting data
+    /// Add an empty directory as a drive, or reattach a drive that has moved, was replaced, or is marked as corrupting
     Add {
         /// Directory of the drive
         path: PathBuf,
@@ -42,11 +41,11 @@ enum Action {
     },
     /// List the drives of the node, with their devices and fault counts
     List,
-    /// Set the class of a drive, if the node detects none or the wrong one
+    /// Set the class of a drive, if the node cannot detect it or detects it wrongly
     Class {
         /// Number or path of the drive
         drive: String,
-        /// Class of the drive; auto restores the detected one
+        /// Class of the drive; auto restores the detected class
         #[arg(value_parser = ["ssd", "hdd", DETECTED_CLASS])]
         class: String,
     },

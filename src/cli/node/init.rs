@@ -50,8 +50,8 @@ pub struct Labels {
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
     #[arg(long, value_name = "NAME")]
     pub(super) zone: Option<String>,
-    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of
-    /// its drives]
+    /// Storage capacity, such as 10TiB, which determines the node's share of new shards [default: the size of its
+    /// drives]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     capacity: Option<u64>,
 }

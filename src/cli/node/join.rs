@@ -49,11 +49,10 @@ impl TokenFlags {
 pub struct JoinFlags {
     #[command(flatten)]
     pub token: TokenFlags,
-    /// Name, number or id of a permanently lost member that the new node replaces; with --peer, its
-    /// id
+    /// Name, number or id of a permanently lost member that the new node replaces; with --peer, only the id is accepted
     #[arg(long, value_name = "NODE")]
     pub replaces: Option<String>,
-    /// With --replaces or --readmit: go ahead even if objects will be lost
+    /// With --replaces or --readmit: proceed even if objects will be lost
     #[arg(long)]
     pub force: bool,
 }
@@ -108,7 +107,7 @@ pub struct Flags {
     /// Data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// Address of the cluster port [default: 127.0.0.1:7946; with --readmit, the last one]
+    /// Address of the cluster port [default: 127.0.0.1:7946; with --readmit, the node's previous address]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// Address that other nodes connect to [default: --listen]
@@ -116,7 +115,7 @@ pub struct Flags {
     advertise: Option<String>,
     #[command(flatten)]
     join: JoinFlags,
-    /// Rejoin as the same member and keep its shards; its old log and metadata are set aside
+    /// Rejoin as the same member and keep its shards; its old log and metadata are moved to replaced/
     #[arg(long, conflicts_with = "replaces", help_heading = "Joining")]
     readmit: bool,
     /// With --readmit: surviving drive of a node whose data directory is lost; repeatable

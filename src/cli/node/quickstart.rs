@@ -37,7 +37,7 @@ pub struct Flags {
     /// Do not create a bucket
     #[arg(long, conflicts_with = "bucket")]
     no_bucket: bool,
-    /// Apply this file at each start, before the node serves; repeatable. See `hamster help apply`
+    /// Apply this file at every startup, before the node serves requests; repeatable. See `hamster help apply`
     #[arg(long, value_name = "FILE")]
     apply: Vec<PathBuf>,
     /// Set the cluster's default CORS rule, as `hamster tune --default-cors` does; repeatable

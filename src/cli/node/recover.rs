@@ -26,7 +26,7 @@ use crate::cli::{Out, how_to_start, print_line};
 pub struct Flags {
     #[command(flatten)]
     connection: Connection,
-    /// Restore the metadata from this backup, and from the node's log if that continues it
+    /// Restore the metadata from this backup, and then from the node's log if the log continues the backup
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     /// Go back to the time of the backup, even if the log has later writes
@@ -44,10 +44,10 @@ pub struct Flags {
     /// Run the recovery instead of only explaining it
     #[arg(long)]
     force: bool,
-    /// At a running node: accept the result, and let the cluster delete shards again
+    /// At a running node: accept the result of the recovery, and let the cluster delete shards again
     #[arg(long, conflicts_with_all = ["from", "drive", "force"])]
     confirm: bool,
-    /// Confirm without asking, even if shards are deleted or members are left out
+    /// Confirm without asking, even if shards will be deleted or members are still left out
     #[arg(long, requires = "confirm")]
     yes: bool,
     #[command(flatten)]

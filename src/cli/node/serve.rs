@@ -61,7 +61,8 @@ pub struct ServeFlags {
     /// Cluster port of a node to form a cluster with; repeat it for every node, including this one
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port, help_heading = "Joining")]
     peer: Vec<String>,
-    /// Kubernetes claim of one of the node's volumes; repeatable. A removed node names them as the ones to delete
+    /// Kubernetes claim of one of the node's volumes; repeatable. After its removal, the node reports these claims so
+    /// that you can delete them
     #[arg(long, value_name = "NAME", help_heading = "Joining")]
     volume_claim: Vec<String>,
     #[command(flatten)]
@@ -77,8 +78,8 @@ pub struct Flags {
     /// Directory for object data, on its own file system; repeatable [default: --data-dir]
     #[arg(long, value_name = "DIR")]
     drive: Vec<PathBuf>,
-    /// Replace the drive with this number by a new, empty --drive. They may share a path only at
-    /// the first start with this flag
+    /// Replace the drive that has this number with a new, empty --drive. The new drive may have the old drive's path
+    /// only at the first startup with this flag
     #[arg(long, value_name = "NUMBER", requires = "drive")]
     replaces_drive: Vec<u16>,
     #[command(flatten)]
@@ -131,7 +132,7 @@ struct S3Flags {
     /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
     #[arg(long, value_name = "DOMAIN")]
     domain: Vec<String>,
-    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port, and on the admin port
+    /// Serve unauthenticated health checks at PATH/live and PATH/ready, on the S3 port and the admin port
     #[arg(long, value_name = "PATH")]
     s3_health: Option<String>,
     /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the
@@ -146,10 +147,10 @@ struct S3Flags {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Cluster")]
 struct ClusterFlags {
-    /// Address of the cluster port [default: the one given to init or join]
+    /// Address of the cluster port [default: the address given to init or join]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
-    /// Address that other nodes connect to [default: the last one given, or --listen]
+    /// Address that other nodes connect to [default: the address that was last given, or --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port)]
     advertise: Option<String>,
 }
@@ -179,17 +180,18 @@ struct AdminFlags {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Performance")]
 struct PerformanceFlags {
-    /// Number of worker threads [default: one per CPU, less one above 8, and no more than fit the memory]
+    /// Number of worker threads [default: one per CPU, minus one if there are more than 8 CPUs, and no more than fit in
+    /// the memory]
     #[arg(long, value_name = "N", value_parser = parse_cores)]
     cores: Option<u16>,
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all]
     #[arg(long, value_name = "LIST", value_parser = cpus::parse)]
     cpus: Option<CpuList>,
-    /// Memory for buffers, caches and the index of shards [default: 256MiB plus 256MiB per core, at
-    /// most half of the machine's, plus the index]
+    /// Memory for buffers, caches and the index of shards [default: 256MiB plus 256MiB per core, up to half of the
+    /// machine's memory, plus the size of the index]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     memory: Option<u64>,
-    /// Executor and I/O interface; auto takes the first that works of glommio, uring and epoll
+    /// Executor and I/O interface; auto tries glommio, uring and epoll, in that order
     #[arg(long, value_name = "MODE", default_value = "auto")]
     io: IoMode,
     /// Bytes per second for repair, unless `hamster tune` sets a rate [default: 10MiB per core, at
@@ -204,7 +206,8 @@ struct TelemetryFlags {
     /// Address of an extra port for metrics and health checks, so that --admin can stay private
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     metrics: Option<SocketAddr>,
-    /// Also serve the metrics on the S3 port, to anyone, at MinIO's paths such as /minio/v2/metrics/cluster
+    /// Also serve the metrics on the S3 port, without authentication, at MinIO's paths such as
+    /// /minio/v2/metrics/cluster
     #[arg(long, conflicts_with = "no_s3")]
     minio_metrics: bool,
     /// Format of the event log, which goes to standard error
@@ -232,7 +235,7 @@ struct WebsiteFlags {
     /// Address of a port that serves the public objects of buckets as websites; repeatable
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     website: Vec<SocketAddr>,
-    /// Serve each bucket at BUCKET.DOMAIN; repeatable. Any other host name is the name of a bucket
+    /// Serve each bucket at BUCKET.DOMAIN; repeatable. A host name outside these domains is used as the bucket name
     #[arg(long, value_name = "DOMAIN", requires = "website")]
     website_domain: Vec<String>,
     /// Serve websites over HTTPS with this certificate chain (PEM)

@@ -16,14 +16,14 @@ use crate::cli::environment::environment;
 #[derive(clap::Args)]
 #[command(next_help_heading = "Single sign-on")]
 pub struct SsoFlags {
-    /// Issuer URL of the OpenID Connect provider for the console; register --console-url there as
-    /// the redirect URI
+    /// Issuer URL of the OpenID Connect provider for the console; register --console-url with the provider as the
+    /// redirect URI
     #[arg(long, value_name = "URL", requires_all = ["sso_client_id", "console_url"])]
     sso_issuer: Option<String>,
     /// Client id of the console; set its secret, if it has one, in HAMSTER_SSO_CLIENT_SECRET
     #[arg(long, value_name = "ID", requires = "sso_issuer")]
     sso_client_id: Option<String>,
-    /// Scope to ask for besides openid; repeatable [default: profile and email]
+    /// Scope to request in addition to openid; repeatable [default: profile and email]
     #[arg(long, value_name = "SCOPE", requires = "sso_issuer")]
     sso_scope: Vec<String>,
     /// CA certificates (PEM) for the provider's HTTPS [default: the system's]

@@ -39,10 +39,10 @@ pub struct Flags {
     /// Refresh every second until Ctrl-C; with --json, print one line per refresh
     #[arg(long)]
     watch: bool,
-    /// Also show the load of each core, of the node with this name or else of all nodes
+    /// Also show the load of each core of the named node, or of all nodes if no name is given
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = ALL_NODES)]
     cores: Option<String>,
-    /// Also show the current traffic of the N busiest buckets and keys, or else of 10
+    /// Also show the current traffic of the N busiest buckets and keys; N is 10 if omitted
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "10")]
     busiest: Option<u32>,
 }

@@ -70,20 +70,20 @@ pub struct Flags {
         value_parser = clap::value_parser!(u16).range(1..=256)
     )]
     jobs: u16,
-    /// Make the buckets mirror the source: delete versions and settings that it lacks, and weaken
-    /// locks to match it, even those that clients created in Hamster. A public policy or expiry
-    /// rules that the source lacks must be removed by hand first
+    /// Make the buckets match the source: delete the versions and settings that the source does not have, and weaken
+    /// locks to match it. This includes what clients have written to Hamster. If only Hamster has a public policy or
+    /// expiry rules, remove them by hand first
     #[arg(long)]
     delete: bool,
     /// Copy the objects of each BUCKET, but not its settings, into a bucket that is already in use;
     /// newer objects replace those of the same name
     #[arg(long, requires = "buckets")]
     merge: bool,
-    /// Do not ask before --delete
+    /// Do not ask for confirmation of --delete
     #[arg(long, requires = "delete")]
     yes: bool,
-    /// Compare by listings alone; this skips changed locks, and changed tags unless the source is
-    /// MinIO or Hamster
+    /// Compare only the listings. This misses changed locks, and also changed tags unless the source is MinIO or
+    /// Hamster
     #[arg(long)]
     quick: bool,
     /// Change nothing, and report what would be copied, updated and deleted
