@@ -54,7 +54,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
 fn check_size(body: &[u8]) -> Result<()> {
     if body.len() > CALL_BYTES_MAX {
         return Err(Error::usage(format!(
-            "the request takes {} bytes, and the limit is {CALL_BYTES_MAX}: shorten it",
+            "the request has {} bytes, but the limit is {CALL_BYTES_MAX}: shorten it",
             body.len()
         )));
     }

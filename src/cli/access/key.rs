@@ -367,8 +367,8 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     // A node of an earlier version silently ignores `--oidc-claim` and `--read-only-admin`, so check the result.
     if wants_claims && key.oidc_claims.is_empty() {
         return Err(Error::failed(format!(
-            "the role {0} was stored without --oidc-claim, which the node does not support, and so accepts \
-             more tokens: run `hamster key revoke {0}`, and upgrade all nodes",
+            "the role {0} was stored without --oidc-claim, which the node does not support, so the role accepts more \
+             tokens than intended: run `hamster key revoke {0}`, and upgrade all nodes",
             key.name
         )));
     }
@@ -549,7 +549,7 @@ fn check(remote: &Remote, request: &CheckRequest, out: Out<'_>) -> Result<()> {
 
     if report.lacks_context {
         text.push_str(
-            "\nA condition tests a key that has no value in this check: set it with --context.",
+            "\nA policy tests a condition key that has no value in this check: set it with --context.",
         );
     }
 

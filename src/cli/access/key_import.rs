@@ -116,7 +116,7 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
         .filter(|rename| !export.names_bucket(&rename.old))
     {
         note(format_args!(
-            "warning: no policy names the bucket {} of --rename: check its spelling",
+            "warning: no policy refers to the bucket {} that --rename gives: check its spelling",
             rename.old
         ));
     }
@@ -268,7 +268,8 @@ impl KeyImporter<'_> {
 
         if !self.flags.replace || key.access_key_id == self.own_id {
             return Err(Error::failed(
-                "it has expired at MinIO, but its key has not: revoke that key, or give --replace",
+                "the account has expired at MinIO, but its key in Hamster has not: revoke that key, or give \
+                 --replace",
             ));
         }
 
@@ -290,14 +291,14 @@ impl KeyImporter<'_> {
             }
             Some(_) if self.flags.replace && self.own_id.as_deref() == Some(id) => {
                 return Err(Error::failed(
-                    "its key runs this command, and so cannot be replaced: use another admin key",
+                    "its key cannot be replaced, because this command is using it: use another admin key",
                 ));
             }
             Some(_) if self.flags.replace => Outcome::Replaced,
             Some(key) if is_as_planned(key, plan) => return Ok(Outcome::Exists),
             Some(_) => {
                 return Err(Error::failed(
-                    "its key exists with other rights, state or expiry: --replace replaces it",
+                    "its key already exists with different permissions, state or expiry: give --replace",
                 ));
             }
         };
@@ -405,7 +406,7 @@ impl Report {
 
         if !self.other_keys.is_empty() {
             lines.push(format!(
-                "These keys are not in the export, and stay; revoke those whose users were deleted: {}",
+                "These keys are not in the export, and are kept; revoke those whose users were deleted: {}",
                 self.other_keys.join(", ")
             ));
         }

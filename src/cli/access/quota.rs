@@ -162,8 +162,8 @@ fn run_for_prefix(flags: &Flags, prefix: String, out: Out<'_>) -> Result<()> {
     if flags.remove {
         remote.call::<RemovePrefixQuota>(&name)?;
         let text = format!(
-            "removed the quota of {prefix}, whose usage is no longer tracked. Whoever may write there, also through a \
-             bucket's policy, now has no such limit"
+            "removed the quota of {prefix}, whose usage is no longer tracked. Writes there are no longer limited by \
+             it, including those that a bucket's policy allows"
         );
         return remote.print(out, &serde_json::json!({ "removed": prefix }), &text);
     }
@@ -184,7 +184,9 @@ fn run_for_prefix(flags: &Flags, prefix: String, out: Out<'_>) -> Result<()> {
     } else {
         // `ShowPrefixQuota` fails if the prefix is not tracked yet, so start tracking it. If the failure had another
         // cause, this call reports it.
-        notes.push("Its usage is tracked from now on. --remove ends that.".to_owned());
+        notes.push(
+            "Its usage is tracked from now on. To stop tracking it, use --remove.".to_owned(),
+        );
         remote.call::<ChangePrefixQuota>(&request)?
     };
 
@@ -235,7 +237,8 @@ fn prefix_table(reports: &[PrefixReport]) -> String {
 
     let mut text = page.text.trim_start().to_owned();
     if reports.iter().any(|report| !report.is_counted) {
-        text += "? marks a usage that is still being counted. Until then, only new writes count towards its quota.";
+        text += "? marks a usage that is still being counted. Until the count is complete, only new writes count \
+                 towards its quota.";
     }
     text
 }

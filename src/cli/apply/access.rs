@@ -158,8 +158,8 @@ fn wanted_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<Strin
     }
 
     planner.plan.warnings.push(format!(
-        "{place}: the bucket's policy has other statements, which stay: `hamster bucket show {name}` shows \
-         them, and the field policy replaces them"
+        "{place}: the bucket's policy has other statements, which are kept: `hamster bucket show {name}` shows them. \
+         To replace them, declare the field policy"
     ));
 
     let wanted = others

@@ -100,7 +100,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
                 done.open();
             }
             Err(error) if shutdown.is_open() => {
-                tracing::info!(%error, "the next start applies the rest")
+                tracing::info!(%error, "the rest of the file will be applied at the next startup")
             }
             Err(error) => fatal::exit(&error),
         }
@@ -186,7 +186,8 @@ impl SpentCredentials {
         };
         serde_json::from_slice(&json).map_err(|error| {
             Error::failed(format!(
-                "{} is damaged ({error}): remove revoked keys from the file of --apply, and delete it",
+                "{} is damaged ({error}): remove all revoked keys from the file of --apply, and then delete the \
+                 damaged file",
                 path.display()
             ))
         })

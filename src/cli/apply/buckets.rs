@@ -257,7 +257,7 @@ impl Planner<'_, '_> {
         {
             if window_s < old_window_s {
                 self.plan.warnings.push(format!(
-                    "{}: the bucket keeps its longer window; to destroy history, run `hamster \
+                    "{}: the bucket keeps its longer window; to shorten it, which destroys history, run `hamster \
                      history {name} --window {text}` on a node",
                     self.place.at("history")
                 ));
@@ -276,8 +276,9 @@ impl Planner<'_, '_> {
                 self.conflict("history-limit", "it needs a window: set history too");
             } else if options.own_id.is_some() && !is_lower(limit, old_limit) {
                 let why = format!(
-                    "cannot raise or remove the history-limit of {} with an S3 credential, because a thief could \
-                     then fill the cluster: apply the file on a node's machine, with --data-dir instead of --endpoint",
+                    "cannot raise or remove the history-limit of {} with an S3 credential, because a stolen key \
+                     could then fill the cluster: apply the file on a node's machine, with --data-dir instead of \
+                     --endpoint",
                     text::bytes(old_limit.unwrap_or(0))
                 );
                 self.conflict("history-limit", why);
@@ -344,8 +345,8 @@ impl Planner<'_, '_> {
             // Anyone who may configure the bucket can set a default retention, and a COMPLIANCE retention on an object
             // can never be lifted.
             self.plan.warnings.push(format!(
-                "{}: the bucket locks every new object by a default retention that the file does not declare: \
-                 declare it, or remove it with retention = {{}}",
+                "{}: the bucket has a default retention that locks every new object, but the file does not declare \
+                 it: declare it, or remove it with retention = {{}}",
                 self.place
             ));
         }

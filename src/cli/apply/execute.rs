@@ -137,7 +137,10 @@ impl Run<'_> {
                 &report.remaining_accounts,
                 "the service accounts that it has created remain",
             ),
-            (&report.revoked_accounts, "its service accounts have ended"),
+            (
+                &report.revoked_accounts,
+                "its service accounts were revoked",
+            ),
         ] {
             if !accounts.is_empty() {
                 phrases.push(format!("{fate} ({})", listed(accounts)));

@@ -22,8 +22,8 @@ const INCOMPLETE_CREDENTIALS: &str =
     "new credentials need both access-key-id and secret: add what is missing";
 /// The error for a change to the key that signs the requests. After such a change, that key could neither finish this
 /// run nor repeat it.
-const OWN_KEY: &str =
-    "cannot change or revoke a key with its own credentials: declare it as it is, or use others";
+const OWN_KEY: &str = "cannot change or revoke a key with its own credentials: declare the key as it is, or run \
+                       the command with other credentials";
 
 /// Adds the steps for the declared keys, and the revocations of the keys that the plan does not keep. The steps for the
 /// buckets must already be in the plan.
@@ -131,7 +131,7 @@ pub fn keep_keys_of_other_managers(plan: &mut Plan, state: &State) {
             list = format!("{list} and {} more", names.len() - NAMES_SHOWN);
         }
         plan.warnings.push(format!(
-            "--prune leaves the keys alone that {manager} manages ({list}): `hamster key revoke` ends one"
+            "--prune skips the keys that {manager} manages ({list}): to revoke one, run `hamster key revoke`"
         ));
     }
 }
@@ -192,9 +192,10 @@ fn request(
 fn expiry(place: &Place<'_>, text: &str) -> Result<u64> {
     // A duration would move the expiry each time that the file is applied.
     if parse_period_ms(text).is_ok() {
-        return Err(
-            place.error("a duration would end later each time: give a date such as 2030-01-31")
-        );
+        return Err(place.error(
+            "a duration would move the expiry each time the file is applied: give a date such as \
+             2030-01-31",
+        ));
     }
     parse_expiry(text).map_err(|_| place.error("expected a date such as 2030-01-31, or never"))
 }
@@ -229,7 +230,10 @@ impl Planner<'_> {
         {
             return plan.add(
                 self.place,
-                conflict(self.place.at("expires"), "it has passed: give a later date"),
+                conflict(
+                    self.place.at("expires"),
+                    "this date has passed: give a later date",
+                ),
             );
         }
         if self.options.spent.contains(name, pair) {
@@ -359,8 +363,8 @@ impl Planner<'_> {
 
         if stored.mc_admin && stored.parent.is_none() {
             plan.warnings.push(format!(
-                "{}: `mc admin` manages this key, and no longer does once it has the declared permissions: remove the \
-                 declaration to leave it to `mc admin`",
+                "{}: `mc admin` manages this key, but will stop doing so once the key has the declared permissions: \
+                 to leave the key to `mc admin`, remove the declaration",
                 self.place
             ));
         }
@@ -480,7 +484,7 @@ fn plan_revocations(
             Step::conflict(place, Phase::Secrets, why)
         } else if let Some(misspelt) = misspelt {
             let why = format!(
-                "the declared key {misspelt} does not exist, and may be meant for this one: correct its name"
+                "the declared key {misspelt} does not exist, and may be a misspelling of this key: correct its name"
             );
             Step::conflict(format!("--prune: {name}"), Phase::Secrets, why)
         } else if options.is_own_key(key) {

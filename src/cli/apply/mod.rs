@@ -148,7 +148,7 @@ fn conclude(flags: &Flags, report: &Report, out: Out<'_>) -> Result<()> {
     }
 
     let message = format!(
-        "{made}, but {skip} {}: remove the causes above, and run the command again",
+        "{made}, but {skip} {}: fix the causes above, and run the command again",
         skipped.len()
     );
     Err(if report.may_succeed_later(|_| true) {

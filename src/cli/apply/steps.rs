@@ -285,7 +285,7 @@ impl Plan {
         };
         if bytes > REQUEST_BYTES_MAX {
             return Err(place.error(format!(
-                "it takes {bytes} bytes, and the limit is {REQUEST_BYTES_MAX}: shorten it"
+                "the request has {bytes} bytes, but the limit is {REQUEST_BYTES_MAX}: shorten it"
             )));
         }
 

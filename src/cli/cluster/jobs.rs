@@ -159,7 +159,10 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
             ));
         }
         if before.damaged_copies < node.damaged_copies {
-            repairs.push(format!("a copy of the metadata of {name} was damaged, and is written again: its log names the drive"));
+            repairs.push(format!(
+                "a copy of the metadata of {name} was damaged, and is being rewritten: the node's log shows \
+                 which drive holds it"
+            ));
         }
     }
 

@@ -141,7 +141,9 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
 
     let next_step = match report.target.drive {
         Some(_) => "take it out of the node's --drive flags",
-        None => "its process exits if it still runs, and its data directory cannot be used again",
+        None => {
+            "its process exits if it is still running, and its data directory cannot be used again"
+        }
     };
     let operation = format!("the removal of {name}");
     let success_text = format!("{name} was removed: {next_step}");

@@ -373,9 +373,9 @@ impl Report {
 
         text = format!("{}\n\n", text.trim());
         for other in &self.other_bursts {
-            text += &format!("Another burst is {}.\n", other.text());
+            text += &format!("Another burst of changes was made {}.\n", other.text());
         }
-        text += &format!("The most likely damage is {}.", burst.text());
+        text += &format!("The most likely damage was done {}.", burst.text());
 
         let Some(command) = &self.rewind else {
             return text;

@@ -73,7 +73,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
 
     if let Some(key) = flags.purge {
         let question = format!(
-            "Erase the earlier objects of {} in the bucket {bucket} for good?",
+            "Permanently erase the earlier objects of {} in the bucket {bucket}?",
             quoted(&key)
         );
         remote.confirm(out, &report, &question, flags.yes)?;
@@ -131,9 +131,9 @@ fn question_to_drop(
     let changes = changes::describe_span(remote, bucket, after_s, until_s)?;
     let until = until_s.map_or("now".to_owned(), iso8601_seconds);
     Ok(format!(
-        "{scope}The span after {after} and up to {until} has these changes:{}\nAn object that was written in \
-         the span, and replaced or deleted in it, can never be restored once the span is dropped. \
-         Destroy the views of the bucket {bucket} in that span, and the record of who changed what?",
+        "{scope}The span after {after} and up to {until} has these changes:{}\nOnce the span is dropped, an object \
+         that was both written and then replaced or deleted within it can never be restored. Destroy the views of \
+         the bucket {bucket} in that span, and the record of who changed what?",
         if changes.is_empty() {
             " none"
         } else {
@@ -179,8 +179,8 @@ fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<(
     let key = quoted(&request.key);
     if erased == 0 {
         return Err(Error::failed(format!(
-            "nothing was erased, because the history has no earlier object of {key}. --purge takes \
-             one whole key"
+            "nothing was erased, because the history has no earlier object of {key}. --purge needs a complete key, \
+             not a prefix"
         )));
     }
 

@@ -242,7 +242,7 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
         (
             verification.differing,
             &verification.differing_keys,
-            "the replica shows another version or none",
+            "the replica has a different current version, or none",
         ),
         (
             surplus,
@@ -253,7 +253,7 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
         if count > 0 {
             let examples: Vec<String> = keys.iter().map(|key| quoted(key)).collect();
             text += &format!(
-                "\nFor {}, {finding}. That is left as it is: {}",
+                "\nFor {}, {finding}. These keys were left unchanged: {}",
                 counted(count, "key"),
                 examples.join(", ")
             );
@@ -390,8 +390,9 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
     }
     if let Some(rule) = rules.iter().find(|rule| rule.missed > 0) {
         return Err(Error::failed(format!(
-            "{} has caught up, but has missed {} that may have been deletions: see `hamster status`; if clients have moved to \
-             the replica, do not verify from here, but run `hamster target acknowledge {}` and wait again",
+            "{} has caught up, but has missed {} that may have been deletions: see `hamster status`. If clients have \
+             moved to the replica, do not run `verify` on this cluster: run `hamster target acknowledge {}`, and \
+             wait again",
             name_of(rule),
             counted(rule.missed, "change"),
             rule.target
@@ -432,7 +433,8 @@ fn conclude(
     }
     if differing > 0 && !allows_differing {
         return Err(Error::failed(format!(
-            "after a failover, {} would not be as here: write them again here, or delete their newer versions at the replica",
+            "{} would be different at the replica after a failover: write them again in this cluster, or delete \
+             their newer versions at the replica",
             counted(differing, "object")
         )));
     }

@@ -159,7 +159,7 @@ impl Preview {
 
         if let Some(first) = self.skipped.first() {
             lines.push(format!(
-                "warning: {} is changing objects right now, and a rewind leaves those alone. Stop it first",
+                "warning: {} is changing objects right now, and a rewind skips those objects. Stop that client first",
                 first.caller
             ));
         }
@@ -170,7 +170,11 @@ impl Preview {
     fn lines_of_settings(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if !self.settings.is_empty() {
-            lines.push("A rewind does not restore settings. These changed after that time, or after the objects were written:".to_owned());
+            lines.push(
+                "A rewind does not restore settings. These settings changed after that time, or after the \
+                 objects were written:"
+                    .to_owned(),
+            );
         }
         for changed in &self.settings {
             let time = iso8601_seconds(changed.changed_s);
@@ -319,7 +323,7 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
     if may_give_up && !history.held_views.is_empty() {
         // With S3 credentials the node denies the call, so do not ask in that case.
         loss = describe_loss(&history);
-        let question = format!("{loss} Give that up?");
+        let question = format!("{loss} Give up these objects?");
         remote.confirm(out, &history, &question, flags.yes || !is_on_node)?;
         request.gives_up = true;
         history = remote.call::<CancelRewind>(&request)?;
@@ -337,13 +341,13 @@ fn cancel(flags: &Flags, mut history: HistoryReport, out: Out<'_>) -> Result<()>
 fn describe_loss(history: &HistoryReport) -> String {
     let describe = |held: &HeldViewReport| {
         let expiry = if held.is_outside_window {
-            "at once".to_owned()
+            "immediately".to_owned()
         } else {
             format!("from {} on", iso8601_seconds(held.to_s + history.window_s))
         };
         format!(
-            "The rewind to {}{} is incomplete. What it has not restored is destroyed if you give it \
-             up, {expiry}.",
+            "The rewind to {}{} is incomplete. If you give it up, the objects that it has not restored are destroyed \
+             {expiry}.",
             iso8601_seconds(held.to_s),
             of_prefix(&held.prefix)
         )
@@ -509,8 +513,8 @@ pub(super) fn command(bucket: &str, to_s: u64, prefix: &str) -> String {
 /// Describes a held view, and how to release it.
 pub(super) fn describe_held(bucket: &str, held: &HeldViewReport) -> String {
     format!(
-        "the history from {} on is kept until `{}` has succeeded, on a node or with the same \
-         access key, or until `hamster rewind {bucket} --cancel` on a node gives it up",
+        "the history from {} on is kept until `{}` has succeeded, on a node or with the same access key. To give up \
+         that history instead, run `hamster rewind {bucket} --cancel` on a node",
         iso8601_seconds(held.to_s),
         command(bucket, held.to_s, &held.prefix) + keep_new_flag(held.keeps_new)
     )

@@ -184,8 +184,8 @@ fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> 
         match recovery::local_metadata(&data, &flags.drive, &flags.keys.sources())? {
             Some(local) if local.has_two_timelines => {
                 return Err(Error::refused(
-                    "cannot readmit this node, because its disks hold two timelines: compare them with \
-                     `hamster recover`, or add --force to give up the writes that the cluster lacks",
+                    "cannot readmit this node, because its disks hold two timelines: compare them with `hamster \
+                     recover`, or add --force to discard the writes that the cluster does not have",
                 ));
             }
             Some(local) => {

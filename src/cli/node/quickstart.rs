@@ -117,7 +117,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
             // This is the only place that prints the secret.
             let _ = write!(
                 std::io::stdout(),
-                "# The console is at {console_scheme}://{}; sign in with the credential below.\n{}",
+                "# The console is at {console_scheme}://{}; sign in with the credentials below.\n{}",
                 dial_address(addresses.admin),
                 instructions(
                     *address,
@@ -162,8 +162,7 @@ fn instructions(
             secret_access_key.as_str()
         ),
         None => {
-            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credential that you \
-             gave Hamster."
+            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credentials that you gave Hamster."
                 .to_owned()
         }
     };
@@ -184,7 +183,7 @@ aws s3 cp /etc/os-release s3://{bucket}/hello.txt
 aws s3 ls s3://{bucket}/
 aws s3 cp s3://{bucket}/hello.txt -
 
-# Ctrl-C stops it; the same command starts it again with the same data and credential.
+# Ctrl-C stops it; the same command starts it again with the same data and credentials.
 "
     )
 }

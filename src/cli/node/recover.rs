@@ -182,7 +182,9 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                     "- WARNING: this node's own metadata is newer, up to {}.",
                     own_position.shared_end()
                 ));
-                lines.push("  To use it, omit --from. Otherwise it moves to replaced/.".to_owned());
+                lines.push(
+                    "  To use it, omit --from. Otherwise it is moved to replaced/.".to_owned(),
+                );
             }
         }
         Source::Backup(file, _, end) => {
@@ -237,7 +239,8 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             .to_owned(),
     );
     lines.push(
-        "- The node needs the root credential that the recovered metadata records.".to_owned(),
+        "- Start the node with the root credentials that are recorded in the recovered metadata."
+            .to_owned(),
     );
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
     lines
@@ -266,8 +269,8 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
         && recovery.summary.position().lacks_entries_of(own_position)
     {
         lines.push(
-            "- WARNING: this node went through other recoveries than the backup. What it has written \
-             since is lost."
+            "- WARNING: this node and the backup have been through different recoveries. The node's writes since \
+             then are lost."
                 .to_owned(),
         );
     }
@@ -279,12 +282,13 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
             describe_contents(&recovery.summary)
         ));
         lines.push(format!(
-            "  Its log is in {}, and that of this one in {}.",
+            "  The other timeline's log is in {}, and this timeline's log is in {}.",
             other.found_in.display(),
             recovery.found_in.display()
         ));
         lines.push(format!(
-            "  Its own writes stay on the disks until you confirm. To use it instead, add --timeline {}.",
+            "  The other timeline's writes stay on the disks until you confirm. \
+             To use it instead, add --timeline {}.",
             other.id
         ));
     }
@@ -292,7 +296,7 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     if let Some(why) = &findings.inconsistency {
         lines.push(format!("- WARNING: the metadata is inconsistent: {why}."));
         lines.push(
-            "  The objects that it still names are kept. Another member or a backup may have more."
+            "  The objects that it still lists are kept. Another member or a backup may have more."
                 .to_owned(),
         );
     }
@@ -331,7 +335,7 @@ fn explain_position(position: &Position) -> Vec<String> {
             "- The metadata is this node's, up to {}.",
             position.shared_end()
         ),
-        "  Any later write is lost, so use the survivor with the highest term, then the highest \
+        "  Any later write is lost, so use the survivor with the highest term and, within that term, the highest \
          entry."
             .to_owned(),
     ];
@@ -343,11 +347,11 @@ fn explain_position(position: &Position) -> Vec<String> {
     let later_forks = position.later_forks();
     if fork.is_confirmed {
         lines.push(format!(
-            "  It went through a confirmed recovery from {}. If another survivor does not",
+            "  This node went through a confirmed recovery from {}. A survivor that does not",
             fork.kept
         ));
         lines.push(
-            "  report that recovery, it is on another timeline: compare its last entry with that entry."
+            "  report that recovery is on another timeline: compare its last entry with the recovery's entry."
                 .to_owned(),
         );
         if later_forks.is_empty() {
@@ -355,13 +359,13 @@ fn explain_position(position: &Position) -> Vec<String> {
         }
     } else {
         lines.push(
-            "  It also keeps what was written since an unconfirmed recovery from that entry."
+            "  The metadata also includes the writes made since an unconfirmed recovery from that entry."
                 .to_owned(),
         );
     }
 
     lines.push(
-        "  If those entries are equal, the first line that differs in this list decides:"
+        "  If the survivors' entries are equal, compare this list; the first line that differs decides:"
             .to_owned(),
     );
     for recovery_point in later_forks {
@@ -383,11 +387,11 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             join_paths(&claimed)
         ));
         lines.push(
-            "  The node writes to them from its next start, and the confirmation deletes every shard"
+            "  The node writes to them once it starts, and the confirmation deletes every shard"
                 .to_owned(),
         );
         lines.push(
-            "  on them that this metadata does not name. For a test, use copies on another machine."
+            "  on them that this metadata does not refer to. For a test, use copies on another machine."
                 .to_owned(),
         );
     }
@@ -399,8 +403,8 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             join_paths(&unclaimed)
         ));
         lines.push(
-            "  `hamster serve` does not use them, even with --drive. Unless this is a test, mount \
-             and name them here."
+            "  `hamster serve` does not use them, even with --drive. Unless this is a test, mount them, and pass \
+             them to this command with --drive."
                 .to_owned(),
         );
     }
@@ -431,7 +435,9 @@ fn release_sweep(flags: &Flags, drives: &[HeldDrive], out: Out<'_>) -> Result<()
     flags.connection.call::<ReleaseSweep>(&request)?;
     print_line(
         out,
-        format_args!("the orphan sweep is released: the unnamed shards will be deleted"),
+        format_args!(
+            "the orphan sweep is released: the shards that the metadata does not refer to will be deleted"
+        ),
     )
 }
 

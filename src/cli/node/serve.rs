@@ -392,9 +392,9 @@ fn prepare_join(
     let Some(token) = token else {
         if identity::is_absent(data_dir) && drives::owner(&config.drives)?.is_some() {
             return Err(Error::refused(format!(
-                "{} holds no node, but its drives do: mount its disk. If that is lost, run \
-                 `hamster join --readmit` while the other members have a quorum, and otherwise \
-                 `hamster recover`, with the same --data-dir and --drive flags",
+                "{} holds no node, but its drives do: mount the disk of the data directory. If that disk is lost, \
+                 run `hamster join --readmit` if the other members have a quorum, or else `hamster recover`. Give \
+                 either command the same --data-dir and --drive flags",
                 data_dir.display()
             )));
         }

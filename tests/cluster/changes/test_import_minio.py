@@ -318,7 +318,7 @@ def test_keys_keep_their_state_and_a_second_run_changes_only_what_it_is_told_to(
     assert "ann, ann+robot" in import_keys()[1]
     # Regression: the command revoked the key that ran it, and could not create it again.
     adm = caller(node, "adm", "adm-secret")
-    assert "runs this command" in adm.refuses(
+    assert "this command is using it" in adm.refuses(
         "key",
         "import-minio",
         tmp_path / "store-iam-info.zip",

@@ -299,7 +299,7 @@ def test_an_outage_beyond_the_logs_bound_ends_with_a_listing(lab, remote):
     caught_up(node, 180)
     copied = history(replica, BOX)
     assert copied.pop(("doomed", doomed)) and copied == history(source, BOX)
-    assert "do not verify from here, but run `hamster target acknowledge b`" in node.refuses("replication", "wait", BOX)
+    assert "on this cluster: run `hamster target acknowledge b`" in node.refuses("replication", "wait", BOX)
     assert "missed deletions" in node.checks()["changes_missed"] and verify(node)["surplus_keys"] == ["doomed"]
 
 
@@ -580,7 +580,7 @@ def test_a_restored_object_reappears_a_purged_one_does_not_and_verify_names_a_ro
         source.delete_object(Bucket=BOX, Key=key, VersionId=version)
     caught_up(node)
     assert current_keys(replica) == ["restored", "rolled back"]
-    assert 'shows another version or none. That is left as it is: "rolled back"' in node.refuses(
+    assert 'current version, or none. These keys were left unchanged: "rolled back"' in node.refuses(
         "replication", "verify", BOX
     )
 

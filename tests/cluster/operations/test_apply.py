@@ -518,7 +518,7 @@ def test_a_default_retention_that_a_thief_has_set_is_reported_and_can_be_removed
     s3.put_bucket_versioning(Bucket="app", VersioningConfiguration={"Status": "Enabled"})
     lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Years": 50}}}
     s3.put_object_lock_configuration(Bucket="app", ObjectLockConfiguration=lock)
-    assert "a default retention that the file does not declare" in node.does("apply", save("[buckets.app]\n"))
+    assert "a default retention that locks every new object" in node.does("apply", save("[buckets.app]\n"))
 
     node.does("apply", guarded)
     assert "Rule" not in s3.get_object_lock_configuration(Bucket="app")["ObjectLockConfiguration"]

@@ -259,7 +259,7 @@ def test_status_warns_of_a_failed_rewind_until_it_has_released_its_view(lab, end
         node.does("rewind", BUCKET, "--to", stamp(second), "--yes")
     else:
         assert "an incomplete rewind has yet" in node.refuses("history", BUCKET, "--window", "off")
-        assert "is destroyed if you give it up, from" in node.refuses("rewind", BUCKET, "--cancel")
+        assert "has not restored are destroyed from" in node.refuses("rewind", BUCKET, "--cancel")
         node.does("rewind", BUCKET, "--cancel", "--yes")
     until(lambda: "rewind_incomplete" not in node.checks(), 60, "the check to end")
 

@@ -249,7 +249,7 @@ def test_only_an_operator_on_a_node_can_give_up_the_view_of_a_failed_rewind(lab,
     # Another rewind that succeeds, or that fails too, does not take the place of the first.
     assert call(node, "start-rewind", bucket=BUCKET, to_s=second, prefix="absent")[0] == 200
     assert wait_for_rewind(node)["failed"] == 0
-    assert "is destroyed if you give it up" in node.refuses("rewind", BUCKET, "--cancel")
+    assert "has not restored are destroyed" in node.refuses("rewind", BUCKET, "--cancel")
     drop = ["history", BUCKET, "--drop-after", stamp(second - 1), "--yes"]
     assert "an incomplete rewind" in node.refuses(*drop)
     assert bodies(node.boto3(), view_of(second)) == objects

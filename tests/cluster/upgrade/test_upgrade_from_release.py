@@ -395,7 +395,7 @@ def test_the_store_of_version_0_3_is_converted_if_its_log_is_purged(lab, damaged
     if damaged_offset:
         disk.rot(min(node.data_dir.glob("meta/*.jnl")), [damaged_offset])
         assert "hamster recover" in node.refusal()
-        assert "other recoveries" not in node.does("recover", "--force", "--from", backup)
+        assert "different recoveries" not in node.does("recover", "--force", "--from", backup)
     node.start()
     node.check(objects)
     node.does("scrub")

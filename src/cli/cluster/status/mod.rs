@@ -102,7 +102,7 @@ pub fn run(
             && let Some(flag) = remote.connection.required_flag()
         {
             let table = text.trim_end();
-            text = format!("{table}\n\nGive the suggested commands the same {flag}.");
+            text = format!("{table}\n\nRun the suggested commands with the same {flag}.");
         }
         return remote.print(out, &report, &text);
     }

@@ -332,8 +332,8 @@ fn write_data(page: &mut Page, status: &Status) {
         page.paragraph(
             "",
             &format!(
-                "the room counts objects of the class {} on its drives; objects that overflow there keep the profile {}, \
-                 so another amount of them fits",
+                "this estimate assumes that the drives of the class {} hold objects of that class; objects that \
+                 overflow to those drives keep the profile {}, so a different amount of them fits",
                 class.name, data.profile
             ),
         );
@@ -419,7 +419,7 @@ fn write_write_paths(page: &mut Page, status: &Status) {
         (_, count) if count <= NAMED_DRIVES_MAX => {
             format!("{ring}, through threads on {}", on_threads.join(", "))
         }
-        (_, count) => format!("{ring}, through threads on {count}, which --json names"),
+        (_, count) => format!("{ring}, through threads on {count}, which --json lists"),
     };
     page.paragraph("writes", &text);
 }
@@ -457,7 +457,7 @@ fn write_keys(page: &mut Page, status: &Status) {
                 let name = &member.name;
                 page.paragraph(
                     "keys",
-                    &format!("{name} LACKS the master key {key}: start it with that key"),
+                    &format!("{name} is MISSING the master key {key}: start it with that key"),
                 );
             }
         }

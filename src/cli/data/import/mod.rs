@@ -149,8 +149,8 @@ fn confirm_deletes(flags: &Flags) -> Result<()> {
     }
 
     ask(&format!(
-        "--delete permanently deletes all that {} lacks from {} (in {place}), including what clients \
-         have written there; --dry-run lists it. Continue?",
+        "--delete permanently deletes everything that {} does not have from {} (in {place}), including what clients \
+         have written there; --dry-run lists what would be deleted. Continue?",
         flags.from, flags.to
     ))
 }
