@@ -462,17 +462,17 @@ fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_
 fn revoke_fully(remote: &Remote, request: &RevokeRequest) -> Result<RevokeReport> {
     const ROUNDS_MAX: usize = 100;
 
-    let mut ended = Vec::new();
+    let mut revoked = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let mut report = remote.call::<RevokeKey>(request)?;
-        ended.append(&mut report.revoked_accounts);
+        revoked.append(&mut report.revoked_accounts);
         if !report.is_paused {
-            report.revoked_accounts = ended;
+            report.revoked_accounts = revoked;
             return Ok(report);
         }
         note(format_args!(
             "revoked {} service accounts so far",
-            ended.len()
+            revoked.len()
         ));
     }
     Err(Error::failed(format!(

@@ -140,7 +140,7 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
     let mut report = Report {
         is_dry_run: flags.dry_run,
         accounts: Vec::new(),
-        other_keys: importer.keys_beside(&accounts),
+        other_keys: importer.unrelated_keys(&accounts),
         general_differences: &GENERAL_DIFFERENCES,
     };
 
@@ -182,7 +182,7 @@ struct KeyImporter<'a> {
 
 impl KeyImporter<'_> {
     /// Returns the names of the existing keys that belong to none of the accounts.
-    fn keys_beside(&self, accounts: &[Account]) -> Vec<String> {
+    fn unrelated_keys(&self, accounts: &[Account]) -> Vec<String> {
         let ids: BTreeSet<&str> = accounts.iter().map(|account| account.id.as_str()).collect();
         let is_in_export = |key: &KeyReport| {
             key.access_key_id
@@ -216,7 +216,7 @@ impl KeyImporter<'_> {
         };
 
         match plan {
-            Err(Omission::Expired) => match self.end_key(earlier_key) {
+            Err(Omission::Expired) => match self.revoke_expired_key(earlier_key) {
                 Ok(()) => report.outcome = Outcome::Expired,
                 Err(error) => report.notes.push(error.to_string()),
             },
@@ -261,7 +261,7 @@ impl KeyImporter<'_> {
     }
 
     /// Revokes the key of an expired account, if an earlier import created that key and it still works.
-    fn end_key(&self, key: Option<&KeyReport>) -> Result<()> {
+    fn revoke_expired_key(&self, key: Option<&KeyReport>) -> Result<()> {
         let Some(key) = key.filter(|key| !key.is_expired() && !key.is_disabled()) else {
             return Ok(());
         };

@@ -89,7 +89,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
     let shutdown = signals::watch()?;
     let spawned = engine::io::spawn_thread("apply", move || {
         block_on(may_begin.wait());
-        match apply_patiently(&files, &data_dir) {
+        match apply_with_retries(&files, &data_dir) {
             Ok(report) => {
                 for (_, cause) in &report.skipped {
                     tracing::error!("not applied: {cause}");
@@ -115,7 +115,7 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
 }
 
 /// Applies the files, and retries up to [`RETRIES`] times after a temporary failure.
-fn apply_patiently(files: &[File], data_dir: &Path) -> Result<Report> {
+fn apply_with_retries(files: &[File], data_dir: &Path) -> Result<Report> {
     let mut result = apply(files, data_dir);
     for _ in 0..RETRIES {
         match &result {

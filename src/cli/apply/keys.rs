@@ -264,7 +264,7 @@ impl Planner<'_> {
             pair.access_key_id
         );
         let step = Step::new(self.place, Phase::KeyGrants, title, Action::Key(request));
-        let reach = Reach::of(name, &[self.permissions()]).with_hosts(plan);
+        let reach = Reach::of(name, &[self.permissions()]).with_admitting_buckets(plan);
         plan.add(self.place, step.showing(phrases).needing(reach.needed()))
     }
 
@@ -293,7 +293,7 @@ impl Planner<'_> {
             Action::Credentials(request)
         };
 
-        let reach = self.reach(stored).with_hosts(plan);
+        let reach = self.reach(stored).with_admitting_buckets(plan);
         let step = Step::new(self.place, Phase::Secrets, self.title(), action);
         plan.steps.push(step.providing(reach.provided()));
     }
@@ -301,7 +301,7 @@ impl Planner<'_> {
     /// Adds the steps that disable the key and change its expiry.
     fn plan_lifetime(&self, plan: &mut Plan, stored: &KeyReport) -> Result<()> {
         let name = &stored.name;
-        let reach = self.reach(stored).with_hosts(plan);
+        let reach = self.reach(stored).with_admitting_buckets(plan);
 
         match (self.request.is_disabled, stored.is_disabled()) {
             (None, true) => {
@@ -513,7 +513,7 @@ fn plan_revocations(
             )
         };
 
-        let reach = Reach::of(name, &[key.permissions()]).with_hosts(plan);
+        let reach = Reach::of(name, &[key.permissions()]).with_admitting_buckets(plan);
         plan.steps.push(step.providing(reach.provided()));
     }
 }
@@ -543,7 +543,7 @@ impl Reach {
 
     /// Adds the buckets that admit the key regardless of its permissions. These buckets matter when the key starts or
     /// stops working.
-    fn with_hosts(mut self, plan: &Plan) -> Reach {
+    fn with_admitting_buckets(mut self, plan: &Plan) -> Reach {
         for (bucket, guest) in &plan.guests {
             if guest.as_ref().is_none_or(|guest| *guest == self.name) {
                 self.buckets.push(bucket.clone());

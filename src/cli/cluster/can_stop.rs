@@ -112,9 +112,9 @@ fn wait(
             needed_at = now();
         }
 
-        let is_in_vain =
+        let is_futile =
             served_at.elapsed() >= UNREADY_TIMEOUT || needed_at.elapsed() >= ALL_STOPPING_TIMEOUT;
-        if is_in_vain || began.elapsed() >= limit {
+        if is_futile || began.elapsed() >= limit {
             return answer;
         }
 

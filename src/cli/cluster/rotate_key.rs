@@ -52,7 +52,7 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
         }
     }
 
-    wait_for_copies(connection, &state.master_key, out)?;
+    wait_for_mirrors(connection, &state.master_key, out)?;
     print_line(
         out,
         format_args!(
@@ -64,7 +64,7 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
 
 /// Waits until the mirrors of all running nodes are encrypted with this master key, so that a recovery from their
 /// drives needs no other key. Fails if a node cannot rewrite its mirrors.
-fn wait_for_copies(connection: &Connection, master_key: &str, out: Out<'_>) -> Result<()> {
+fn wait_for_mirrors(connection: &Connection, master_key: &str, out: Out<'_>) -> Result<()> {
     let mut has_announced_wait = false;
     let mut obstructed_polls = 0;
 
