@@ -22,7 +22,7 @@ use crate::destinations::{DESTINATIONS, Destinations};
 const NO_VERSION: Expected = (404, "NoSuchVersion");
 /// The client deletes versions only of the last two.
 const KEYS: [&str; 6] = [AGING_KEY, "b", "c", "d", "removed-1", "removed-2"];
-/// Most are small. The last is set aside as large.
+/// Most are small. The last is deferred as large.
 const LENGTHS: [usize; 6] = [0, 1, 10, 100, 1000, 101 << 10];
 const CHANGES_MAX: usize = 150;
 const NOTIFICATIONS: &str = "<NotificationConfiguration><QueueConfiguration><Queue>arn:aws:sqs:::hook</Queue>\
