@@ -7,8 +7,8 @@
 //! | open | is skipped | half-open, when a probe passes after the back-off |
 //! | half-open | is used on trial | closed, when real work succeeds; open, when it fails |
 //!
-//! A probe can only prove a fault, so it never closes the breaker. The back-off doubles with each failure, and is forgotten
-//! only after a long time without one. A part that flaps is therefore skipped for longer and longer.
+//! A probe can only prove a fault, so it never closes the breaker. The back-off doubles with each failure, and is
+//! forgotten only after a long time without one. A part that flaps is therefore skipped for longer and longer.
 
 use std::time::Duration;
 
@@ -52,8 +52,8 @@ impl CircuitBreaker {
         self.state
     }
 
-    /// Records that real work failed or was very slow. Returns whether that has opened the breaker. Failures of work that was
-    /// in flight when it opened do not count again.
+    /// Records that real work failed or was very slow. Returns whether that has opened the breaker. Failures of work
+    /// that was in flight when it opened do not count again.
     pub fn record_failure(&mut self, now: Instant) -> bool {
         if self.state == BreakerState::Open {
             return false;

@@ -131,8 +131,8 @@ fn checksum([body, trailer]: [&[u8]; 2], id: BlockId) -> u32 {
     crc.finish()
 }
 
-/// Writes padding and trailer after the payload in the first `payload` bytes of `area`, which is encrypted if there is a
-/// tag. Returns the block's length: [`block_len`] of `payload`.
+/// Writes padding and trailer after the payload in the first `payload` bytes of `area`, which is encrypted if there is
+/// a tag. Returns the block's length: [`block_len`] of `payload`.
 ///
 /// # Panics
 /// If the payload is empty or too long, or `area` is too short.

@@ -136,7 +136,8 @@ pub const LINK_BYTES_PER_SECOND: u64 = if cfg!(test) { 0 } else { 1_250_000_000 
 pub const READ_AHEAD_BYTES: usize = 16 << 20;
 /// Maximum number of blocks that a read verifies at a time, and that one write sends to the client.
 pub const SEND_BLOCKS: usize = 8;
-/// The part of the window that each call owns, bytes: enough for a small shard. The rest comes from [`LINK_POOL_BYTES`].
+/// The part of the window that each call owns, bytes: enough for a small shard. The rest comes from
+/// [`LINK_POOL_BYTES`].
 pub const LINK_SHARE_BYTES: usize = 160 << 10;
 /// The part of the window that each stream owns, bytes: enough for messages without blocks.
 pub const LINK_STREAM_SHARE_BYTES: usize = 1 << 10;
@@ -186,7 +187,8 @@ pub const MAX_DELETES_PER_RECORD: usize = if cfg!(sim) { 3 } else { 4096 };
 /// Maximum number of extents published by one call.
 pub const MAX_PUBLISH: usize = MAX_EXTENTS;
 
-/// Length of a store's first log segment, and the first step in which its extent segments grow, bytes. Both double with use.
+/// Length of a store's first log segment, and the first step in which its extent segments grow, bytes. Both double with
+/// use.
 pub const FIRST_GROWTH_BYTES: u64 = (PIECE_BLOCKS * BLOCK_BYTES) as u64;
 /// The length of a log segment, and each growth step of an extent segment, is at most the drive's size divided by this.
 pub const GROWTH_DIVISOR: u64 = 64;

@@ -240,8 +240,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression: half of the cache was dropped at once, and its one table was rehashed at once. With 1 GiB, a core stood still
-    /// for 47 ms.
+    /// Regression: half of the cache was dropped at once, and its one table was rehashed at once. With 1 GiB, a core
+    /// stood still for 47 ms.
     #[test]
     fn an_insertion_drops_one_entry_and_moves_few_however_large_the_cache_is() {
         const ENTRY_BYTES: usize = 1024;

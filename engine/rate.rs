@@ -14,8 +14,8 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 /// An idle limiter accumulates credit for at most this much time. The credit compensates for late timers.
 const BURST: Duration = Duration::from_millis(20);
 
-/// Limits the bytes per second of any number of tasks, on any cores. Tasks are served in the order of their arrival, so a
-/// task never waits for more than the bytes that were requested before its own.
+/// Limits the bytes per second of any number of tasks, on any cores. Tasks are served in the order of their arrival, so
+/// a task never waits for more than the bytes that were requested before its own.
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: AtomicU64,

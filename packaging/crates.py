@@ -19,12 +19,40 @@ def output_of(*command):
 def linked_crates(target):
     """Returns cargo's metadata of the third-party crates in the binary, sorted by name."""
     # `cargo metadata` alone would add the crates that only the features of tests and of the simulator bring in.
-    tree = output_of("cargo", "tree", "--locked", "--package", "hamster", "--target", target, "--color", "never",
-                     "--edges", "normal,no-proc-macro", "--prefix", "none")
+    tree = output_of(
+        "cargo",
+        "tree",
+        "--locked",
+        "--package",
+        "hamster",
+        "--target",
+        target,
+        "--color",
+        "never",
+        "--edges",
+        "normal,no-proc-macro",
+        "--prefix",
+        "none",
+    )
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
-    metadata = json.loads(output_of("cargo", "metadata", "--locked", "--format-version", "1", "--filter-platform", target))
-    packages = {(package["name"], package["version"]): package for package in metadata["packages"]}
-    return [packages[key] for key in sorted(linked) if packages[key]["source"] is not None]
+    metadata = json.loads(
+        output_of(
+            "cargo",
+            "metadata",
+            "--locked",
+            "--format-version",
+            "1",
+            "--filter-platform",
+            target,
+        )
+    )
+    packages = {
+        (package["name"], package["version"]): package
+        for package in metadata["packages"]
+    }
+    return [
+        packages[key] for key in sorted(linked) if packages[key]["source"] is not None
+    ]
 
 
 def host_target():

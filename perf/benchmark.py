@@ -2,8 +2,8 @@
 
     perf/run benchmark --minio PATH --rustfs PATH --seaweedfs PATH --garage PATH --publish
 
-Each server runs alone, on empty directories, in a network namespace of this script. A server that is not named is left out.
-See docs/explanation/benchmarks.md.
+Each server runs alone, on empty directories, in a network namespace of this script. A server that is not named is left
+out. See docs/explanation/benchmarks.md.
 """
 
 import argparse

@@ -26,7 +26,8 @@ def report_delays(what, delays):
 
 
 def delays(node, bucket, has_arrived):
-    """Returns the times from the start of a PUT of 4 KiB until `has_arrived` holds for its key. They include the commit."""
+    """Returns the times from the start of a PUT of 4 KiB until `has_arrived` holds for its key. They include the
+    commit."""
     s3, found = node.s3(), []
     for number in range(SAMPLES):
         key, began = f"sample-{number}", time.monotonic()

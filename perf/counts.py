@@ -17,7 +17,8 @@ PUBLISH_SECONDS = 2.5
 
 
 def small_requests(count):
-    """Returns the name, the operation and the flags of each workload with objects of 4 KiB, in the order in which they run."""
+    """Returns the name, the operation and the flags of each workload with objects of 4 KiB, in the order in which they
+    run."""
     flags = {"keys": count, "requests": count, "signing": "unsigned"}
     return [("PUT", "put", flags), ("GET", "get", flags), ("overwrite", "put", flags), ("DELETE", "delete", flags)]
 

@@ -2,8 +2,8 @@
 
     perf/run hung-drive [--rounds 3] [--seconds 10] [--rate 50] [--size-kib 300]
 
-Three nodes have four loop-mounted drives each. The file system that holds the image of one drive is frozen, so that its block device
-completes no write. Requests are due at a fixed rate, and go to the node of that drive.
+Three nodes have four loop-mounted drives each. The file system that holds the image of one drive is frozen, so that its
+block device completes no write. Requests are due at a fixed rate, and go to the node of that drive.
 """
 
 import argparse

@@ -1,6 +1,7 @@
 """Fills one node with tens of millions of objects, and measures it on the way. See docs/explanation/scaling.md.
 
-The node and the results stay in DIRECTORY. Run the command again to go on after an interruption, or to print the results.
+The node and the results stay in DIRECTORY. Run the command again to go on after an interruption, or to print the
+results.
 """
 
 import argparse

@@ -3,8 +3,8 @@
     perf/run pairs --before OTHER_BINARY     the dist build against another build
     perf/run pairs --encrypted               the dist build with encryption at rest against itself without
     perf/run pairs --io MODE                 the dist build with another --io against itself with the default
-    perf/run pairs --policy                  an access key under a bucket policy of ten statements against the root credential
-    perf/run pairs                           the dist build against itself, which shows the noise
+    perf/run pairs --policy an access key under a bucket policy of ten statements against the root credential perf/run
+    pairs the dist build against itself, which shows the noise
 
 Each round starts two new servers and alternates batches of requests between them, so machine noise affects both
 equally.

@@ -1,7 +1,7 @@
 """Builds Hamster with profile-guided optimisation, and prints the path of the binary.
 
-It builds the profile `dist` with counters, loads one node and a cluster, and builds again with their counts. It needs the
-llvm-profdata of Rust's LLVM version: run `rustup component add llvm-tools`, or name the program in LLVM_PROFDATA.
+It builds the profile `dist` with counters, loads one node and a cluster, and builds again with their counts. It needs
+the llvm-profdata of Rust's LLVM version: run `rustup component add llvm-tools`, or name the program in LLVM_PROFDATA.
 """
 
 import argparse

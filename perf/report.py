@@ -10,7 +10,8 @@ COLOURS = {"Hamster": "#e07b00", "MinIO": "#4e79a7", "RustFS": "#b07aa1", "Seawe
 
 
 def medians(results):
-    """Returns one result for each scenario and server, in the order of the tables. Errors are summed, and memory is the maximum."""
+    """Returns one result for each scenario and server, in the order of the tables. Errors are summed, and memory is the
+    maximum."""
     scenarios = list(dict.fromkeys(map(table_and_scenario, results)))
 
     def position(result):
@@ -91,7 +92,8 @@ def tables(results):
 
 
 def chart(results):
-    """Returns a bar chart of the CPU cost, with a panel for each number of nodes. Each scenario is scaled to its longest bar."""
+    """Returns a bar chart of the CPU cost, with a panel for each number of nodes. Each scenario is scaled to its
+    longest bar."""
 
     def text(x, y, words, more=""):
         return f'<text x="{x:.0f}" y="{y:.0f}" {more}>{words}</text>'

@@ -113,7 +113,8 @@ def raft(args):
 
 
 def ceiling(args):
-    """The ceiling is that of the busiest single thread. It leaves out core 0, which here also stores shards: see `raft`.
+    """The ceiling is that of the busiest single thread. It leaves out core 0, which here also stores shards: see
+    `raft`.
 
     It also leaves out the merges, which run on several threads and grow with the store: see `perf/run large`."""
     serial = ("apply", "store-write", "store-flush")

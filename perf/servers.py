@@ -1,4 +1,5 @@
-"""Starts the servers that perf/run benchmark compares, each on empty directories, with its default settings unless a comment says why."""
+"""Starts the servers that perf/run benchmark compares, each on empty directories, with its default settings unless a
+comment says why."""
 
 import contextlib
 import json
@@ -13,7 +14,8 @@ from support.nodes.server import ACCESS_KEY, SECRET_KEY, Server, clean_env, free
 
 from warp_client import Endpoint
 
-# An address of the benchmark's network namespace. The nodes of a MinIO cluster refuse loopback addresses in a container.
+# An address of the benchmark's network namespace. The nodes of a MinIO cluster refuse loopback addresses in a
+# container.
 ADDRESS = "10.99.0.1"
 BUCKET = "bench"
 # The credentials and the policy of the restricted key.
@@ -37,7 +39,8 @@ def eventually(what, check, seconds=120):
 
 
 def add_node(nodes, program=None, advertise=None, **settings):
-    """Starts a node of Hamster and appends it to its cluster. `advertise` maps its cluster port to the port that others dial."""
+    """Starts a node of Hamster and appends it to its cluster. `advertise` maps its cluster port to the port that others
+    dial."""
     node = Server(name=f"node{len(nodes)}", first=nodes[0] if nodes else None, **{"cores": os.cpu_count(), **settings})
     node.binary = program or node.binary
     node.cli = lambda *command: (

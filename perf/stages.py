@@ -1,7 +1,7 @@
 """Divides the instructions in callgrind's profiles among the stages of a request.
 
-A function that belongs to a stage keeps its own cost. Any other function, such as memcpy, the allocator or a map, passes its
-cost on to its callers, in proportion to the cost of their calls."""
+A function that belongs to a stage keeps its own cost. Any other function, such as memcpy, the allocator or a map,
+passes its cost on to its callers, in proportion to the cost of their calls."""
 
 import collections
 import functools

@@ -97,7 +97,8 @@ pub const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
 /// A command's deadline: the command enters the log within this time, or never. The deadline is longer than an election
 /// takes.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 2 } else { 5 });
-/// After this time a command can no longer enter the log, even if the leader's clock runs a fifth slower than this node's.
+/// After this time a command can no longer enter the log, even if the leader's clock runs a fifth slower than this
+/// node's.
 pub const ABANDON_WAIT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// How long to wait for a command's outcome. The time beyond the deadline covers a slow commit, and clocks that run at
 /// different rates.
@@ -134,7 +135,8 @@ pub const ROUND_TRIP_PER_APPEND: Duration =
     Duration::from_micros(if cfg!(sim) { 100 } else { 500 });
 /// Maximum number of unanswered chunks of a snapshot.
 pub const SNAPSHOT_CHUNKS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 8 };
-/// A page of a listing ends once its entries take this much memory, bytes. That is enough for 1,000 objects with the longest keys.
+/// A page of a listing ends once its entries take this much memory, bytes. That is enough for 1,000 objects with the
+/// longest keys.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of rows that one turn of a scan may read. That is enough for a page of 1,000 keys with a few versions
 /// each.

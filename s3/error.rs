@@ -92,25 +92,32 @@ codes! {
         EntityTooSmall 400 "Your proposed upload is smaller than the minimum allowed size",
         ExpiredToken 400 "The provided token has expired.",
         ExpiredTokenException 400 "The web identity token has expired.",
-        IllegalLocationConstraintException 400 "The unspecified location constraint is incompatible for the region specific endpoint this request was sent to.",
+        IllegalLocationConstraintException 400 "The unspecified location constraint is \
+             incompatible for the region specific endpoint this request was sent to.",
         IllegalVersioningConfigurationException 400 "The Versioning element must be specified",
         IncompleteBody 400 "You did not provide the number of bytes specified by the Content-Length HTTP header",
         InvalidAction 400 "The security token service does not have this action.",
         InvalidArgument 400 "Invalid Argument",
-        InvalidBucketOwnerAWSAccountID 400 "The value of the expected bucket owner parameter must be an AWS Account ID...",
+        InvalidBucketOwnerAWSAccountID 400 "The value of the expected bucket owner parameter must \
+             be an AWS Account ID...",
         InvalidTag 400 "The tag provided was not a valid tag.",
-        InvalidBucketAclWithObjectOwnership 400 "Bucket cannot have ACLs set with ObjectOwnership's BucketOwnerEnforced setting",
+        InvalidBucketAclWithObjectOwnership 400 "Bucket cannot have ACLs set with \
+             ObjectOwnership's BucketOwnerEnforced setting",
         InvalidBucketName 400 "The specified bucket is not valid.",
         InvalidDigest 400 "The Content-MD5 you specified was invalid.",
-        InvalidEncryptionAlgorithmError 400 "The Encryption request you specified is not valid. Supported value: AES256.",
+        InvalidEncryptionAlgorithmError 400 "The Encryption request you specified is not valid. \
+             Supported value: AES256.",
         InvalidIdentityToken 400 "The web identity token is not valid.",
         InvalidObjectState 403 "Restore is not allowed for the object's current storage class",
-        InvalidPart 400 "One or more of the specified parts could not be found.  The part may not have been uploaded, or the specified entity tag may not match the part's entity tag.",
+        InvalidPart 400 "One or more of the specified parts could not be found.  The part may not \
+             have been uploaded, or the specified entity tag may not match the part's entity tag.",
         InvalidPartNumber 416 "The requested partnumber is not satisfiable",
         InvalidPartOrder 400 "The list of parts was not in ascending order. Parts must be ordered by part number.",
-        InvalidPolicyDocument 400 "The content of the form does not meet the conditions specified in the policy document.",
+        InvalidPolicyDocument 400 "The content of the form does not meet the conditions specified \
+             in the policy document.",
         InvalidRange 416 "The requested range is not satisfiable",
-        InvalidRedirectLocation 400 "The website redirect location must have a prefix of 'http://' or 'https://' or '/'.",
+        InvalidRedirectLocation 400 "The website redirect location must have a prefix of 'http://' \
+             or 'https://' or '/'.",
         InvalidRequest 400 "Invalid Request",
         InvalidStorageClass 400 "The storage class you specified is not valid",
         InvalidToken 400 "The provided token is malformed or otherwise invalid.",
@@ -119,7 +126,8 @@ codes! {
         MalformedPolicy 400 "Policies must be valid JSON and the first byte must be '{'",
         MalformedPolicyDocument 400 "The session policy is not valid.",
         MalformedPOSTRequest 400 "The body of your POST request is not well-formed multipart/form-data.",
-        MalformedTrailerError 400 "The request contained trailing data that was not well-formed or did not conform to our published schema.",
+        MalformedTrailerError 400 "The request contained trailing data that was not well-formed or \
+             did not conform to our published schema.",
         MalformedXML 400 "The XML you provided was not well-formed or did not validate against our published schema",
         MaxMessageLengthExceeded 400 "Your request was too big.",
         MaxPostPreDataLengthExceededError 400 "Your POST request fields preceeding the upload file was too large.",
@@ -127,7 +135,8 @@ codes! {
         MethodNotAllowed 405 "The specified method is not allowed against this resource.",
         MissingContentLength 411 "You must provide the Content-Length HTTP header.",
         RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed size.",
-        RequestTimeout 400 "Your socket connection to the server was not read from or written to within the timeout period. Idle connections will be closed.",
+        RequestTimeout 400 "Your socket connection to the server was not read from or written to \
+             within the timeout period. Idle connections will be closed.",
         TooManyBuckets 400 "You have attempted to create more buckets than allowed",
         UnexpectedContent 400 "This request does not support content",
         ValidationError 400 "A parameter is missing or not valid.",
@@ -139,7 +148,8 @@ codes! {
         InvalidAccessKeyId 403 "The AWS Access Key Id you provided does not exist in our records.",
         MissingAuthenticationToken 403 "The request must be signed.",
         RequestTimeTooSkewed 403 "The difference between the request time and the current time is too large.",
-        SignatureDoesNotMatch 403 "The request signature we calculated does not match the signature you provided. Check your key and signing method.",
+        SignatureDoesNotMatch 403 "The request signature we calculated does not match the \
+             signature you provided. Check your key and signing method.",
     }
     NotFound {
         NoSuchBucketPolicy 404 "The bucket policy does not exist",
@@ -157,14 +167,18 @@ codes! {
         ServerSideEncryptionConfigurationNotFoundError 404 "The server side encryption configuration was not found",
         NoSuchBucket 404 "The specified bucket does not exist",
         NoSuchKey 404 "The specified key does not exist.",
-        NoSuchUpload 404 "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted or completed.",
+        NoSuchUpload 404 "The specified upload does not exist. The upload ID may be invalid, or \
+             the upload may have been aborted or completed.",
         NoSuchVersion 404 "The specified version does not exist.",
     }
     State {
-        BucketAlreadyExists 409 "The requested bucket name is not available. The bucket namespace is shared by all users of the system. Please select a different name and try again.",
-        BucketAlreadyOwnedByYou 409 "Your previous request to create the named bucket succeeded and you already own it.",
+        BucketAlreadyExists 409 "The requested bucket name is not available. The bucket namespace \
+             is shared by all users of the system. Please select a different name and try again.",
+        BucketAlreadyOwnedByYou 409 "Your previous request to create the named bucket succeeded \
+             and you already own it.",
         BucketNotEmpty 409 "The bucket you tried to delete is not empty",
-        ConditionalRequestConflict 409 "The conditional request cannot succeed due to a conflicting operation against this resource.",
+        ConditionalRequestConflict 409 "The conditional request cannot succeed due to a \
+             conflicting operation against this resource.",
         DeleteConflict 409 "The user still has access keys or policies.",
         EntityAlreadyExists 409 "The name of the user is taken.",
         LimitExceeded 409 "There would be too many users or access keys, or the policies would be too large.",
@@ -172,7 +186,8 @@ codes! {
         InvalidBucketState 409 "The request is not valid for the current state of the bucket.",
         NotModified 304 "Not Modified",
         PreconditionFailed 412 "At least one of the pre-conditions you specified did not hold",
-        QuotaExceeded 403 "The bucket, its tenant or the folder has reached its quota. Delete objects or their versions, abort uploads, or ask an operator to raise it.",
+        QuotaExceeded 403 "The bucket, its tenant or the folder has reached its quota. Delete \
+             objects or their versions, abort uploads, or ask an operator to raise it.",
     }
     Unsupported {
         HttpVersionNotSupported 505 "The HTTP version that you used is not supported: use HTTP/1.1.",

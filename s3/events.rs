@@ -101,7 +101,10 @@ impl Affix {
         };
         if literal.contains('*') {
             return Err(Code::InvalidArgument
-                .with("A filter may have * only at the end of its prefix, and at the start of its suffix. In a rule, write %2A for the character itself.")
+                .with(
+                    "A filter may have * only at the end of its prefix, and at the start of its \
+                     suffix. In a rule, write %2A for the character itself.",
+                )
                 .field("ArgumentValue", value));
         }
         Ok(literal)

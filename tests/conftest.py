@@ -39,7 +39,8 @@ def pytest_generate_tests(metafunc):
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """Keeps the tests of a file and a variant together, so that they share their nodes. The checks of the sources come first."""
+    """Keeps the tests of a file and a variant together, so that they share their nodes. The checks of the sources come
+    first."""
 
     def order(item):
         parameters = item.callspec.params if hasattr(item, "callspec") else {}

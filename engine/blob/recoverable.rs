@@ -22,7 +22,8 @@ pub enum Source {
     Damaged(Holder),
 }
 
-/// Whether every stripe of a blob has k intact blocks. `sources` has an entry for each shard. Only the damaged shards are read.
+/// Whether every stripe of a blob has k intact blocks. `sources` has an entry for each shard. Only the damaged shards
+/// are read.
 ///
 /// # Errors
 /// Fails if a drive or node does not respond, or if no memory is available. The answer is then unknown.

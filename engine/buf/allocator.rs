@@ -43,7 +43,8 @@ fn is_word_aligned(layout: Layout) -> bool {
     layout.align() <= size_of::<usize>()
 }
 
-// SAFETY: mimalloc returns null or an unused block of the requested size and alignment, on any thread, and never unwinds.
+// SAFETY: mimalloc returns null or an unused block of the requested size and alignment, on any thread, and never
+// unwinds.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -1,7 +1,7 @@
 //! The node's cache of frequently read blocks. It is needed because direct I/O bypasses the kernel's page cache.
 //!
-//! Blobs are immutable, so entries are never invalidated. Blocks are admitted when they are read twice in close succession, so a
-//! scan over many blobs evicts nothing and copies nothing.
+//! Blobs are immutable, so entries are never invalidated. Blocks are admitted when they are read twice in close
+//! succession, so a scan over many blobs evicts nothing and copies nothing.
 //!
 //! Short reads (small objects, and ranges such as the footer of a Parquet file) are tracked block by block. Long reads
 //! have a separate admission filter, which counts the volume read in between. Without it, a loop over more large

@@ -508,7 +508,8 @@ impl NodeDrives {
             .sum()
     }
 
-    /// Monitors the data directory, all drives and the memory of their indexes for as long as this core runs. Call it on one core.
+    /// Monitors the data directory, all drives and the memory of their indexes for as long as this core runs. Call it
+    /// on one core.
     pub fn start_monitors(self: &Arc<Self>) {
         spawn(self.clone().make_room_for_index());
         self.system.start_monitor(&self.system);

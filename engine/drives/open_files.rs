@@ -1,7 +1,7 @@
 //! The table of a drive's open segment files, which all cores share.
 //!
-//! A full drive has tens of thousands of segments. With one descriptor for each, a read needs no `open`, and the number of
-//! descriptors does not grow with the number of cores. The lock is never held across a system call.
+//! A full drive has tens of thousands of segments. With one descriptor for each, a read needs no `open`, and the number
+//! of descriptors does not grow with the number of cores. The lock is never held across a system call.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -98,8 +98,8 @@ impl Arrivals {
     }
 }
 
-/// The shards of this node that reads, here or at a peer, found missing or corrupt. The node verifies each before it reports
-/// damage, because the read may have raced with a delete or a move.
+/// The shards of this node that reads, here or at a peer, found missing or corrupt. The node verifies each before it
+/// reports damage, because the read may have raced with a delete or a move.
 #[derive(Debug, Default)]
 pub struct Suspects(Mutex<BTreeMap<DriveId, BTreeSet<UnconfirmedShard>>>);
 

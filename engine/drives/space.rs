@@ -197,7 +197,8 @@ impl Disk {
         self.metadata_reserve_bytes() / 2
     }
 
-    /// Returns the most that a file should grow ahead of its use, bytes: a power of two that suits the size of the file system.
+    /// Returns the most that a file should grow ahead of its use, bytes: a power of two that suits the size of the file
+    /// system.
     pub fn max_growth_bytes(&self) -> u64 {
         let share = match self.total_bytes() {
             0 => u64::MAX,

@@ -91,8 +91,8 @@ pub struct FooterTrailer {
     pub offset: u64,
     /// CRC-32C of the entries.
     pub entries_crc: u32,
-    /// The number of the last batch, if a clean shutdown has sealed the segment, so that the next start may continue it; else 0.
-    /// Version 0.3 ignores it, and leaves the segment sealed.
+    /// The number of the last batch, if a clean shutdown has sealed the segment, so that the next start may continue
+    /// it; else 0. Version 0.3 ignores it, and leaves the segment sealed.
     pub last_batch: u32,
 }
 

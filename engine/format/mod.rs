@@ -7,9 +7,9 @@
 //! | header | batch | batch | ... | batch | footer entries ... | footer trailer |
 //! ```
 //!
-//! A batch is one group commit. It starts and ends on a page boundary and is a run of records, each with a [`RecordHeader`]
-//! of 96 bytes and a body padded to 8 bytes; zeros fill its last page. An extent segment has no structure of its own:
-//! publish records in log segments describe its extents.
+//! A batch is one group commit. It starts and ends on a page boundary and is a run of records, each with a
+//! [`RecordHeader`] of 96 bytes and a body padded to 8 bytes; zeros fill its last page. An extent segment has no
+//! structure of its own: publish records in log segments describe its extents.
 //!
 //! Compatibility: bytes that are zero here are reserved, and readers of this version ignore them. A change that readers
 //! must not ignore raises the version or adds a record kind, and older readers refuse it. [`crate::frame`] defines the

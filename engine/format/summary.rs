@@ -1,10 +1,12 @@
-//! A summary: a file with copies of the footers of many log segments, so that a start reads them without a seek for each.
+//! A summary: a file with copies of the footers of many log segments, so that a start reads them without a seek for
+//! each.
 //!
 //! ```text
 //! head: 0 magic "HMSY"  4 version u8  5 zeros  8 CRC u32  12 core u32  16 length u64  24 zeros to 32
 //! log:  0 segment u32  4 reuse nonce u32  8 inode u64  16 segment length u64  24 end of the batches u64  32 entries u32  36 zeros to 40
 //! ```
-//! Each log is followed by its entries, as in its footer. The CRC covers the bytes from 12 to the length. Zeros fill the last page.
+//! Each log is followed by its entries, as in its footer. The CRC covers the bytes from 12 to the length. Zeros fill
+//! the last page.
 
 use super::{
     ENTRY_BYTES, PAGE_BYTES, Salt, SegmentEntry, decode_entries, encode_entries, u32_at, u64_at,

@@ -110,7 +110,8 @@ impl Pacer {
         }
     }
 
-    /// Returns the target batch size in records: three quarters of the writers, or 0 unless the log or its core is busy.
+    /// Returns the target batch size in records: three quarters of the writers, or 0 unless the log or its core is
+    /// busy.
     pub fn target_records(&self) -> usize {
         let writers = self.writers.count().max(self.last_writers.get());
         if writers < BUSY_MIN && requests_in_flight() < BUSY_MIN {

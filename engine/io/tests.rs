@@ -679,8 +679,8 @@ fn a_task_that_is_always_ready_lets_others_run() {
     });
 }
 
-/// A task that yielded was polled up to 15 more times before the core looked at its sockets and timers. So long steps of
-/// hashing added up, until peers took the node for down.
+/// A task that yielded was polled up to 15 more times before the core looked at its sockets and timers. So long steps
+/// of hashing added up, until peers took the node for down.
 #[test]
 fn a_task_that_exceeds_the_time_slice_ends_the_round() {
     let steps = std::rc::Rc::new(std::cell::Cell::new(0));

@@ -1,5 +1,5 @@
-//! SHA-256 with the x86 SHA extensions, alone or stitched with scalar MD5 (Gopal et al., "Fast Cryptographic Computation on
-//! Intel Architecture Processors Via Function Stitching", 2010).
+//! SHA-256 with the x86 SHA extensions, alone or stitched with scalar MD5 (Gopal et al., "Fast Cryptographic
+//! Computation on Intel Architecture Processors Via Function Stitching", 2010).
 //!
 //! Every function here needs SHA-NI, SSSE3 and SSE4.1.
 
@@ -141,7 +141,8 @@ pub(super) unsafe fn compress<const I: usize>(states: &mut [[u32; 8]; I], inputs
     }
 }
 
-/// Adds the blocks of `I` inputs to their MD5 states, and of `I` inputs to their SHA-256 states. All inputs have the same length.
+/// Adds the blocks of `I` inputs to their MD5 states, and of `I` inputs to their SHA-256 states. All inputs have the
+/// same length.
 ///
 /// # Safety
 /// The CPU has the instructions.

@@ -112,8 +112,8 @@ pub(super) fn profiles() -> impl Strategy<Value = Profile> {
     select(all.map(|(k, m)| profile(k, m)).to_vec())
 }
 
-/// Up to nine nodes with up to four drives each, in up to four zones. Nodes may share a host, and drives a file system. Half
-/// of the layouts use classes.
+/// Up to nine nodes with up to four drives each, in up to four zones. Nodes may share a host, and drives a file system.
+/// Half of the layouts use classes.
 pub(super) fn layouts() -> impl Strategy<Value = Layout> {
     layouts_of(9, 4, any::<bool>())
 }

@@ -1,5 +1,6 @@
-//! Placement groups: all blobs with the same partition, profile, class, drives and known damage. The blobs of a group have the
-//! same redundancy and need the same repair, so health and planning are computed per group rather than per blob.
+//! Placement groups: all blobs with the same partition, profile, class, drives and known damage. The blobs of a group
+//! have the same redundancy and need the same repair, so health and planning are computed per group rather than per
+//! blob.
 
 use std::ops::{AddAssign, SubAssign};
 

@@ -1,9 +1,9 @@
 //! Orders the drives for each partition by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
 //! Schindelhauer and Schomaker 2005). Does no I/O.
 //!
-//! Each drive has a pseudo-random distance from the partition, and a drive of twice the weight is nearest twice as often. So a
-//! new drive takes its share from all others, and nothing else changes. Only integer arithmetic and the basic operations of IEEE
-//! 754 are used, so every node computes the same order.
+//! Each drive has a pseudo-random distance from the partition, and a drive of twice the weight is nearest twice as
+//! often. So a new drive takes its share from all others, and nothing else changes. Only integer arithmetic and the
+//! basic operations of IEEE 754 are used, so every node computes the same order.
 //!
 //! A blob takes several drives, but only a limited number from one failure domain. With plain
 //! weights the small drives and domains would therefore get more than their share. The weights are

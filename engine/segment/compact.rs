@@ -123,7 +123,8 @@ impl Compactor {
         }
 
         if attempts >= MAX_ATTEMPTS && state.logs.needed_tombstones(id) > 0 {
-            tracing::warn!(%directory, segment = id, "cannot read the delete records of a log segment; the next startup deletes their shards again as orphans");
+            tracing::warn!(%directory, segment = id, "cannot read the delete records of a log \
+                 segment; the next startup deletes their shards again as orphans");
             state.logs.forget_tombstones(id);
         }
     }

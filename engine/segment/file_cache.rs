@@ -16,8 +16,8 @@ use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::format::Class;
 use crate::io::{self, File};
 
-/// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a reader
-/// that holds a pin.
+/// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a
+/// reader that holds a pin.
 pub struct Files {
     data_dir: PathBuf,
     open: Arc<OpenFiles>,

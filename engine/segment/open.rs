@@ -180,7 +180,8 @@ async fn has_intact_batches(shared: &SharedStore, log: &ActiveSegment) -> Result
         && scanned.entries.len() == log.entries.len();
     if !is_intact {
         let directory = shared.dir.display();
-        tracing::warn!(%directory, segment = log.id, "a log segment has a damaged batch, and is indexed by its footer from now on; check the drive");
+        tracing::warn!(%directory, segment = log.id, "a log segment has a damaged batch, and is \
+             indexed by its footer from now on; check the drive");
     }
     Ok(is_intact)
 }

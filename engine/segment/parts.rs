@@ -134,7 +134,8 @@ async fn check_files_loop(parts: Weak<Parts>) {
         // for clients while it catches up.
         let _task = shared.task_permit().await;
         if let Err(error) = parts.summariser.summarise_once().await {
-            tracing::warn!(directory = %shared.dir.display(), %error, "cannot summarise log segments; the next startup takes longer");
+            tracing::warn!(directory = %shared.dir.display(), %error, "cannot summarise log \
+                 segments; the next startup takes longer");
         }
     }
 }

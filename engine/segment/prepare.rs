@@ -191,7 +191,8 @@ impl Preallocator {
                 if self.refresh(&prepared, &path).await {
                     return Ok(prepared);
                 }
-                tracing::warn!(path = %path.display(), "an empty log segment was removed, changed or damaged; preparing another");
+                tracing::warn!(path = %path.display(), "an empty log segment was removed, changed \
+                     or damaged; preparing another");
             }
             self.remove_prepared(&prepared, &path).await;
             // The replacement may use the space of the removed segment, because a full drive needs it for deletes.
@@ -224,7 +225,8 @@ impl Preallocator {
         if matches!(prepared.file.is_at(path).await, Ok(true))
             && let Err(error) = io::remove_file(path).await
         {
-            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment; the file holds no data, so delete it by hand");
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment; \
+                 the file holds no data, so delete it by hand");
         }
     }
 
@@ -313,7 +315,8 @@ impl Preallocator {
             let file = match open_free_file(&path, |length| length == free.length).await {
                 Ok(Some((file, _))) => file,
                 Ok(None) => {
-                    tracing::warn!(path = %path.display(), "a free log segment was removed or resized; preparing another");
+                    tracing::warn!(path = %path.display(), "a free log segment was removed or \
+                         resized; preparing another");
                     continue;
                 }
                 Err(error) => {

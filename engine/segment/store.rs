@@ -444,7 +444,8 @@ impl Store {
         self.shared().state().index.is_marked(data_id)
     }
 
-    /// Looks for segment files that were removed or replaced, which reads would not notice. This also runs in the background.
+    /// Looks for segment files that were removed or replaced, which reads would not notice. This also runs in the
+    /// background.
     pub async fn check_files(&self) -> Result<()> {
         self.parts.check_files().await
     }
@@ -576,7 +577,8 @@ impl Store {
             && let Err(error) = self.parts.rescue_before_shutdown().await
         {
             let directory = self.directory().display();
-            tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the next startup reports any lost shards");
+            tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the \
+                 next startup reports any lost shards");
         }
 
         // Close the queue only now, because a rescue must still append to the log.
@@ -599,7 +601,8 @@ impl Store {
             && let Some(prepared) = preallocator.take_ready()
             && let Err(error) = preallocator.retire(prepared.id, prepared.length).await
         {
-            tracing::warn!(directory = %shared.dir.display(), %error, "cannot retire an empty log segment; the next startup scans it");
+            tracing::warn!(directory = %shared.dir.display(), %error, "cannot retire an empty log \
+                 segment; the next startup scans it");
         }
     }
 

@@ -60,7 +60,8 @@ impl ShardStore {
     /// Queues a shard of this node for verification.
     pub(super) fn add_suspect(&self, shard: UnconfirmedShard) {
         if !self.0.drives.suspects.add(shard) {
-            tracing::warn!(drive = %shard.drive, "the queue of suspect shards is full; run `hamster scrub` to verify the rest");
+            tracing::warn!(drive = %shard.drive, "the queue of suspect shards is full; run \
+                 `hamster scrub` to verify the rest");
         }
     }
 }

@@ -437,7 +437,8 @@ impl ShardWrites {
         !has_failure && can_do_without(cluster, profile, drives, self.missing())
     }
 
-    /// Waits for enough shards, and then for the grace period. Returns a permit if the remaining shards may be left behind.
+    /// Waits for enough shards, and then for the grace period. Returns a permit if the remaining shards may be left
+    /// behind.
     async fn wait_for_quorum(&mut self, placement: &Placement, blob: BlobRef) -> Option<Permit> {
         let cluster = placement.cluster()?;
         cluster.stragglers().count_write();

@@ -1,5 +1,5 @@
-//! Stores, reads and deletes shards, on any drive of this node or of another node. A blob is the bytes of one PUT or one
-//! part; a shard is one drive's part of a blob.
+//! Stores, reads and deletes shards, on any drive of this node or of another node. A blob is the bytes of one PUT or
+//! one part; a shard is one drive's part of a blob.
 //!
 //! Each store of a drive belongs to one core, its home core ([`crate::drives`]). [`Home`] executes operations on that
 //! store, and [`LocalDrive`] routes them to it. Higher layers send their own requests between cores the same way
@@ -345,7 +345,8 @@ impl ShardStore {
         self.0.incarnation.set(Some(incarnation));
     }
 
-    /// Lets this core store the small shards of erasure-coded blobs in logs. Call it once no node can run version 0.3 any more.
+    /// Lets this core store the small shards of erasure-coded blobs in logs. Call it once no node can run version 0.3
+    /// any more.
     pub fn allow_small_shards(&self) {
         self.0.allows_small_shards.set(true);
     }

@@ -217,8 +217,8 @@ impl Placement {
 }
 
 impl ClusterView {
-    /// Chooses the drives for the shards of a new blob. `size` is its length in bytes, if that is known. `class` is the class
-    /// of drives on which it belongs; `None` if its size decides.
+    /// Chooses the drives for the shards of a new blob. `size` is its length in bytes, if that is known. `class` is the
+    /// class of drives on which it belongs; `None` if its size decides.
     ///
     /// # Errors
     /// Returns [`Error::Busy`] if too few drives work, and [`Error::DiskStalled`] if the disk with this node's metadata
@@ -483,7 +483,8 @@ mod tests {
     use super::*;
     use crate::io::Instant;
 
-    /// Returns the nodes that stay avoided if a write can do without `spare` of them. Node n failed at `failed_at_s[n]`.
+    /// Returns the nodes that stay avoided if a write can do without `spare` of them. Node n failed at
+    /// `failed_at_s[n]`.
     fn still_avoided(failed_at_s: &[u64], spare: usize) -> Option<Vec<u16>> {
         let peer = |(node, seconds): (u16, &u64)| SkippedPeer {
             node,

@@ -51,8 +51,8 @@ impl StragglerBudget {
             .update(|credit| (credit + 1).min(BURST * WRITES_PER_EARLY_COMMIT));
     }
 
-    /// Allows an early commit that leaves `count` shards of a blob of `size` bytes behind. The permit must be held until
-    /// their writes have ended.
+    /// Allows an early commit that leaves `count` shards of a blob of `size` bytes behind. The permit must be held
+    /// until their writes have ended.
     pub(super) fn try_spend(&self, count: usize, size: u64) -> Option<Permit> {
         let remaining = self.credit.get().checked_sub(WRITES_PER_EARLY_COMMIT)?;
         // The blocks of a large blob stay charged to the budget for bodies.

@@ -1,5 +1,5 @@
-//! Measures the CPU time of the steps that no server can avoid for an object, each alone in a tight loop: hashing, encryption,
-//! sockets and direct disk I/O. `perf/benchmark` adds them up to the floor of each scenario.
+//! Measures the CPU time of the steps that no server can avoid for an object, each alone in a tight loop: hashing,
+//! encryption, sockets and direct disk I/O. `perf/benchmark` adds them up to the floor of each scenario.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -115,8 +115,8 @@ fn encrypt() -> Result<f64> {
     })
 }
 
-/// Returns the CPU seconds of the sender and of the receiver for messages of `size` bytes that are each answered. Up to `batch`
-/// connections are served in turn, as on a busy server that does not sleep between requests.
+/// Returns the CPU seconds of the sender and of the receiver for messages of `size` bytes that are each answered. Up to
+/// `batch` connections are served in turn, as on a busy server that does not sleep between requests.
 fn transfer(size: usize, batch: usize) -> Result<(f64, f64)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let count = ((512 << 20) / size).min(20_000) / batch + 1;
@@ -160,7 +160,8 @@ fn transfer(size: usize, batch: usize) -> Result<(f64, f64)> {
     ))
 }
 
-/// Returns the CPU seconds per byte of direct writes, and of direct reads of `length` bytes. Reads are submitted `batch` at a time.
+/// Returns the CPU seconds per byte of direct writes, and of direct reads of `length` bytes. Reads are submitted
+/// `batch` at a time.
 async fn disk(directory: PathBuf, length: usize, batch: usize) -> Result<(f64, f64)> {
     let path = directory.join("floor");
     let file = std::fs::File::options()

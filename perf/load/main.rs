@@ -1,5 +1,5 @@
-//! A load generator for S3 servers, and a relay that delays traffic. Both run on one thread, and leave the machine to the server.
-//! See perf/README.md.
+//! A load generator for S3 servers, and a relay that delays traffic. Both run on one thread, and leave the machine to
+//! the server. See perf/README.md.
 
 mod client;
 mod floor;

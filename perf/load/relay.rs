@@ -1,5 +1,6 @@
-//! Forwards TCP connections with a fixed delay, for kernels without netem. It delays bytes but not TCP's acknowledgements, so it
-//! shows the limits of an application's windows and round trips, and not those of socket buffers.
+//! Forwards TCP connections with a fixed delay, for kernels without netem. It delays bytes but not TCP's
+//! acknowledgements, so it shows the limits of an application's windows and round trips, and not those of socket
+//! buffers.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

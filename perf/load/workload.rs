@@ -131,7 +131,8 @@ fn cpu_seconds() -> f64 {
 }
 
 impl Run {
-    /// Waits for the next request's turn. Returns its number and the time from which its latency counts; `None` at the end.
+    /// Waits for the next request's turn. Returns its number and the time from which its latency counts; `None` at the
+    /// end.
     async fn next(&self) -> Option<(u64, Instant)> {
         let number = self.count.replace(self.count.get() + 1);
         let Flags {

@@ -282,8 +282,8 @@ pub fn may_receive(core: usize, cores: usize, change: &Change) -> bool {
     }
 }
 
-/// Routes one command's changes to the per-core updates. A copy, a rewind or the repair of a shared blob changes several keys,
-/// which may have different home cores.
+/// Routes one command's changes to the per-core updates. A copy, a rewind or the repair of a shared blob changes
+/// several keys, which may have different home cores.
 pub fn distribute(updates: &mut [Applied], changes: &mut Vec<Change>) {
     let cores = updates.len();
     for change in changes.drain(..) {

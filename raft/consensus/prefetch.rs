@@ -1,5 +1,5 @@
-//! Reads the rows that an entry's commands need, on several threads, while the entry is being replicated. Apply then finds them
-//! in memory, and does not wait for the disk once per command (as in TigerBeetle's prefetch phase).
+//! Reads the rows that an entry's commands need, on several threads, while the entry is being replicated. Apply then
+//! finds them in memory, and does not wait for the disk once per command (as in TigerBeetle's prefetch phase).
 //!
 //! Small entries are not prefetched as long as apply keeps up, because passing such an entry to another thread costs
 //! more than its reads.
@@ -28,7 +28,8 @@ use crate::{Error, Result};
 /// The longest value that is kept in memory, in bytes. A longer value is only loaded into the store's cache, so that
 /// short commands cannot hold much memory.
 const VALUE_BYTES_MAX: usize = 1024;
-/// The size of the table in [`RecentWrites`]. It is many times the number of rows that are written while an entry commits.
+/// The size of the table in [`RecentWrites`]. It is many times the number of rows that are written while an entry
+/// commits.
 const RECENT_WRITE_SLOTS: usize = 1 << 15;
 /// Apply counts as keeping up while it is at most this many entries behind the log. A follower stays one entry behind
 /// until the next entry arrives.

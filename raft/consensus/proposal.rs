@@ -160,7 +160,8 @@ impl Proposal {
         bytes.first() == Some(&VERSION) && bytes.len() + STAMP_BYTES <= MAX_ENTRY_BYTES
     }
 
-    /// Returns a copy with the leader's stamp added. `self` must have no stamp, and [room](Proposal::can_be_stamped) for one.
+    /// Returns a copy with the leader's stamp added. `self` must have no stamp, and [room](Proposal::can_be_stamped)
+    /// for one.
     pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
         let proposer = Some(stamp.proposer);
         let stamp = Some(stamp);

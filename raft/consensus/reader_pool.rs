@@ -132,7 +132,8 @@ async fn serve_point_reads<K: Kv>(queue: flume::Receiver<PointJob>, cold: Arc<Co
 /// rows, more threads would only use more memory.
 #[derive(Default)]
 struct DiskWaits {
-    /// The thread's CPU time at the end of the previous read, if that read was slow. Reading this clock costs a system call.
+    /// The thread's CPU time at the end of the previous read, if that read was slow. Reading this clock costs a system
+    /// call.
     cpu_time: Option<Duration>,
 }
 

@@ -13,8 +13,8 @@
 //! | 8 | number of rows |
 //! | 4 | CRC-32C of all preceding bytes |
 //!
-//! From [`COMPRESSED_SNAPSHOT_GENERATION`] on, a stream has the magic and version 2, followed by one zstd frame that contains all
-//! of the above.
+//! From [`COMPRESSED_SNAPSHOT_GENERATION`] on, a stream has the magic and version 2, followed by one zstd frame that
+//! contains all of the above.
 //!
 //! The applied state is one of the rows. The whole stream is verified before any of its rows is used.
 

@@ -22,8 +22,8 @@ use crate::{Error, Result};
 pub const AUDIT: &str = "hamster::audit";
 /// The name of the events that record a change. They have no rate limit, unless they have the field `routine`.
 pub const CHANGE: &str = "change";
-/// The name of the events that report a refused request. The event log summarises them by their fields `port`, `caller` and
-/// `reason`.
+/// The name of the events that report a refused request. The event log summarises them by their fields `port`, `caller`
+/// and `reason`.
 pub const REFUSAL: &str = "refusal";
 
 /// A read of the audit log stops once its records reach this size, in bytes.

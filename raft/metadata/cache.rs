@@ -162,8 +162,8 @@ impl<V> Cache<V> {
         key
     }
 
-    /// Ends a read and returns the key's current value. `read_result` is the log index of the state that was read and the
-    /// value in it, or `None` if the read failed.
+    /// Ends a read and returns the key's current value. `read_result` is the log index of the state that was read and
+    /// the value in it, or `None` if the read failed.
     fn end_read(
         &mut self,
         key: &[u8],

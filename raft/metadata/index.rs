@@ -210,7 +210,8 @@ fn resolve_all(reader: &impl Reader, entries: Vec<IndexEntry>) -> Result<Vec<Res
     Ok(blobs)
 }
 
-/// Returns the blobs in one batch of rows from `start` on, and the key at which to continue. No row has more than one blob.
+/// Returns the blobs in one batch of rows from `start` on, and the key at which to continue. No row has more than one
+/// blob.
 fn referenced_blobs(
     reader: &impl Reader,
     start: &[u8],

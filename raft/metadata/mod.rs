@@ -472,8 +472,8 @@ impl Metadata {
         self.0.loaded.wait().await;
     }
 
-    /// Calls `watcher` with the members and the settings now and after each change. The watcher must not own this `Metadata`, which
-    /// would create a reference cycle.
+    /// Calls `watcher` with the members and the settings now and after each change. The watcher must not own this
+    /// `Metadata`, which would create a reference cycle.
     pub fn watch_members(&self, watcher: impl Fn(&[Member], &SettingsRecord) + 'static) {
         watcher(&self.members(), &self.settings());
         let was_unset = self.0.members_watcher.set(Box::new(watcher)).is_ok();

@@ -4,7 +4,8 @@
 //! generation to the lowest reported generation, and never lowers it. Until every member is
 //! upgraded, a newer binary must write and send only what the cluster's generation contains.
 //!
-//! To add a command, a field, a record, a file format or a peer message, or to change what apply or the repair planner does:
+//! To add a command, a field, a record, a file format or a peer message, or to change what apply or the repair planner
+//! does:
 //! 1. Raise [`GENERATION`] in `raft/limits.rs`, unless the "Unreleased" part of the changelog already mentions its
 //!    current value.
 //! 2. In `command/table.rs`, assign the new generation to every command that uses the addition. `Metadata` then refuses
@@ -39,7 +40,8 @@ pub const ESTIMATE_GENERATION: u32 = 9;
 pub const DEFERRED_EVENTS_GENERATION: u32 = 9;
 /// The generation that added notification filters that are URL-encoded or have a wildcard.
 pub const FILTER_READINGS_GENERATION: u32 = 9;
-/// The generation from which the small shards of erasure-coded blobs are sent in one message, and stored in log segments.
+/// The generation from which the small shards of erasure-coded blobs are sent in one message, and stored in log
+/// segments.
 pub const SMALL_SHARDS_GENERATION: u32 = 9;
 /// The generation from which stores write summaries of their log segments.
 pub const SUMMARY_GENERATION: u32 = 9;
@@ -64,7 +66,8 @@ pub const REWIND_GENERATION: u32 = 10;
 pub const SHORT_VIEW_NAME_GENERATION: u32 = 10;
 /// The generation from which a bucket can have a history from its creation, and the cluster can have a default window.
 pub const DEFAULT_HISTORY_GENERATION: u32 = 10;
-/// The generation from which delete markers, uploads and metadata count towards quotas, and tenants and folders have quotas.
+/// The generation from which delete markers, uploads and metadata count towards quotas, and tenants and folders have
+/// quotas.
 pub const QUOTA_GENERATION: u32 = 10;
 /// The generation from which the key of the secrets in the metadata, and the root fingerprint, are derived from the
 /// root secret with Argon2.

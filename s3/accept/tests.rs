@@ -94,7 +94,8 @@ fn a_fingerprint_ignores_what_changes_between_the_requests_of_one_client() {
 /// A connection's group, the last byte of its address, and its fingerprint.
 type Owner = (Group, u8, u64);
 
-/// Opens three connections of the victim, and then 200 of the flood at a limit of ten. Returns how many the victim keeps.
+/// Opens three connections of the victim, and then 200 of the flood at a limit of ten. Returns how many the victim
+/// keeps.
 fn survivors(victim: Owner, flood: impl Fn(u8) -> Owner) -> usize {
     let mut connections = Connections::new("test", 10);
     let mut slots = Vec::new();

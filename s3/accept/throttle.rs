@@ -1,4 +1,5 @@
-//! Slows down the guessing of secrets, without locking out their owners. The admin port and the S3 port each have a [`Throttle`].
+//! Slows down the guessing of secrets, without locking out their owners. The admin port and the S3 port each have a
+//! [`Throttle`].
 //!
 //! A long secret cannot be guessed, so a request with the right long secret is always accepted. If an address fails too
 //! often, each of its further failures is answered with a delayed `SlowDown` instead of the real error. That makes a
@@ -181,8 +182,8 @@ impl Throttle {
         }
     }
 
-    /// Waits until a client may learn the result of its attempt on the short secret of `credential`. `proof` is `None` if the
-    /// attempt was wrong.
+    /// Waits until a client may learn the result of its attempt on the short secret of `credential`. `proof` is `None`
+    /// if the attempt was wrong.
     ///
     /// # Errors
     /// Returns a delayed `SlowDown`, like [`Throttle::count_failure`], if the queue is too long.

@@ -35,7 +35,8 @@ struct Derived {
 }
 
 impl RootKey {
-    /// Derives the keys of a credential in the cluster with the id `cluster`. `stretched` is the Argon2 hash of `secret`.
+    /// Derives the keys of a credential in the cluster with the id `cluster`. `stretched` is the Argon2 hash of
+    /// `secret`.
     pub fn new(
         cluster: &[u8],
         access_key_id: &str,
@@ -123,8 +124,8 @@ pub struct SecretWriter {
 }
 
 impl SecretWriter {
-    /// Returns a random nonce, the encrypted secret and its tag. The result is bound to the `owner`, such as an access key
-    /// id.
+    /// Returns a random nonce, the encrypted secret and its tag. The result is bound to the `owner`, such as an access
+    /// key id.
     pub fn encrypt(&self, owner: &str, secret: &Secret) -> Vec<u8> {
         if self.is_stretching() {
             self.root.stretched.encrypt(owner, secret)

@@ -31,7 +31,7 @@ pub fn required<'a>(fields: &'a Fields, name: &'static str) -> S3Result<&'a str>
             Code::InvalidArgument
                 .with(format!(
                     "Bucket POST must contain a field named '{name}'.  If it is specified, please \
-                 check the order of the fields."
+                     check the order of the fields."
                 ))
                 .field("ArgumentName", name)
                 .field("ArgumentValue", "")

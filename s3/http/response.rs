@@ -217,9 +217,10 @@ mod tests {
         head.client_header("x-amz-meta-", "k", b"v")
             .last_modified(0);
         head.finish();
-        let want = "HTTP/1.1 206 Partial Content\r\nServer: Hamster\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
-            x-amz-request-id: 42\r\nContent-Length: 5\r\nETag: \"abababababababababababababababab-2\"\r\nx-amz-meta-k: v\r\n\
-            Last-Modified: Thu, 01 Jan 1970 00:00:00 GMT\r\n\r\n";
+        let want = "HTTP/1.1 206 Partial Content\r\nServer: Hamster\r\nDate: Sun, 06 Nov 1994 \
+             08:49:37 GMT\r\nx-amz-request-id: 42\r\nContent-Length: 5\r\nETag: \
+             \"abababababababababababababababab-2\"\r\nx-amz-meta-k: v\r\nLast-Modified: Thu, 01 \
+             Jan 1970 00:00:00 GMT\r\n\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), want);
     }
 

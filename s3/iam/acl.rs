@@ -50,7 +50,7 @@ pub struct Acl {
 fn unsupported_grantee() -> S3Error {
     Code::AccessControlListNotSupported.with(
         "An ACL can grant only to the owner, AllUsers and AuthenticatedUsers. Use a bucket \
-             policy for an access key.",
+         policy for an access key.",
     )
 }
 

@@ -2,8 +2,8 @@
 //! the caller to its *entrances*: the prefixes that it may list or upload to. A prediction authorises nothing, because
 //! each request is decided on its own.
 //!
-//! A policy can allow an action for some keys of a folder, such as `inbox/*.jpg`. So a folder is judged by a few sample keys,
-//! which come from the policies' own patterns.
+//! A policy can allow an action for some keys of a folder, such as `inbox/*.jpg`. So a folder is judged by a few sample
+//! keys, which come from the policies' own patterns.
 
 use std::collections::BTreeSet;
 
@@ -75,8 +75,8 @@ impl Bucket<'_> {
 }
 
 impl<'a> Rights<'a> {
-    /// Gathers a caller's rights. `bucket` is `None` if it does not exist, and `known` has the values of condition keys that all
-    /// of the caller's requests share.
+    /// Gathers a caller's rights. `bucket` is `None` if it does not exist, and `known` has the values of condition keys
+    /// that all of the caller's requests share.
     pub fn new(
         principal: &'a Principal,
         bucket_name: &'a str,

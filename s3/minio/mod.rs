@@ -4,7 +4,8 @@
 //! The methods of `Dialect` decide what depends only on the setting, and [`admin`] lists the operations of `mc admin`.
 //! Keys that begin with a slash need a lookup, so they are handled in `pipeline/minio_keys.rs`.
 //!
-//! Source: the answers of MinIO RELEASE.2025-01-20, with which tests/compat/clients/test_minio_sdks.py compares Hamster's.
+//! Source: the answers of MinIO RELEASE.2025-01-20, with which tests/compat/clients/test_minio_sdks.py compares
+//! Hamster's.
 
 pub mod admin;
 
@@ -55,14 +56,14 @@ impl Dialect {
         self == Dialect::Minio
     }
 
-    /// Whether an empty version id in a DeleteObjects means the current object even in a bucket with versions. minio-js sends
-    /// one for each object of a listing.
+    /// Whether an empty version id in a DeleteObjects means the current object even in a bucket with versions. minio-js
+    /// sends one for each object of a listing.
     pub(crate) fn ignores_empty_version_id(self) -> bool {
         self == Dialect::Minio
     }
 
-    /// Whether the completion of an upload reports a checksum that the upload has not asked for. minio-java 8.5 cannot parse
-    /// such a reply, and returns no ETag.
+    /// Whether the completion of an upload reports a checksum that the upload has not asked for. minio-java 8.5 cannot
+    /// parse such a reply, and returns no ETag.
     pub(crate) fn reports_default_checksum(self) -> bool {
         self == Dialect::Aws
     }

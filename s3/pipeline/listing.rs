@@ -29,8 +29,8 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Waits until the caller may scan for a page of at most `entries`. The caller must not wait for another scan permit while it
-    /// holds the result.
+    /// Waits until the caller may scan for a page of at most `entries`. The caller must not wait for another scan
+    /// permit while it holds the result.
     ///
     /// # Errors
     /// Returns `SlowDown` if the permit or the memory does not become free in time.

@@ -96,8 +96,9 @@ async fn refuse_ambiguous_delete(ex: &Exchange<'_, '_>, path: &ObjectKey) -> S3R
         return Ok(());
     }
     Err(Code::AccessDenied.with(
-        "With MinIO compatibility, a key that begins with a slash cannot be deleted while the same key without the slash \
-         exists, because a retry would delete both. Run `hamster tune --minio-compat off` first.",
+        "With MinIO compatibility, a key that begins with a slash cannot be deleted while the same \
+         key without the slash exists, because a retry would delete both. Run `hamster tune \
+         --minio-compat off` first.",
     ))
 }
 

@@ -60,7 +60,8 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::AclsDisabled => Code::AccessControlListNotSupported.into(),
         Outcome::InvalidKey => Code::InvalidURI.into(),
         Outcome::ReplicationNeedsVersioning => Code::InvalidBucketState.with(
-            "Replication needs versioning to be enabled. Versioning cannot be suspended on a bucket with a replication configuration.",
+            "Replication needs versioning to be enabled. Versioning cannot be suspended on a \
+             bucket with a replication configuration.",
         ),
         Outcome::TargetRefused(refusal) => target_refused(refusal),
         Outcome::ReplicaRefused(refusal) => replica_refused(refusal),
@@ -116,8 +117,9 @@ fn history_refused(refusal: HistoryRefusal) -> S3Error {
              deleted. Wait until some of it expires, or raise the limit with `hamster history` on a node.",
         ),
         HistoryRefusal::QuotaFull => Code::QuotaExceeded.with(
-            "The history of the tenant or folder has reached its quota. Deleting objects does not help, because the history \
-             keeps them. Wait until some of it expires, or ask an operator to raise `hamster quota NAME --history`.",
+            "The history of the tenant or folder has reached its quota. Deleting objects does not \
+             help, because the history keeps them. Wait until some of it expires, or ask an \
+             operator to raise `hamster quota NAME --history`.",
         ),
         // Do not return BucketNotEmpty: Terraform would keep emptying the bucket and retrying for an hour, without a
         // message.
@@ -159,7 +161,8 @@ fn replica_refused(refusal: ReplicaRefusal) -> S3Error {
         ReplicaRefusal::OtherNullVersion => Code::InvalidBucketState
             .with("The key has another null version, which a replica never replaces. Delete that version."),
         ReplicaRefusal::Misordered => Code::InvalidBucketState
-            .with("An older version of the key would hide a newer one, because its id is from the future. Delete the older version."),
+            .with("An older version of the key would hide a newer one, because its id is from the \
+                 future. Delete the older version."),
         ReplicaRefusal::TooManyNewerVersions => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
@@ -182,12 +185,11 @@ impl From<raft::Error> for S3Error {
         match error {
             raft::Error::TooLarge { .. } => Code::MaxMessageLengthExceeded.into(),
             raft::Error::InvalidName(_) => Code::InvalidURI.into(),
-            raft::Error::NoView => {
-                Code::InvalidArgument.with("The view is no longer within the window of its bucket's history.")
-            }
+            raft::Error::NoView => Code::InvalidArgument
+                .with("The view is no longer within the window of its bucket's history."),
             raft::Error::MetadataFull => Code::InsufficientStorage.with(
-                "The store has no room for more metadata, not even for a delete marker. Delete objects by their version id, \
-                 or add capacity, then retry.",
+                "The store has no room for more metadata, not even for a delete marker. Delete \
+                 objects by their version id, or add capacity, then retry.",
             ),
             raft::Error::Bytes(error) => error.into(),
             raft::Error::Unavailable(why) => Code::SlowDown.with(why),
@@ -209,9 +211,10 @@ impl From<engine::Error> for S3Error {
                 Code::SlowDown.with("A disk of this node is not responding. Try again.")
             }
             engine::Error::Closed => Code::ServiceUnavailable.into(),
-            engine::Error::Unreachable => {
-                Code::SlowDown.with("Too few nodes or drives can be reached. Try again, and if this persists, see `hamster status`.")
-            }
+            engine::Error::Unreachable => Code::SlowDown.with(
+                "Too few nodes or drives can be reached. Try again, and if \
+                 this persists, see `hamster status`.",
+            ),
             other => Code::InternalError.with(other.to_string()),
         }
     }

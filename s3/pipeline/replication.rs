@@ -58,7 +58,8 @@ pub(crate) fn check_identity(ex: &Exchange<'_, '_>) -> S3Result<()> {
     let identity = bucket.map(|bucket| ex.service.metadata.bucket_identity(&bucket.record));
     if identity.is_none() || identity != Bytes16::from_hex(&String::from_utf8_lossy(expected)) {
         return Err(Code::ServiceUnavailable.with(
-            "The request is meant for another bucket of this name. Check the DNS records and the proxies of the replica.",
+            "The request is meant for another bucket of this name. Check the DNS records and the \
+             proxies of the replica.",
         ));
     }
     Ok(())

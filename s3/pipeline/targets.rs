@@ -68,8 +68,9 @@ pub(crate) async fn authorise_notifications(
         {
             return Err(Code::InvalidArgument
                 .with(format!(
-                    "No webhook or Kafka target that you may use has the name {}. An administrator adds it with `hamster \
-                     target add`, and opens it to the keys of a bucket with --open-to.",
+                    "No webhook or Kafka target that you may use has the name {}. An administrator \
+                     adds it with `hamster target add`, and opens it to the keys of a bucket with \
+                     --open-to.",
                     rule.target
                 ))
                 .field("ArgumentValue", &rule.arn));

@@ -35,7 +35,8 @@ pub fn view_name_with_stem(stem: &str, second: u64) -> String {
     [stem, NAME_INFIX, &time].concat()
 }
 
-/// Returns the stem of a bucket's views that all clients accept: the bucket's name, or its short stem if the name is too long.
+/// Returns the stem of a bucket's views that all clients accept: the bucket's name, or its short stem if the name is
+/// too long.
 pub fn view_stem(bucket: &str) -> String {
     let start = match bucket.get(..START_BYTES) {
         Some(start) if bucket.len() > STEM_BYTES_MAX => start,

@@ -562,8 +562,10 @@ async fn authenticate(
 async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let operation = ex.route.operation;
     if ex.service.metadata.has_failed_check() {
-        return Err(Code::ServiceUnavailable
-            .with("This node's metadata has failed its check. Try again. If the error persists, run `hamster status`."));
+        return Err(Code::ServiceUnavailable.with(
+            "This node's metadata has failed its check. Try again. If the error persists, \
+             run `hamster status`.",
+        ));
     }
 
     pipeline::minio_keys::resolve(ex).await?;

@@ -129,7 +129,8 @@ impl Tally {
         *self.find_or_insert(name) += counts;
     }
 
-    /// Passes each name and its counts to `receive`, and empties the tally. Returns the counts of the names that did not fit.
+    /// Passes each name and its counts to `receive`, and empties the tally. Returns the counts of the names that did
+    /// not fit.
     pub fn drain(&mut self, mut receive: impl FnMut(&str, Counts)) -> Counts {
         for (range, counts) in self.entries.drain(..) {
             receive(&self.names[range], counts);

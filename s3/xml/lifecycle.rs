@@ -339,7 +339,7 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
     if filters_objects && (rule.abort_days.is_some() || rule.removes_markers == Some(true)) {
         return Err(Code::InvalidRequest.with(
             "AbortIncompleteMultipartUpload and ExpiredObjectDeleteMarker cannot be \
-                 specified with tags or sizes.",
+             specified with tags or sizes.",
         ));
     }
     Ok(())

@@ -93,7 +93,8 @@ fn parse_rule(rule: &Element, element: RuleElement, arn_name: &str) -> S3Result<
     }
     if kinds == 0 {
         return Err(invalid(
-            "A rule must name an event that Hamster sends, such as s3:ObjectCreated:*. Reads cause no events.".to_owned(),
+            "A rule must name an event that Hamster sends, such as s3:ObjectCreated:*. Reads cause \
+             no events.".to_owned(),
         ));
     }
 

@@ -155,7 +155,8 @@ fn parse_redirect(element: &Element) -> S3Result<Redirect> {
 
     if !matches!(redirect.protocol.as_deref(), None | Some("http" | "https")) {
         return Err(Code::InvalidRequest.with(
-            "Invalid protocol, protocol can be http or https. If not defined the protocol will be selected automatically.",
+            "Invalid protocol, protocol can be http or https. If not defined the protocol will be \
+             selected automatically.",
         ));
     }
     if redirect

@@ -43,7 +43,8 @@ pub fn help(HelpFlags { mut command, man }: HelpFlags) -> Result<()> {
         .map_err(|error| cannot("write the manual pages to", &directory, &error))
 }
 
-/// Suggests `rewind` if the unknown command is another word for it. By spelling alone, clap would suggest `remove` or `recover`.
+/// Suggests `rewind` if the unknown command is another word for it. By spelling alone, clap would suggest `remove` or
+/// `recover`.
 pub fn with_tip_for_rewind(mut error: clap::Error, command: &OsStr) -> clap::Error {
     let means_rewind = OTHER_WORDS_FOR_REWIND.iter().any(|word| command == *word);
     if !means_rewind || error.kind() != ErrorKind::InvalidSubcommand {

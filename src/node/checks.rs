@@ -207,8 +207,8 @@ pub struct FreePort {
     pub reservation: Option<OwnedFd>,
 }
 
-/// Lets the kernel pick a port, and holds it with a socket that does not listen. Other sockets with SO_REUSEADDR, such as the
-/// node's, can still bind the port by its number (socket(7)).
+/// Lets the kernel pick a port, and holds it with a socket that does not listen. Other sockets with SO_REUSEADDR, such
+/// as the node's, can still bind the port by its number (socket(7)).
 fn reserve_any_port(address: SocketAddr) -> std::io::Result<FreePort> {
     let family = if address.is_ipv4() {
         AddressFamily::INET

@@ -1,7 +1,7 @@
 //! A node of Hamster: everything that the simulator runs.
 //!
-//! [`startup`] runs a node from a validated [`config::Config`]. This crate has no HTTP client and no web framework: the binary
-//! passes in the admin port and the clients of other servers ([`startup::Outside`]).
+//! [`startup`] runs a node from a validated [`config::Config`]. This crate has no HTTP client and no web framework: the
+//! binary passes in the admin port and the clients of other servers ([`startup::Outside`]).
 //!
 //! Each module imports only those listed after it: `startup`, `admin`, `metrics`, `health`, `changes`, `jobs`,
 //! `cluster`, `recovery`, `identity`, `checks`, `tls`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves

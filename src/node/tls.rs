@@ -1,5 +1,5 @@
-//! TLS on the S3 port and the admin port: loads the operator's certificate and key files, and reloads them when they change. For the
-//! cluster port see [`crate::cluster::tls`].
+//! TLS on the S3 port and the admin port: loads the operator's certificate and key files, and reloads them when they
+//! change. For the cluster port see [`crate::cluster::tls`].
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -243,7 +243,8 @@ pub fn certificates(text: &[u8]) -> std::result::Result<Vec<CertificateDer<'stat
 
 /// Returns the crypto provider for all TLS connections.
 ///
-/// rustls has deprecated this provider, because it lacks post-quantum key exchange. The stored data is encrypted with `ring` too.
+/// rustls has deprecated this provider, because it lacks post-quantum key exchange. The stored data is encrypted with
+/// `ring` too.
 #[expect(deprecated)]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())

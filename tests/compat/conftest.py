@@ -1,7 +1,8 @@
 """Fixtures of the S3 compatibility tests: one cluster per file and a new bucket per test.
 
 The cluster has one node in the quick tier, and otherwise three. Each has two cores and two drives. `server` is the last
-node, so another one leads. `server` and `raw` have the root credentials; `user` and `s3` have a key that may only use S3."""
+node, so another one leads. `server` and `raw` have the root credentials; `user` and `s3` have a key that may only use
+S3."""
 
 import contextlib
 import itertools

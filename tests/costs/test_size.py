@@ -10,7 +10,8 @@ from support.nodes.lab import until
 pytestmark = pytest.mark.serial
 
 FEW = 100_000
-# A startup also reads the active segments of the log and its copy twice. That is up to 128 MiB at any size, and must weigh little.
+# A startup also reads the active segments of the log and its copy twice. That is up to 128 MiB at any size, and must
+# weigh little.
 MANY = 2_000_000
 OBJECTS = {"size": 16, "keys": 1 << 40, "connections": 512, "signing": "unsigned"}
 

@@ -1,5 +1,5 @@
-"""The machine of a reader who follows the tutorial or a guide to using Hamster. It has a network of its own, so the pages'
-ports are free."""
+"""The machine of a reader who follows the tutorial or a guide to using Hamster. It has a network of its own, so the
+pages' ports are free."""
 
 import contextlib
 import shutil
@@ -50,7 +50,8 @@ class Desk(contextlib.ExitStack):
         terminal.start("hamster quickstart --no-bucket").wait_for(READY)
 
     def administrator(self, page, prefix=()):
-        """Returns a terminal as the guides assume it: `hamster` finds the node, and the aws CLI has the root credentials."""
+        """Returns a terminal as the guides assume it: `hamster` finds the node, and the aws CLI has the root
+        credentials."""
         return self.terminal(
             page,
             prefix,

@@ -21,7 +21,8 @@ ADDRESSES = {
 }
 NODES = ("node-1", "node-2", "node-3")
 HOSTS = "127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for name, address in ADDRESSES.items())
-# The machines have no network, so apt finds these in its cache. They are never installed on the machine that runs the tests.
+# The machines have no network, so apt finds these in its cache. They are never installed on the machine that runs the
+# tests.
 DEBIAN_PACKAGES = ("openssh-server", "nginx", "caddy", "prometheus")
 PREPARE = """
 mkdir -p /etc/systemd/system /etc/apt/apt.conf.d /var/cache/apt/archives/partial /usr/local/bin
@@ -67,7 +68,8 @@ def squeeze(text):
 
 
 class Servers:
-    """Machines on one bridge, by name. Use it inside `own_network`. As the guides assume, root can log in to node-1 with SSH."""
+    """Machines on one bridge, by name. Use it inside `own_network`. As the guides assume, root can log in to node-1
+    with SSH."""
 
     def __init__(self, packages):
         self.packages = packages

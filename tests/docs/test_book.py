@@ -62,7 +62,8 @@ def test_the_documents_that_code_and_messages_name_exist():
 
 @pytest.mark.serial
 def test_the_book_builds_and_its_links_and_anchors_exist(tmp_path):
-    """The built book stands alone, so a link to a file outside of docs/ fails too. Links to other sites are not fetched."""
+    """The built book stands alone, so a link to a file outside of docs/ fails too. Links to other sites are not
+    fetched."""
     assert "WARN" not in run(crate("mdbook"), "build", "docs", "--dest-dir", str(tmp_path / "book"))
     built = [str(tmp_path / "book" / page.replace(".md", ".html")) for page in pages()]
     run(

@@ -1,5 +1,5 @@
-"""Checks docs/how-to/go-version.md: pastes its blocks into shells, runs the Go version's table of operations with single-dash flags,
-and looks up the metrics that it names."""
+"""Checks docs/how-to/go-version.md: pastes its blocks into shells, runs the Go version's table of operations with
+single-dash flags, and looks up the metrics that it names."""
 
 import contextlib
 import json

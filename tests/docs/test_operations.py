@@ -290,7 +290,8 @@ def test_drives_are_replaced_added_and_removed(site):
 
 
 def add_node_3(servers):
-    """Prepares a new machine in the place of node-3, and returns the command that adds it as how-to/nodes.md adds node-4."""
+    """Prepares a new machine in the place of node-3, and returns the command that adds it as how-to/nodes.md adds
+    node-4."""
     prepare_machines(servers, "node-3")
     copy, join = Page("how-to/nodes.md").blocks("Add a node")
     servers.run(copy, on=["node-3"])
@@ -393,7 +394,8 @@ def test_the_root_credentials_and_the_ca_change_while_keys_keep_working(site):
 
 
 def test_the_package_is_upgraded_and_rolled_back_and_keeps_the_settings(site):
-    """Both packages hold the binary under test. They differ in their version and in the file of settings that they bring."""
+    """Both packages hold the binary under test. They differ in their version and in the file of settings that they
+    bring."""
     tree = site.packages / "tree"
     run("dpkg-deb", "--raw-extract", next(site.packages.glob("hamster_*.deb")), tree)
     (site.packages / "versions").mkdir()

@@ -489,7 +489,8 @@ def allow_connections(count):
 
 @pytest.mark.variants(default="full", sandbox="full")
 def test_hostile_clients_are_refused_and_harm_nobody(variant):
-    """The cases share one node and run twice, so that a leak shows. It is a follower, or a single node in the sandbox."""
+    """The cases share one node and run twice, so that a leak shows. It is a follower, or a single node in the
+    sandbox."""
     connections = allow_connections(10_000)
     server = server_under_test(1 if variant.denied else 3, cores=2)
     raw = RawClient(server)

@@ -41,8 +41,8 @@ SLOW_HEAD = b"GET / HTTP/1.1\r\nhost: x\r\nx-filler: " + b"y" * 30 * KIB + b"\r\
 KINDS = ("uploads", "readers", "heads")
 # The 64 good clients: (count, object size, seconds between requests).
 GOOD = {"4 KiB": (56, 4 * KIB, 0.1), "4 MiB": (8, 4 * MIB, 0.5)}
-# Memory per core: request buffers (`BODY_BUDGET_BYTES`, `INPUT_BUDGET_BYTES`), the read cache (`CACHE_BYTES_PER_CORE`) and
-# buffer pools. Then the fixed memory per connection.
+# Memory per core: request buffers (`BODY_BUDGET_BYTES`, `INPUT_BUDGET_BYTES`), the read cache (`CACHE_BYTES_PER_CORE`)
+# and buffer pools. Then the fixed memory per connection.
 CORE_BYTES = (96 + 16 + 32 + 64) * MIB
 CONNECTION_BYTES = 24 * KIB
 # Kernel memory per slow connection (`UNSENT_BYTES` plus overhead), and for all good clients together.

@@ -1,8 +1,8 @@
 """Soak test: runs a long mixed load on one server and checks for resource leaks and wrong responses.
 
-The workload (tests/support/clients/load.py) uses a bounded set of objects, so the space of overwritten and deleted objects must
-be reclaimed. Memory, descriptors, threads and disk usage are sampled throughout. The medians of the second tenth of the
-run (the first is warm-up) are compared with those of the last tenth. The test fails if
+The workload (tests/support/clients/load.py) uses a bounded set of objects, so the space of overwritten and deleted
+objects must be reclaimed. Memory, descriptors, threads and disk usage are sampled throughout. The medians of the second
+tenth of the run (the first is warm-up) are compared with those of the last tenth. The test fails if
 
 - resident memory grew by more than MEMORY_GROWTH_MIB;
 - open descriptors grew by more than DESCRIPTOR_GROWTH, or threads by more than THREAD_GROWTH;
@@ -32,9 +32,9 @@ MEMORY_GROWTH_MIB = 96
 DESCRIPTOR_GROWTH = 16
 THREAD_GROWTH = 2
 SPACE_FACTOR = 2
-# Space kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/disk: per core four free log segments, the next
-# and the active one, of 64 MiB each, 512 MiB of free extents and one step of growth; per node eight segments of the Raft
-# log, of 64 MiB each, and 256 MiB of the metadata store's journal and tables.
+# Space kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/disk: per core four free log
+# segments, the next and the active one, of 64 MiB each, 512 MiB of free extents and one step of growth; per node eight
+# segments of the Raft log, of 64 MiB each, and 256 MiB of the metadata store's journal and tables.
 KEPT_MIB = {"core": 6 * 64 + 512 + 64, "node": 8 * 64 + 256}
 FIELDS = {"memory": MIB, "descriptors": 1, "threads": 1, "disk": MIB, "live": MIB}
 UNITS = {"memory": " MiB", "descriptors": "", "threads": "", "disk": " MiB", "live": " MiB"}

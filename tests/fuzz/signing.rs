@@ -137,7 +137,8 @@ fn recoded(raw: &[u8], plus_is_space: bool, keep: &[u8]) -> String {
     percent_encode(&bytes, keep)
 }
 
-/// Trimmed, with each run of spaces and tabs reduced to one space. AWS's text names only spaces, but its SDKs include tabs.
+/// Trimmed, with each run of spaces and tabs reduced to one space. AWS's text names only spaces, but its SDKs include
+/// tabs.
 fn one_space(value: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for &byte in value.trim_ascii() {

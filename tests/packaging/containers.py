@@ -1,9 +1,9 @@
 """Builds the images and runs them with an OCI runtime, without a container engine or a registry. Needs root.
 
-Buildah builds the Containerfile's final stages. The binary under test, its licences and this machine's mc take the place of
-the stages that compile, and a few of this machine's programs take the place of the base image and of its packages. Each
-container has its own namespaces, a seccomp profile, no capabilities and, by default, a read-only root. The containers find
-each other through DNS, and get a new address at every start.
+Buildah builds the Containerfile's final stages. The binary under test, its licences and this machine's mc take the
+place of the stages that compile, and a few of this machine's programs take the place of the base image and of its
+packages. Each container has its own namespaces, a seccomp profile, no capabilities and, by default, a read-only root.
+The containers find each other through DNS, and get a new address at every start.
 """
 
 import contextlib
@@ -45,7 +45,8 @@ MINIO_PROGRAMS = ("getent", "grep", "ln", "mkdir", "rmdir", "chown", "flock", "s
 
 
 class Image:
-    """`root` is the image's file system, and `config` its configuration in Docker's format. `target` is None or "minio"."""
+    """`root` is the image's file system, and `config` its configuration in Docker's format. `target` is None or
+    "minio"."""
 
     def __init__(self, folder, target=None):
         self.storage_flags = ["--root", folder / "storage", "--runroot", folder / "run", "--storage-driver", "vfs"]
@@ -160,9 +161,9 @@ class Network:
 
 
 class Container:
-    """`name` is its name in DNS. `volume` is where its volume is mounted. `files` maps mount points to read-only directories.
-    `drives` are the mount points of further volumes. With `fs_group`, the volumes are prepared as Kubernetes does it, and
-    otherwise as Docker does."""
+    """`name` is its name in DNS. `volume` is where its volume is mounted. `files` maps mount points to read-only
+    directories. `drives` are the mount points of further volumes. With `fs_group`, the volumes are prepared as
+    Kubernetes does it, and otherwise as Docker does."""
 
     def __init__(
         self,
@@ -272,7 +273,8 @@ class Container:
 
     @contextlib.contextmanager
     def _network_namespace(self):
-        """Yields the path of a new namespace that is connected to the bridge. A container must have joined it by the end."""
+        """Yields the path of a new namespace that is connected to the bridge. A container must have joined it by the
+        end."""
         number = next(self.network.numbers)
         self.address = f"10.78.0.{number}"
         with subprocess.Popen(
@@ -355,7 +357,8 @@ class Container:
         return json.loads(done.stdout)
 
     def s3(self, port=9000, key=(ACCESS_KEY, SECRET_KEY), region=REGION, ca=None):
-        """`key` is an access key id, its secret and, optionally, a session token. With the certificate `ca`, it uses HTTPS."""
+        """`key` is an access key id, its secret and, optionally, a session token. With the certificate `ca`, it uses
+        HTTPS."""
         config = Config(
             retries={"max_attempts": 6, "mode": "standard"},
             s3={"addressing_style": "path"},
@@ -433,7 +436,8 @@ def like_docker(network):
 
 
 def documented_example(image):
-    """Returns the variables with a value, the published ports and the command of this image's `docker run` in how-to/containers.md."""
+    """Returns the variables with a value, the published ports and the command of this image's `docker run` in
+    how-to/containers.md."""
     text = "".join(block.text for block in Page("how-to/containers.md").all).replace("\\\n", "")
     (words,) = (line.split() for line in re.findall(r"^docker run .*", text, re.M) if image in line.split())
     pairs = list(itertools.pairwise(words))

@@ -1,6 +1,8 @@
-"""Each failure raises one alert over three hours, with all its consequences in the metrics. promtool evaluates the rules.
+"""Each failure raises one alert over three hours, with all its consequences in the metrics. promtool evaluates the
+rules.
 
-tests/cluster/operations/test_alerts.py shows the same with real nodes, for the first minutes of some of these failures."""
+tests/cluster/operations/test_alerts.py shows the same with real nodes, for the first minutes of some of these
+failures."""
 
 import collections
 import json
@@ -96,7 +98,8 @@ def run_promtool(folder, rules, test):
 
 @pytest.fixture
 def raises(tmp_path):
-    """Asserts which alerts have ever fired. All must fire in the last minute too, unless `at_end` lists those that do."""
+    """Asserts which alerts have ever fired. All must fire in the last minute too, unless `at_end` lists those that
+    do."""
 
     def check(clusters, *alerts, at_end=None):
         expectations = {f"count_over_time({FIRING}[{MINUTES}m])": alerts, FIRING: alerts if at_end is None else at_end}

@@ -1,5 +1,6 @@
-"""Pastes the guide to containers into a shell in which docker, kubectl and helm only record their arguments, and then does
-what those calls ask for. test_image.py and test_minio_image.py start the containers of its `docker run` commands."""
+"""Pastes the guide to containers into a shell in which docker, kubectl and helm only record their arguments, and then
+does what those calls ask for. test_image.py and test_minio_image.py start the containers of its `docker run`
+commands."""
 
 import json
 import re

@@ -87,8 +87,8 @@ def environment(container, objects, fields):
 
 
 def pods(network, objects, own_secrets=()):
-    """Does what the StatefulSet's controller, the cluster's DNS and the kubelet would. `own_secrets` has the contents of the
-    Secrets that the chart does not create."""
+    """Does what the StatefulSet's controller, the cluster's DNS and the kubelet would. `own_secrets` has the contents
+    of the Secrets that the chart does not create."""
     stateful = objects["StatefulSet", "s3-hamster"]["spec"]
     pod, service = stateful["template"]["spec"], objects["Service", stateful["serviceName"]]["spec"]
     # Otherwise the first pod would wait for the others, and they for it.

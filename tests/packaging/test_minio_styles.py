@@ -1,6 +1,7 @@
 """Runs compose files that use MinIO's image as well-known projects do, with the image that stands in for it.
 
-The files in minio_styles/ were written for these tests. The applications are not run: each test sends requests like theirs.
+The files in minio_styles/ were written for these tests. The applications are not run: each test sends requests like
+theirs.
 """
 
 import json

@@ -1,5 +1,5 @@
-//! Checks that the simulator finds the planted bugs. The bugs are the patches in `bugs/`; `tests/sim/run` applies them to a copy
-//! of the sources, and checks that they and the lists here name the same bugs.
+//! Checks that the simulator finds the planted bugs. The bugs are the patches in `bugs/`; `tests/sim/run` applies them
+//! to a copy of the sources, and checks that they and the lists here name the same bugs.
 
 use std::collections::BTreeMap;
 use std::io;

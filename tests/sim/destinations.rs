@@ -1,5 +1,5 @@
-//! Models of a webhook and of a replica, in place of the clients in `src/outbound`. They are slow, have outages, and lose
-//! responses. A call takes effect when it is made, or never.
+//! Models of a webhook and of a replica, in place of the clients in `src/outbound`. They are slow, have outages, and
+//! lose responses. A call takes effect when it is made, or never.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

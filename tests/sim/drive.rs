@@ -1,5 +1,5 @@
-//! A drive of a simulated machine, and what the test has done to it. The server's matching of directories and drives uses the
-//! host's file system, so the test tells each process which drives it has.
+//! A drive of a simulated machine, and what the test has done to it. The server's matching of directories and drives
+//! uses the host's file system, so the test tells each process which drives it has.
 
 use std::cell::Cell;
 use std::path::PathBuf;

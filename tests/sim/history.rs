@@ -86,8 +86,8 @@ pub struct Entry {
     pub invoked: u64,
     /// When its client got the response; `None` if the outcome is unknown.
     pub returned: Option<u64>,
-    /// When its client got an error that left the outcome unknown. It took effect before that, or never. Without any answer it may
-    /// take effect at any time.
+    /// When its client got an error that left the outcome unknown. It took effect before that, or never. Without any
+    /// answer it may take effect at any time.
     pub failed: Option<u64>,
     /// The client.
     pub client: usize,

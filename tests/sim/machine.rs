@@ -307,7 +307,8 @@ impl Machine {
         SERVING.with_borrow_mut(|serving| serving.remove(&self.address()));
     }
 
-    /// Updates [`Machine::known_blobs`] and the end of a resynchronisation. The rows of a process that has not served may lack some.
+    /// Updates [`Machine::known_blobs`] and the end of a resynchronisation. The rows of a process that has not served
+    /// may lack some.
     fn note_known_blobs(&self) {
         let kv = self.kv();
         let mut known = self.known_blobs.borrow_mut();

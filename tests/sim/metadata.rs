@@ -1,8 +1,8 @@
 //! A single node with several drives, whose metadata suffers: power cuts, hung and unplugged drives, a damaged, lost or
 //! outdated store, lost rows, an outdated log, and the loss of the whole data directory.
 //!
-//! Clients write all the time, and one of them shares blobs. No acknowledged write may be lost. The drives must prove that whenever they have been
-//! healthy for a while, and must never claim it wrongly.
+//! Clients write all the time, and one of them shares blobs. No acknowledged write may be lost. The drives must prove
+//! that whenever they have been healthy for a while, and must never claim it wrongly.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

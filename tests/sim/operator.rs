@@ -1,5 +1,5 @@
-//! Calls admin operations as the CLI does, and simulates an operator that enables encryption and rotates the master key while clients work. The old key is withdrawn
-//! after the rotation.
+//! Calls admin operations as the CLI does, and simulates an operator that enables encryption and rotates the master key
+//! while clients work. The old key is withdrawn after the rotation.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -102,8 +102,9 @@ pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult
     answer
 }
 
-/// Enables encryption at a random moment, and later starts a key rotation, while clients work. In a cluster the rotation often
-/// begins just when repair works on a blob. In a run that `has_tenants`, it often waits for a copy or a rewind that shares blobs.
+/// Enables encryption at a random moment, and later starts a key rotation, while clients work. In a cluster the
+/// rotation often begins just when repair works on a blob. In a run that `has_tenants`, it often waits for a copy or a
+/// rewind that shares blobs.
 pub async fn encrypt_and_rotate(
     machines: impl Fn() -> Vec<Rc<Machine>>,
     shared: Rc<Shared>,

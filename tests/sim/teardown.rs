@@ -67,8 +67,8 @@ pub async fn run(machines: &[Rc<Machine>], random: &mut Random) -> Result<(), St
     Ok(())
 }
 
-/// Ends all that would change a bucket with a history, or its shared blobs, after the clients have stopped: its lifecycle
-/// rules, its rewind, and the views that this holds.
+/// Ends all that would change a bucket with a history, or its shared blobs, after the clients have stopped: its
+/// lifecycle rules, its rewind, and the views that this holds.
 ///
 /// # Errors
 /// The node refuses, or a rewind does not end.

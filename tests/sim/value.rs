@@ -271,7 +271,8 @@ impl Values {
             .collect()
     }
 
-    /// Returns what a copy of a value may be, by its bytes or by sharing its blobs. The two differ for a multipart object.
+    /// Returns what a copy of a value may be, by its bytes or by sharing its blobs. The two differ for a multipart
+    /// object.
     pub fn copies(&self, id: ValueId) -> impl Iterator<Item = ValueId> {
         let value = self.get(id);
         let mut alike = self.same_etag(id).iter().copied();

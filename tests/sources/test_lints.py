@@ -62,7 +62,8 @@ def test_the_dependencies_follow_the_policy(succeeds):
 
 
 def test_the_dependencies_have_no_known_vulnerability(succeeds):
-    """Git tells whether the database can be reached, so that no error of cargo-deny is mistaken for a missing network."""
+    """Git tells whether the database can be reached, so that no error of cargo-deny is mistaken for a missing
+    network."""
     require("git")
     probe = ["timeout", "60", "git", "ls-remote", "https://github.com/RustSec/advisory-db", "HEAD"]
     if subprocess.run(probe, env={**os.environ, "GIT_TERMINAL_PROMPT": "0"}).returncode:

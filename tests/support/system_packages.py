@@ -73,7 +73,8 @@ def numbers(version):
 
 
 def check_toolchains(may_install):
-    """Prints where to get the toolchains that are missing or too old. Exits if the user asked for a complete installation."""
+    """Prints where to get the toolchains that are missing or too old. Exits if the user asked for a complete
+    installation."""
     steps = [
         f"    {name} {minimum} or later, from {address}"
         for tool, (name, minimum, address) in TOOLCHAINS.items()

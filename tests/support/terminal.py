@@ -14,7 +14,8 @@ from support.nodes.lab import until
 from support.nodes.server import binary, clean_env, temp_dir
 
 SECONDS = 300
-# In the output that a page shows, these stand for anything of their kind: an omission, a generated id or secret, a number.
+# In the output that a page shows, these stand for anything of their kind: an omission, a generated id or secret, a
+# number.
 VARIABLE = re.compile(r"(\.\.\.|(?=[A-Za-z0-9+=_-]*\d)[A-Za-z0-9+=_-]{20,}|\d+)")
 
 
@@ -34,7 +35,8 @@ def line_pattern(line):
 
 
 def missing_lines(shown, output):
-    """Returns the lines of `shown` that the real output lacks. The order of lines and the amount of white space do not count."""
+    """Returns the lines of `shown` that the real output lacks. The order of lines and the amount of white space do not
+    count."""
     flat = " ".join(output.split())
     return [line for line in shown.splitlines() if not re.search(line_pattern(line), flat)]
 
@@ -81,11 +83,12 @@ class Job:
 
 
 class Terminal:
-    """One `bash -euo pipefail` in `folder`, which keeps its variables from block to block. It finds the binary under test as
-    `hamster`, and the tests' Python with the aws CLI.
+    """One `bash -euo pipefail` in `folder`, which keeps its variables from block to block. It finds the binary under
+    test as `hamster`, and the tests' Python with the aws CLI.
 
-    If the page shows a `text` block right after a block that is run, the real output must have its lines. `replacements`
-    maps the page's example addresses and secrets to real ones. `prefix` is a command that runs the shell."""
+    If the page shows a `text` block right after a block that is run, the real output must have its lines.
+    `replacements` maps the page's example addresses and secrets to real ones. `prefix` is a command that runs the
+    shell."""
 
     def __init__(self, page, folder, prefix=(), **variables):
         self.page = page
@@ -150,8 +153,8 @@ class Terminal:
         (self.files / name).chmod(0o755)
 
     def _send(self, template, block, typed=""):
-        """Runs `template`, whose {paste} runs the block and whose {result} is the file for a number. Returns that number and
-        the file with the block's output."""
+        """Runs `template`, whose {paste} runs the block and whose {result} is the file for a number. Returns that
+        number and the file with the block's output."""
         self.count += 1
         script, keys, log, result = (self.files / f"{self.count}.{kind}" for kind in ("sh", "in", "log", "result"))
         script.write_text(self.text(block))
@@ -204,7 +207,8 @@ class Terminal:
         return self.check(block, output)
 
     def repeat(self, block, condition=None):
-        """Runs a block until it succeeds, prints what the page shows, and its output meets `condition`. Returns that output."""
+        """Runs a block until it succeeds, prints what the page shows, and its output meets `condition`. Returns that
+        output."""
         outputs = []
 
         def is_as_shown():

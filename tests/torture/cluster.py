@@ -212,7 +212,8 @@ class Cluster(NetworkLab):
         self._replicate(first)
 
     def apply_lifecycle_rules(self, node):
-        """Changes the rules' names, which starts a scan. The rules that count days must never act, whatever a clock says."""
+        """Changes the rules' names, which starts a scan. The rules that count days must never act, whatever a clock
+        says."""
         self.lifecycle_changes += 1
         at_once = {
             "ID": f"at-once-{self.lifecycle_changes}",

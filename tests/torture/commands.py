@@ -1,7 +1,7 @@
 """The operator's commands that the torture test draws.
 
-Those in DURING_FAULTS run while something is broken. They may then be refused, or wait for the repair. The function that each returns
-is called once the fault is mended, and its commands must succeed."""
+Those in DURING_FAULTS run while something is broken. They may then be refused, or wait for the repair. The function
+that each returns is called once the fault is mended, and its commands must succeed."""
 
 import random
 import subprocess

@@ -1,7 +1,7 @@
 """Disks that can lose power, hang and be pulled. Needs root.
 
-Each disk is an ext4 file system on a loop device. Its image lies on a second file system, which stands for the hardware: the page cache
-of that one is the disk's volatile write cache, and only a flush of the disk writes it back."""
+Each disk is an ext4 file system on a loop device. Its image lies on a second file system, which stands for the
+hardware: the page cache of that one is the disk's volatile write cache, and only a flush of the disk writes it back."""
 
 import contextlib
 import os
@@ -44,7 +44,8 @@ def create_image(path, mib):
 
 
 class Disk:
-    """An empty disk of `mib` MiB, mounted at `point`. One that `ignores_flushes` lies about them, which the test must notice."""
+    """An empty disk of `mib` MiB, mounted at `point`. One that `ignores_flushes` lies about them, which the test must
+    notice."""
 
     def __init__(self, mib, ignores_flushes=False):
         self.mib = mib
@@ -76,7 +77,8 @@ class Disk:
         run("sync", self.point)
 
     def cut_power(self):
-        """Loses all writes that were not flushed. No process may run on the disk, because its errors would be unlike a power cut."""
+        """Loses all writes that were not flushed. No process may run on the disk, because its errors would be unlike a
+        power cut."""
         shut_down(self.hardware, flushes_journal=False)
         shut_down(self.point, flushes_journal=False)
 

@@ -111,7 +111,8 @@ def peers(cluster, node):
 
 @contextlib.contextmanager
 def dropping(node, senders, match="", is_mutual=True):
-    """Drops the packets from `senders` to `node` that fit the nftables expression `match`, and by default those back."""
+    """Drops the packets from `senders` to `node` that fit the nftables expression `match`, and by default those
+    back."""
     addresses = ", ".join(sender.host for sender in senders)
     node.nft(RULES % f"ip saddr {{ {addresses} }} {match} drop")
     if is_mutual:
@@ -129,7 +130,8 @@ def partition(cluster, node):
 
 @fault
 def one_broken_link(cluster, node):
-    """Yields the other end, which has the fault too. An end that cannot reach the leader is not ready, and refuses requests."""
+    """Yields the other end, which has the fault too. An end that cannot reach the leader is not ready, and refuses
+    requests."""
     other_end = random.choice(peers(cluster, node))
     with dropping(node, [other_end]):
         yield other_end
@@ -216,7 +218,8 @@ def pulled_drive(cluster, node):
 
 @fault
 def rotting_drive(cluster, node):
-    """Nobody can know of damage that nothing has read, so a scrub follows. If the drive stays, the next loss shows what the scrub missed."""
+    """Nobody can know of damage that nothing has read, so a scrub follows. If the drive stays, the next loss shows what
+    the scrub missed."""
     victim = random.choice(node.disks)
     for path in victim.point.glob("core-*/*.seg"):
         with contextlib.suppress(FileNotFoundError):
@@ -240,5 +243,6 @@ def second_site_down(cluster, node):
 OF_A_CLUSTER = RESTARTING * 2 + OTHERS
 # A single node serves through these.
 OF_DRIVES = [hung_drive, slow_drive, full_drive, pulled_drive, rotting_drive, second_site_down]
-# It has no links to break, and no other clock that could tell it that its own is wrong. A full system disk rightly stops its writes.
+# It has no links to break, and no other clock that could tell it that its own is wrong. A full system disk rightly
+# stops its writes.
 OF_A_SINGLE_NODE = [*RESTARTING, *OF_DRIVES, freeze, hung_system_disk, slow_system_disk]

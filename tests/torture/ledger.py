@@ -1,7 +1,7 @@
 """Clients that store objects and versions, and know every byte that the cluster has acknowledged.
 
-No write is ever repeated, and each has contents of its own. So whatever a bucket holds can be traced to one request, and that request's
-response says whether it must be there, may be there, or must not be there."""
+No write is ever repeated, and each has contents of its own. So whatever a bucket holds can be traced to one request,
+and that request's response says whether it must be there, may be there, or must not be there."""
 
 import base64
 import dataclasses
@@ -93,7 +93,8 @@ def rows(reply, name):
 class Ledger:
     """One client, which owns the keys under `prefix`. Subclasses say what it does.
 
-    One that `is_balanced` avoids the nodes with a fault, as behind a load balancer. The others soon all wait for a node that hangs."""
+    One that `is_balanced` avoids the nodes with a fault, as behind a load balancer. The others soon all wait for a node
+    that hangs."""
 
     bucket = None
     steps = {}
@@ -251,7 +252,8 @@ class Ledger:
         self.abort_uploads(nodes)
 
     def settle_doubt(self, nodes, entry):
-        """Deletes an entry that exists. It cannot count as present, because an unanswered deletion may yet take effect."""
+        """Deletes an entry that exists. It cannot count as present, because an unanswered deletion may yet take
+        effect."""
         entry.may_appear = False
         if entry.retained_until + RETENTION_MARGIN_SECONDS > time.time():
             return

@@ -1,21 +1,24 @@
-"""Tortures a cluster of real nodes, and checks that it keeps its promises. Needs root, and about 3 GiB of disk for each node.
+"""Tortures a cluster of real nodes, and checks that it keeps its promises. Needs root, and about 3 GiB of disk for each
+node.
 
-The nodes have several cores and drives, and serve HTTPS. Clients with restricted keys store objects, encrypted and not, and locked
-versions, which are replicated to a second site. Lifecycle rules expire some. Each round has these steps:
+The nodes have several cores and drives, and serve HTTPS. Clients with restricted keys store objects, encrypted and not,
+and locked versions, which are replicated to a second site. Lifecycle rules expire some. Each round has these steps:
 
-1. A fault (faults.py) strikes under load, while the operator runs a command (commands.py). The cluster must go on serving.
-2. The fault is mended. Without a wait for repair, the test asks `status` what is tolerated, and takes that much away, at times for good.
-   Every acknowledged byte must still be readable (ledger.py), and so must the views of earlier rounds (views.py).
-3. The cluster must heal, the replica must equal its source, and the history of some contested keys must be strictly linearizable
-   (registers.py).
+1. A fault (faults.py) strikes under load, while the operator runs a command (commands.py). The cluster must go on
+   serving.
+2. The fault is mended. Without a wait for repair, the test asks `status` what is tolerated, and takes that much away,
+   at times for good. Every acknowledged byte must still be readable (ledger.py), and so must the views of earlier
+   rounds (views.py).
+3. The cluster must heal, the replica must equal its source, and the history of some contested keys must be strictly
+   linearizable (registers.py).
 
 Before the first round, a further bucket is filled with --objects objects (archive.py). Each round reads some of them,
 deletes some, rewinds the deletion and checks the quota. At the end, every one is read.
 
 A single node gets the faults of its machine and its disks. It must go on serving only through those of its drives.
 
-After a warm-up the first node is never restarted, so that a leak shows (resources.py). The seed chooses the faults and the commands,
-but cannot repeat their timing. Logs and the last history stay in target/torture."""
+After a warm-up the first node is never restarted, so that a leak shows (resources.py). The seed chooses the faults and
+the commands, but cannot repeat their timing. Logs and the last history stay in target/torture."""
 
 import argparse
 import collections
@@ -223,7 +226,8 @@ class Torture:
         connections.close()
 
     def check_ends_of_link(self, nodes):
-        """At most one end of a broken link is cut off from the leader. Each end that says that it is ready must serve."""
+        """At most one end of a broken link is cut off from the leader. Each end that says that it is ready must
+        serve."""
         time.sleep(LINK_NOTICE_SECONDS)
         for node in until(
             lambda: [node for node in nodes if node.is_ready()], SERVE_SECONDS, "one end of the link to be ready"

@@ -62,7 +62,8 @@ def content(number):
 
 
 class Registers:
-    """The keys and their history. Each round has new keys, because a write without a response burdens the checker for ever."""
+    """The keys and their history. Each round has new keys, because a write without a response burdens the checker for
+    ever."""
 
     def __init__(self, cluster, checker):
         self.cluster = cluster
@@ -161,8 +162,9 @@ class RegisterClient:
 class LateReader(RegisterClient):
     """Reads once at a node that has had its fault for `delay` seconds.
 
-    The node's own client may be waiting since the fault began, so an old value is a legal answer for it. This read begins after the
-    other nodes have accepted newer writes. It waits in an open connection, and is among the first that a thawed node answers."""
+    The node's own client may be waiting since the fault began, so an old value is a legal answer for it. This read
+    begins after the other nodes have accepted newer writes. It waits in an open connection, and is among the first that
+    a thawed node answers."""
 
     def __init__(self, registers, number, delay):
         super().__init__(registers, number, node=None)

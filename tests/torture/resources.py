@@ -33,12 +33,14 @@ ALLOWED_GROWTH = Sample(
 )
 LEAST_SAMPLES = 6
 
-# The limits of the pools, by the first 15 bytes of their threads' names. See engine/io/host/isolation.rs and src/outbound/replica/mod.rs.
+# The limits of the pools, by the first 15 bytes of their threads' names. See engine/io/host/isolation.rs and
+# src/outbound/replica/mod.rs.
 THREADS_OF_A_DISK = {"file-read": 16, "file-commit": 32, "file-write": 16, "file-change": 4}
 THREADS_OF_A_TARGET = {"replicate": 48, "replicate-large": 8, "replicate-probe": 4}
 # The kernel starts and ends these for io_uring.
 KERNEL_WORKER = "iou-wrk-"
-# A node purges its log when more than four segments of 64 MiB are in use (raft/consensus/compaction.rs). It also has spare ones.
+# A node purges its log when more than four segments of 64 MiB are in use (raft/consensus/compaction.rs). It also has
+# spare ones.
 RAFT_LOG_MAX_BYTES = 8 * 64 * MIB
 
 

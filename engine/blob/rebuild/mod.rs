@@ -169,7 +169,8 @@ fn working_bytes(blob: &BlobRef, shard_bytes: usize) -> usize {
     framed_len(blob.size) as usize + 2 * shard_bytes
 }
 
-/// The number of stripes that are read and written at a time. It is a power of two, so that no step crosses an extent boundary.
+/// The number of stripes that are read and written at a time. It is a power of two, so that no step crosses an extent
+/// boundary.
 fn stripes_per_step(profile: Profile) -> usize {
     let k = usize::from(profile.k);
     (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1)

@@ -191,7 +191,8 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
     });
 }
 
-/// Regression: the partial block was spilled to the first copy, so the write failed with that drive although it had its quorum.
+/// Regression: the partial block was spilled to the first copy, so the write failed with that drive although it had its
+/// quorum.
 #[test]
 fn a_stalled_upload_of_three_copies_survives_the_loss_of_the_local_one() {
     on_nodes(3, async |_, stores, empty| {

@@ -28,7 +28,8 @@ const SLOW_WRITE_TICKS: u32 = 3;
 /// Slow writes are forgotten after this many ticks without a write, because new data avoids a slow
 /// disk.
 const SLOW_MEMORY_TICKS: u32 = 30;
-/// A healthy hard drive completes at least this many operations in a tick, even if each seeks, moves a megabyte and is synced.
+/// A healthy hard drive completes at least this many operations in a tick, even if each seeks, moves a megabyte and is
+/// synced.
 const BUSY_OPERATIONS: u64 = 20;
 /// Operations have waited in a queue if they take this long on average, microseconds. One seek takes a third of it.
 const QUEUED_MICROS: u64 = 40_000;
@@ -38,7 +39,8 @@ const BUSY_TICKS: u32 = 2;
 /// The disk still executes abandoned reads, but their completion is not observed. So a busy disk still counts as busy
 /// for up to this many consecutive ticks with abandoned reads.
 const UNSEEN_TICKS: u32 = 3;
-/// While a disk is busy, only one in this many ticks counts towards a stall. A sync is several transfers, each of which queues anew.
+/// While a disk is busy, only one in this many ticks counts towards a stall. A sync is several transfers, each of which
+/// queues anew.
 const BUSY_STALL_FACTOR: u32 = 5;
 
 /// The operations of one source during one tick.
@@ -280,8 +282,8 @@ impl Detector {
 mod tests {
     use super::*;
 
-    /// Runs the detector on one letter per tick for each source, in the order of [`IoSource`]: `w`aits, `o`k, `e`rror, `m`ixed,
-    /// `s`low, or idle. A trial takes one tick.
+    /// Runs the detector on one letter per tick for each source, in the order of [`IoSource`]: `w`aits, `o`k, `e`rror,
+    /// `m`ixed, `s`low, or idle. A trial takes one tick.
     fn run(sources: &[&str], ticks: usize, trial_result: Probe) -> String {
         let sources: [&str; SOURCES] = std::array::from_fn(|at| *sources.get(at).unwrap_or(&"."));
         let mut detector = Detector::default();
@@ -399,7 +401,8 @@ mod tests {
         assert_eq!(run(&[".", ".", &hangs_twice], 60, Probe::Passed), expected);
     }
 
-    /// Returns `b`usy or `s`low for each tick, in which one slow write completes beside a number of reads that take this long.
+    /// Returns `b`usy or `s`low for each tick, in which one slow write completes beside a number of reads that take
+    /// this long.
     fn under_load(is_solid_state: bool, reads: &[u64], read_ms: u64) -> String {
         let mut detector = Detector {
             is_solid_state,

@@ -107,7 +107,8 @@ impl fmt::Display for DiskFault {
     }
 }
 
-/// The origin of an operation. Sources are evaluated separately, so that progress in one does not hide a fault in another.
+/// The origin of an operation. Sources are evaluated separately, so that progress in one does not hide a fault in
+/// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoSource {
     /// The writes to the segments of all cores.
@@ -560,8 +561,8 @@ impl Disk {
         }
     }
 
-    /// Keeps [`Disk::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
-    /// the data directory, which may be this one.
+    /// Keeps [`Disk::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is
+    /// the disk of the data directory, which may be this one.
     pub fn start_monitor(self: &Arc<Disk>, system: &Arc<Disk>) {
         self.health.is_probing.store(true, Relaxed);
         spawn_urgent(self.clone().probe(system.clone()));
@@ -574,8 +575,8 @@ impl Disk {
         self.health.is_stopped.store(true, Relaxed);
     }
 
-    /// Waits for a probe that begins after this call, and returns whether it has found the disk working. A disk that has no monitor
-    /// counts as working.
+    /// Waits for a probe that begins after this call, and returns whether it has found the disk working. A disk that
+    /// has no monitor counts as working.
     pub(crate) async fn confirm_working(&self) -> bool {
         let called_at = now();
         while self.is_probing() && Instant(self.health.good_probe_began.load(Relaxed)) < called_at {

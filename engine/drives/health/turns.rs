@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use crate::io::Instant;
 
-/// A turn ends when background reads have occupied the drive for this long. A hard drive then spends most of a turn on transfers.
+/// A turn ends when background reads have occupied the drive for this long. A hard drive then spends most of a turn on
+/// transfers.
 const TURN: Duration = Duration::from_millis(50);
 /// The limit on a pause. Without it, a read that has stalled would hold up the other background reads for the same time
 /// again.

@@ -1,4 +1,5 @@
-//! The parts of the native backend that need no particular executor: threads, clocks, directories, and TLS over a socket.
+//! The parts of the native backend that need no particular executor: threads, clocks, directories, and TLS over a
+//! socket.
 //!
 //! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
 //! - [`thread_pool`]: threads for blocking calls; [`isolation`]: a set of them for each drive.

@@ -165,7 +165,8 @@ impl<S: Socket> AsyncWrite for Buffered<S> {
     }
 }
 
-/// A connection of the cluster port that is detached from its core, so that it can move to another core. Dropping it closes it.
+/// A connection of the cluster port that is detached from its core, so that it can move to another core. Dropping it
+/// closes it.
 pub struct Parked {
     fd: OwnedFd,
     session: Box<Session>,
@@ -231,8 +232,8 @@ impl<S: Socket> Stream<S> {
         Ok(Stream::new(Transport::Tls(Box::new(stream))))
     }
 
-    /// Performs the server side of a TLS 1.3 handshake on a new connection of the cluster port. `config` must enable secret
-    /// extraction.
+    /// Performs the server side of a TLS 1.3 handshake on a new connection of the cluster port. `config` must enable
+    /// secret extraction.
     pub async fn accept_cluster_tls(
         self,
         config: Arc<rustls::ServerConfig>,

@@ -1,7 +1,7 @@
 //! Watches sockets with epoll where io_uring is unavailable.
 //!
-//! A socket is registered once, edge-triggered, for both directions. Every event updates its [`Readiness`], whether or not a
-//! task waits.
+//! A socket is registered once, edge-triggered, for both directions. Every event updates its [`Readiness`], whether or
+//! not a task waits.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,5 +1,5 @@
-//! The state of a core, and our own executor, which runs the core where glommio cannot start. A core is one thread pinned
-//! to a CPU, with one io_uring or epoll instance.
+//! The state of a core, and our own executor, which runs the core where glommio cannot start. A core is one thread
+//! pinned to a CPU, with one io_uring or epoll instance.
 //!
 //! Each round of the event loop runs the ready tasks, then submits new entries and fetches completions in one system
 //! call. An idle core blocks in that same call. To wake a task of a sleeping core, another thread writes to the core's

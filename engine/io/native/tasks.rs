@@ -108,7 +108,8 @@ pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandl
     spawn_task(Box::pin(future), Priority::Ordinary)
 }
 
-/// Like [`spawn`], for a task that must not wait behind the requests of clients: consensus, liveness and administration.
+/// Like [`spawn`], for a task that must not wait behind the requests of clients: consensus, liveness and
+/// administration.
 pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     spawn_task(Box::pin(future), Priority::Urgent)
 }

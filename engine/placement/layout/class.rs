@@ -83,14 +83,14 @@ impl Layout {
         })
     }
 
-    /// Whether classes decide where blobs go. They do not if a host has nodes in several zones, because the order of the
-    /// drives could then cost fault tolerance.
+    /// Whether classes decide where blobs go. They do not if a host has nodes in several zones, because the order of
+    /// the drives could then cost fault tolerance.
     pub fn uses_classes(&self) -> bool {
         self.policy.uses_classes && self.is_nested && self.has_both_classes()
     }
 
-    /// The layout that places a new blob. `size` is its length in bytes, if that is known; `class` is `None` if the size
-    /// decides.
+    /// The layout that places a new blob. `size` is its length in bytes, if that is known; `class` is `None` if the
+    /// size decides.
     pub fn for_blob(&self, class: Option<DriveClass>, size: Option<u64>) -> &Layout {
         let is_small = size.is_some_and(|size| size <= SMALL_BLOB_BYTES as u64);
         self.for_class(class.unwrap_or(DriveClass::default_for(is_small)), is_small)

@@ -1,12 +1,13 @@
-//! The drives of a cluster with their failure domains, the cluster's profile, and the choice of drives for a blob's shards. Does
-//! no I/O.
+//! The drives of a cluster with their failure domains, the cluster's profile, and the choice of drives for a blob's
+//! shards. Does no I/O.
 //!
 //! A blob gets the nearest drives of its partition (`rendezvous.rs`) that let it tolerate the most
 //! failures ([`super::spread`]). Two shards never share a drive. In a cluster of several nodes, no
 //! node gets more shards than the blob can afford to lose. On a single node with several file
 //! systems, no file system gets more shards than the blob can afford to lose.
 //!
-//! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
+//! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes
+//! 7+4.
 
 mod class;
 
@@ -103,7 +104,8 @@ pub struct Layout {
     is_nested: bool,
     /// The number of nodes that have a drive which is not draining.
     nodes: usize,
-    /// The level on which every blob with parity must tolerate one failure; `None` if there is only one domain to choose from.
+    /// The level on which every blob with parity must tolerate one failure; `None` if there is only one domain to
+    /// choose from.
     required_level: Option<usize>,
     policy: Policy,
     profile: Profile,
@@ -215,8 +217,8 @@ impl Layout {
         }
     }
 
-    /// Returns the profile with two parity shards that takes the same space as `basic`, if the drives can hold it and it
-    /// tolerates no fewer failures of any kind; otherwise `basic`.
+    /// Returns the profile with two parity shards that takes the same space as `basic`, if the drives can hold it and
+    /// it tolerates no fewer failures of any kind; otherwise `basic`.
     fn widen(&self, basic: Profile) -> Profile {
         let wide = Profile {
             k: 2 * basic.k,

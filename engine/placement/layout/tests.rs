@@ -379,7 +379,8 @@ proptest! {
         for set in (0_u32..1 << usable.len()).filter(|set| set.count_ones() as usize == profile.shards()) {
             let shards = usable.iter().enumerate().filter(|(bit, _)| set >> bit & 1 == 1);
             let other = tolerated(&shards.map(|(_, at)| &all[*at]).collect::<Vec<_>>(), profile.m);
-            // A placement must survive the loss of a node. Comparing wider levels first is stricter than comparing all at once.
+            // A placement must survive the loss of a node. Comparing wider levels first is stricter than comparing all
+            // at once.
             let is_allowed = other[NODE] > 0 || !layout.has_several_nodes();
             prop_assert!(!is_allowed || other <= own, "{other:?} beats {own:?} of {chosen:?}");
         }
@@ -435,7 +436,8 @@ proptest! {
     }
 }
 
-/// Regression: a second directory on one of two disks raised the profile to 2+1, which tolerated the loss of only the other disk.
+/// Regression: a second directory on one of two disks raised the profile to 2+1, which tolerated the loss of only the
+/// other disk.
 #[test]
 fn the_directories_of_a_single_node_on_one_of_its_file_systems_count_as_one_drive() {
     let mut drives = nodes(&[3]);

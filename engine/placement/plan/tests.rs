@@ -404,7 +404,8 @@ fn repair_chooses_the_zone_that_lacks_a_shard_and_spread_restores_it_later() {
     }
 }
 
-/// Regression: two of the six shards went to one node, so the blob tolerated one failure where the drain had promised two.
+/// Regression: two of the six shards went to one node, so the blob tolerated one failure where the drain had promised
+/// two.
 #[test]
 fn a_drain_reencodes_a_blob_that_would_tolerate_fewer_failures_than_a_new_one() {
     let group = group(4, 2, &[1, 2, 3, 4, 5, 6]);
@@ -423,7 +424,8 @@ fn a_drain_reencodes_a_blob_that_would_tolerate_fewer_failures_than_a_new_one() 
     );
 }
 
-/// Regression: a third zone had 4+2 blobs rewritten with less parity, and nodes of two versions left a repair to each other.
+/// Regression: a third zone had 4+2 blobs rewritten with less parity, and nodes of two versions left a repair to each
+/// other.
 #[test]
 fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect() {
     let mut drives = nodes(&[2; 4]);

@@ -9,8 +9,8 @@
 //! ranges therefore stay backed, and only the ends of files are cut off. Files that btrfs would not overwrite in place
 //! are *sealed*: they receive no new extents, so they empty over time.
 //!
-//! The free ranges of all segments are indexed together, and totals are kept current, so that the cost of an operation does not
-//! grow with the number of segments or extents.
+//! The free ranges of all segments are indexed together, and totals are kept current, so that the cost of an operation
+//! does not grow with the number of segments or extents.
 
 mod free;
 

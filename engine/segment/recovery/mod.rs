@@ -106,7 +106,8 @@ pub enum BatchAction {
         bad: Vec<Damage>,
         next: u64,
     },
-    /// Replay the entries of a batch that may be torn, and continue at offset `next`. Nothing may be appended to the segment.
+    /// Replay the entries of a batch that may be torn, and continue at offset `next`. Nothing may be appended to the
+    /// segment.
     Salvage {
         number: u32,
         entries: Vec<SegmentEntry>,
@@ -274,8 +275,8 @@ pub(super) fn entries_of(
     }])
 }
 
-/// Applies the table in the module comment. `last_number` is the number of the last batch replayed. `later_offset` is the offset of
-/// the next batch with a higher number, if there is one.
+/// Applies the table in the module comment. `last_number` is the number of the last batch replayed. `later_offset` is
+/// the offset of the next batch with a higher number, if there is one.
 pub fn decide(
     parsed: ParsedBatch,
     offset: u64,

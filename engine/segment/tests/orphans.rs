@@ -32,8 +32,8 @@ fn orphan_gc_deletes_unmarked_blobs_from_before_the_start() {
     });
 }
 
-/// Regression: repair stored a shard again under the id of a deleted orphan. While its record was queued, compaction copied the
-/// orphan's tombstone behind it, so the next start deleted the shard.
+/// Regression: repair stored a shard again under the id of a deleted orphan. While its record was queued, compaction
+/// copied the orphan's tombstone behind it, so the next start deleted the shard.
 #[test]
 fn a_copied_tombstone_does_not_delete_a_blob_that_is_being_stored_again() {
     run(async |data| {

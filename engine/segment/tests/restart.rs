@@ -54,7 +54,8 @@ fn a_closed_log_is_not_continued_behind_a_later_one() {
     });
 }
 
-/// Regression: the start took back the footer, which had the only intact copy of the record, and the next crash lost it.
+/// Regression: the start took back the footer, which had the only intact copy of the record, and the next crash lost
+/// it.
 #[test]
 fn a_closed_log_with_a_damaged_batch_keeps_its_footer() {
     run(async |data| {

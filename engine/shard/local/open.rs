@@ -1,7 +1,7 @@
 //! Opens and closes a drive on all cores while the node runs.
 //!
-//! Guarantee: once [`LocalDrive::close`] has returned true, no write through that handle or its clones is in flight or can begin.
-//! The same directory may then be opened again.
+//! Guarantee: once [`LocalDrive::close`] has returned true, no write through that handle or its clones is in flight or
+//! can begin. The same directory may then be opened again.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Server side of the [shard protocol](super::protocol): handles the requests that other nodes send over a link.
 //!
-//! Guarantees: every field and length is validated before use; a stored shard is not overwritten. Block checksums are not
-//! verified here.
+//! Guarantees: every field and length is validated before use; a stored shard is not overwritten. Block checksums are
+//! not verified here.
 
 use std::sync::Arc;
 

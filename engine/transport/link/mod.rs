@@ -233,8 +233,8 @@ impl Link {
         self.begin_call(request).await?.receive().await
     }
 
-    /// Like [`Link::call`], but returns the channel on which the reply arrives. No later message overtakes the request, so
-    /// requests that are sent one after the other arrive in that order.
+    /// Like [`Link::call`], but returns the channel on which the reply arrives. No later message overtakes the request,
+    /// so requests that are sent one after the other arrive in that order.
     ///
     /// # Errors
     /// Returns the errors of [`Link::call`].

@@ -285,7 +285,8 @@ impl Table {
         entry_of(&mut self.entries, channel)
     }
 
-    /// Sizes the window for sending by the bandwidth-delay product, up to the peer's limit `max_window`; both are bytes.
+    /// Sizes the window for sending by the bandwidth-delay product, up to the peer's limit `max_window`; both are
+    /// bytes.
     pub fn set_window(&mut self, bandwidth_delay: usize, max_window: usize) {
         self.outgoing.window = LINK_WINDOW_BYTES
             .saturating_add(bandwidth_delay)

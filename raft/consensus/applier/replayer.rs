@@ -82,8 +82,8 @@ impl<K: Kv> Replayer<K> {
 }
 
 impl<K: Kv> ApplyThread<K> {
-    /// Creates the state for applying entries outside a running node. The caller writes the staged batches, and updates for
-    /// the cores are discarded.
+    /// Creates the state for applying entries outside a running node. The caller writes the staged batches, and updates
+    /// for the cores are discarded.
     pub(super) fn offline(store: Arc<K>, applied: AppliedState) -> ApplyThread<K> {
         let (feed, _) = mailbox(1);
         let (wake_writer, _) = flume::bounded(1);

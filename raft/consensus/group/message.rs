@@ -423,8 +423,8 @@ pub enum ProposalResult {
 /// The header of a forwarded entry.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Propose {
-    /// The leader must not append the entry once the sender's clock has reached this time. It is absent if the entry may take
-    /// effect at any time, or if the sender is an earlier version.
+    /// The leader must not append the entry once the sender's clock has reached this time. It is absent if the entry
+    /// may take effect at any time, or if the sender is an earlier version.
     #[prost(message, optional, tag = "1")]
     pub deadline: Option<ClockReading>,
 }

@@ -21,7 +21,8 @@ use crate::limits::PROBE_INTERVAL;
 
 /// Interval between probes while the data directory is waiting for confirmation.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time between two calls of [`crate::consensus::recovery::fence::Fence::invalidate_copies`], each of which costs two syncs.
+/// Minimum time between two calls of [`crate::consensus::recovery::fence::Fence::invalidate_copies`], each of which
+/// costs two syncs.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,5 +1,5 @@
-//! The read index: the log index that a node must have applied before a linearisable read may proceed (Ongaro, "Consensus:
-//! Bridging Theory and Practice", section 6.4).
+//! The read index: the log index that a node must have applied before a linearisable read may proceed (Ongaro,
+//! "Consensus: Bridging Theory and Practice", section 6.4).
 //!
 //! The leader returns an index only after a quorum has confirmed, since the read began, that it knows of no later
 //! leader. This check uses no clock, so a leader whose machine was paused cannot serve a stale read. A follower's

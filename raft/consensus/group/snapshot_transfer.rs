@@ -1,8 +1,8 @@
 //! Snapshot transfer to a member that needs entries which the leader has already purged.
 //!
-//! The leader exports its rows to a temporary file and sends it in chunks, several at a time. The member spools the chunks to its own
-//! temporary file, and then replaces its rows. An interrupted transfer resumes at the last offset, as long as both
-//! files still exist.
+//! The leader exports its rows to a temporary file and sends it in chunks, several at a time. The member spools the
+//! chunks to its own temporary file, and then replaces its rows. An interrupted transfer resumes at the last offset, as
+//! long as both files still exist.
 //!
 //! The leader keeps the log after the snapshot until the member has caught up. Otherwise those
 //! entries could be purged during a slow transfer, and the member would need one snapshot after

@@ -142,7 +142,8 @@ mod tests {
         );
     }
 
-    /// Regression: a leader that lost large packets led on until the other voters had forgiven each other's earlier failures.
+    /// Regression: a leader that lost large packets led on until the other voters had forgiven each other's earlier
+    /// failures.
     #[test]
     fn a_leader_that_cannot_commit_is_replaced_even_if_all_links_are_faulty() {
         let voters = BTreeSet::from([1, 2, 3]);

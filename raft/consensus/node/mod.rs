@@ -1,8 +1,8 @@
 //! Assembles and starts this node's Raft member: log, store, apply thread, reader threads, proposer.
 //!
-//! [`assemble`](crate::assemble) creates the shared state before the executors start. [`NodeInit::start`] then runs on core 0 (the Raft
-//! core), and [`MetadataInit::start`](crate::MetadataInit::start) on every core. When a core gets a command's outcome, the command is applied and
-//! durable in the log of a quorum.
+//! [`assemble`](crate::assemble) creates the shared state before the executors start. [`NodeInit::start`] then runs on
+//! core 0 (the Raft core), and [`MetadataInit::start`](crate::MetadataInit::start) on every core. When a core gets a
+//! command's outcome, the command is applied and durable in the log of a quorum.
 
 mod stats;
 

@@ -20,7 +20,8 @@
 //! | | the ciphertext |
 //! | 16 | its tag |
 //!
-//! An encrypted checkpoint is one page with a [`CheckpointHeader`], and then blocks of [`BLOCK_BYTES`], each followed by its tag.
+//! An encrypted checkpoint is one page with a [`CheckpointHeader`], and then blocks of [`BLOCK_BYTES`], each followed
+//! by its tag.
 
 use std::io::{self, Read, Seek, SeekFrom};
 

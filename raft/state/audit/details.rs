@@ -49,8 +49,8 @@ pub(crate) trait Details {
     }
 }
 
-/// Writes JSON without the fields that are null or empty lists. The shortest fields come first, so that a long field cannot
-/// push the others past a limit.
+/// Writes JSON without the fields that are null or empty lists. The shortest fields come first, so that a long field
+/// cannot push the others past a limit.
 pub fn compact_json(value: &Value) -> String {
     match value {
         Value::Object(object) => {

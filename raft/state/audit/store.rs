@@ -233,7 +233,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Returns the account for a record, and the new level of its leaky bucket; `None` if the actor has exceeded its rate.
+    /// Returns the account for a record, and the new level of its leaky bucket; `None` if the actor has exceeded its
+    /// rate.
     fn choose_account(
         &mut self,
         command: &CommandKind,

@@ -1,8 +1,8 @@
-//! Lifecycle rules and their evaluation (AWS, "Lifecycle configuration elements"), and the commands and saved state of the
-//! lifecycle job.
+//! Lifecycle rules and their evaluation (AWS, "Lifecycle configuration elements"), and the commands and saved state of
+//! the lifecycle job.
 //!
-//! The job only proposes candidates. Apply decides whether a candidate is due, using the rules, the rows and the quorum of
-//! clocks at the command's place in the log.
+//! The job only proposes candidates. Apply decides whether a candidate is due, using the rules, the rows and the quorum
+//! of clocks at the command's place in the log.
 
 use crate::Result;
 use crate::limits::LIFECYCLE_DAY_MS;
@@ -426,8 +426,8 @@ pub struct SaveLifecycle {
 const NEWER_VERSIONS_MAX: usize = 1000;
 
 impl<R: Reader> Transaction<'_, R> {
-    /// Expires a version or an upload. The outcome is `NotExpired` if the candidate is not due or awaits replication, and
-    /// `ExpiryUnconfirmed` if it is due by the job's clock but not yet by a quorum of clocks.
+    /// Expires a version or an upload. The outcome is `NotExpired` if the candidate is not due or awaits replication,
+    /// and `ExpiryUnconfirmed` if it is due by the job's clock but not yet by a quorum of clocks.
     pub(crate) fn expire(&mut self, command: Expire, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
             return Ok(Outcome::InvalidKey);

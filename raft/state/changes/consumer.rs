@@ -217,7 +217,8 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Whether the scan has yet to handle a version with this key and [sequence](crate::state::record::VersionRecord::sequence).
+    /// Whether the scan has yet to handle a version with this key and
+    /// [sequence](crate::state::record::VersionRecord::sequence).
     pub fn awaits(&self, key: &str, sequence: u64) -> bool {
         key > self.after_key.as_str()
             && sequence <= self.until

@@ -192,7 +192,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(None)
     }
 
-    /// Creates a consumer at the end of the log, and returns its id. Replication begins with a scan of the existing versions.
+    /// Creates a consumer at the end of the log, and returns its id. Replication begins with a scan of the existing
+    /// versions.
     fn add_consumer(
         &mut self,
         bucket: &str,

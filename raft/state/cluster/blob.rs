@@ -1,7 +1,7 @@
 //! The record of a blob (the bytes of one PUT or one part): its id, erasure-coding profile, drives and data key.
 //!
-//! Commands update it in place when a shard was moved, rebuilt or found damaged, when the blob was re-encoded, and when key
-//! rotation has rewrapped its data key.
+//! Commands update it in place when a shard was moved, rebuilt or found damaged, when the blob was re-encoded, and when
+//! key rotation has rewrapped its data key.
 
 use engine::ids::DataId;
 use engine::limits::SMALL_BLOB_BYTES;
@@ -50,8 +50,8 @@ pub struct BlobRecord {
     /// PUT.
     #[prost(bytes = "vec", tag = "9")]
     pub checksum: Vec<u8>,
-    /// The [`DriveId`] of each shard, in order; 0 for a shard that was never written. Empty for a blob whose only shard is on
-    /// [`DriveId::FIRST`]. Read it with `shards()`.
+    /// The [`DriveId`] of each shard, in order; 0 for a shard that was never written. Empty for a blob whose only shard
+    /// is on [`DriveId::FIRST`]. Read it with `shards()`.
     #[prost(uint32, repeated, tag = "10")]
     pub drives: Vec<u32>,
     /// The blob's wrapped data key, if it is encrypted.
@@ -256,8 +256,8 @@ pub struct ChangeBlob {
     pub bucket: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that references the blob: a `u/`, `v/`, `w/` or `x/` row. A shared blob is changed in the rows of
-    /// all its owners instead.
+    /// The key of the row that references the blob: a `u/`, `v/`, `w/` or `x/` row. A shared blob is changed in the
+    /// rows of all its owners instead.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
     /// The expected blob record.

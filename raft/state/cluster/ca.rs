@@ -52,7 +52,8 @@ pub struct CaRecord {
 }
 
 impl CaRecord {
-    /// Returns the members that have yet to complete the phase. A detached member gets its certificate when it is readmitted.
+    /// Returns the members that have yet to complete the phase. A detached member gets its certificate when it is
+    /// readmitted.
     pub fn pending<'a>(&'a self, members: &'a [Member]) -> impl Iterator<Item = &'a Member> {
         members.iter().filter(|Member { number, record }| {
             self.phase() != CaPhase::Idle

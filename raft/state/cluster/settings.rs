@@ -234,7 +234,8 @@ impl Record for SettingsRecord {
 /// The saved progress of one node's scrub.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ScrubRecord {
-    /// Where the current pass continues on the slowest drive; empty at the start of a pass. Only the node's scrub job interprets it.
+    /// Where the current pass continues on the slowest drive; empty at the start of a pass. Only the node's scrub job
+    /// interprets it.
     #[prost(bytes = "vec", tag = "1")]
     pub cursor: Vec<u8>,
     /// When the current pass started, milliseconds since 1970.

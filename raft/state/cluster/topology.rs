@@ -1,4 +1,5 @@
-//! Derives the placement layout from the member records and the settings, and applies the operator's changes to nodes and drives.
+//! Derives the placement layout from the member records and the settings, and applies the operator's changes to nodes
+//! and drives.
 //!
 //! The checks that protect data are made in apply, in log order, so that no concurrent write, move or other command can
 //! take effect between a check and the change that it guards.
@@ -295,8 +296,8 @@ impl ChangeLabels {
 }
 
 impl ChangeTopology {
-    /// Returns a member's record after this change, without any check of the stored data; `None` if the member or drive was
-    /// removed or never existed. A change that is already in effect returns the same record.
+    /// Returns a member's record after this change, without any check of the stored data; `None` if the member or drive
+    /// was removed or never existed. A change that is already in effect returns the same record.
     pub fn applied_to(&self, member: &MemberRecord) -> Option<MemberRecord> {
         use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
 

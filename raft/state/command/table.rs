@@ -13,7 +13,8 @@
 //! | apply | The call that executes the command. |
 //!
 //! To add a command:
-//! 1. Define its message and its method of `Transaction` in the module of its topic, and re-export the message in `mod.rs`.
+//! 1. Define its message and its method of `Transaction` in the module of its topic, and re-export the message in
+//!    `mod.rs`.
 //! 2. Add a row with the next free tag, and add that tag to the frozen ones in `tests.rs`.
 //!    An audited command must succeed with one of the outcomes in `Outcome::is_change`.
 //! 3. Declare in `s3/pipeline/write_checks.rs` which permissions an S3 request needs to propose the command.
@@ -58,7 +59,8 @@ macro_rules! cell {
     // Every command that a client or an operator can request must be audited, except the write of an object.
     (is_audited audited $scope:ident) => { true };
     (is_audited described Key) => { false };
-    (is_audited described $scope:ident) => { compile_error!("a command that changes more than an object must be `audited`") };
+    (is_audited described $scope:ident) => { compile_error!("a command that changes more than an \
+         object must be `audited`") };
     (is_audited undescribed $scope:ident) => { false };
 
     (details audited, $command:ident) => { Some($command.details()) };

@@ -267,7 +267,7 @@ impl Verifier {
             (Some(_), true) => Err(Code::InvalidArgument
                 .with(
                     "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, \
-                 Signature query string parameter or the Authorization header should be specified",
+                     Signature query string parameter or the Authorization header should be specified",
                 )
                 .field("ArgumentName", "Authorization")),
             (Some(_), false) if authorizations.next().is_some() => {

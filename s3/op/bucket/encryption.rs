@@ -117,7 +117,7 @@ fn check_algorithm(by_default: &Element) -> S3Result<()> {
         "AES256" if has_key_id => Err(Code::InvalidArgument
             .with(
                 "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or \
-             aws:kms:dsse",
+                 aws:kms:dsse",
             )
             .field("ArgumentName", "ApplyServerSideEncryptionByDefault")),
         "AES256" => Ok(()),

@@ -182,8 +182,8 @@ async fn renew_if_due(ex: &Exchange<'_, '_>, page: &EventPage) -> S3Result<bool>
 
 fn changes_missed() -> S3Error {
     Code::InvalidBucketState.with(
-        "Changes were missed, because the bucket was deleted or this client has fallen too far behind. List the bucket, and \
-         listen again.",
+        "Changes were missed, because the bucket was deleted or this client has fallen too far \
+         behind. List the bucket, and listen again.",
     )
 }
 

@@ -77,7 +77,8 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
         Err(error) if error.code() == Code::QuotaExceeded => {
             return Err(Code::QuotaExceeded.with(
-                "The tenant has reached its quota of buckets or bytes. Delete a bucket, or ask an operator to raise the quota.",
+                "The tenant has reached its quota of buckets or bytes. Delete a bucket, or ask an \
+                 operator to raise the quota.",
             ));
         }
         // In us-east-1, creating a bucket that the caller already owns succeeds (AWS,

@@ -39,7 +39,8 @@ impl Parameters<'_> {
             if !is_known && !is_empty_list {
                 let list_name = name.split_once('.').map_or(&*name, |(list, _)| list);
                 return Err(invalid(format!(
-                    "Hamster does not implement the parameter {list_name:.64} of {}, so nothing was done. Leave it out.",
+                    "Hamster does not implement the parameter {list_name:.64} of {}, so nothing \
+                     was done. Leave it out.",
                     row.name
                 )));
             }

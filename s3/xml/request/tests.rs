@@ -23,7 +23,13 @@ fn code<T: std::fmt::Debug>(result: Result<T, S3Error>) -> Code {
 #[test]
 fn a_bucket_configuration_yields_its_location() {
     let of = |inner: &str| {
-        create_bucket(format!("<CreateBucketConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{inner}</CreateBucketConfiguration>").as_bytes())
+        create_bucket(
+            format!(
+                "<CreateBucketConfiguration \
+                 xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{inner}</CreateBucketConfiguration>"
+            )
+            .as_bytes(),
+        )
     };
     assert_eq!(
         of("<LocationConstraint>eu-west-1</LocationConstraint>").unwrap(),
@@ -159,7 +165,7 @@ fn a_completion_yields_its_parts_in_order() {
     };
     let parts = of(
         "<Part><ETag>\"a\"</ETag><PartNumber>1</PartNumber><ChecksumCRC32C>4waSgw==</ChecksumCRC32C></Part>\
-        <Part><PartNumber>10000</PartNumber><ETag>b</ETag></Part>",
+         <Part><PartNumber>10000</PartNumber><ETag>b</ETag></Part>",
     )
     .unwrap();
     assert_eq!(

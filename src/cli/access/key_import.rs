@@ -97,7 +97,8 @@ pub fn run(remote: &Remote, flags: &Flags, out: Out<'_>) -> Result<()> {
         .collect();
     if new_names.len() < flags.rename.len() {
         return Err(Error::usage(
-            "--rename gives two buckets the same name, so the users of each would get the objects of both: write their policies by hand",
+            "--rename gives two buckets the same name, so the users of each would get the objects \
+             of both: write their policies by hand",
         ));
     }
 
@@ -355,7 +356,10 @@ fn validate(id: &str, plan: &PlannedKey) -> Result<()> {
 
     if let Some(policy) = &plan.policy {
         Policy::parse(policy, Holder::Key).map_err(|why| {
-            Error::failed(format!("its translated policy is not valid ({why}): import it by hand with `hamster key import`"))
+            Error::failed(format!(
+                "its translated policy is not valid ({why}): import it by hand \
+                 with `hamster key import`"
+            ))
         })?;
     }
     Ok(())
@@ -427,7 +431,11 @@ impl Report {
             self.count(Outcome::Failed)
         ));
         if self.count(Outcome::Exists) > 0 {
-            lines.push("The secrets of existing keys were not compared: if one has changed, give --replace.".to_owned());
+            lines.push(
+                "The secrets of existing keys were not compared: if one has changed, give \
+                 --replace."
+                    .to_owned(),
+            );
         }
         if self.is_dry_run {
             lines.push("This was a dry run: nothing was changed.".to_owned());

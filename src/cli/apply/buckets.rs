@@ -546,7 +546,11 @@ impl Planner<'_, '_> {
             if self.has(setting) {
                 self.conflict(
                     "versioning",
-                    format!("the bucket has the setting {}, which needs versioning: set versioning = true", setting.name()),
+                    format!(
+                        "the bucket has the setting {}, which needs versioning: set versioning \
+                         = true",
+                        setting.name()
+                    ),
                 );
                 return Ok(());
             }

@@ -81,9 +81,10 @@ fn wait_for_mirrors(connection: &Connection, master_key: &str, out: Out<'_>) -> 
         match obstacle {
             Some((name, obstacle)) if obstructed_polls >= OBSTRUCTED_POLLS_MAX => {
                 return Err(Error::failed(format!(
-                    "{name} cannot encrypt its copies of the metadata with the new key, because {obstacle}. A recovery from \
-                     its drives still needs the old master key, so keep that key. Make room on the drives or replace \
-                     them, and then run `hamster rotate-key` again"
+                    "{name} cannot encrypt its copies of the metadata with the new key, because \
+                     {obstacle}. A recovery from its drives still needs the old master key, so \
+                     keep that key. Make room on the drives or replace them, and then run `hamster \
+                     rotate-key` again"
                 )));
             }
             Some(_) => obstructed_polls += 1,

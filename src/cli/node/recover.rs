@@ -172,7 +172,11 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                 describe_contents(&recovery.summary),
                 position.shared_end()
             ));
-            lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
+            lines.push(
+                "- Every later write is lost. An object that was deleted or moved since is \
+                 listed as damaged."
+                    .to_owned(),
+            );
             if let Some(own_position) = recovery
                 .own_position
                 .as_ref()

@@ -363,7 +363,8 @@ impl VersionCopy<'_> {
         Ok(headers)
     }
 
-    /// Sends the body of a response to the target. Returns the headers of the target's response, and the MD5 of the bytes.
+    /// Sends the body of a response to the target. Returns the headers of the target's response, and the MD5 of the
+    /// bytes.
     fn transfer(
         &self,
         response: Response<Body>,

@@ -90,10 +90,20 @@ pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Result<Adap
             Ok(()) if left_out.is_empty() => kept += &rule,
             Ok(()) => {
                 kept += &rule;
-                differences.push(format!("its lifecycle rule {label} was carried over without {}, which Hamster does not have", left_out.join(" and ")));
+                differences.push(format!(
+                    "its lifecycle rule {label} was carried over without {}, \
+                     which Hamster does not have",
+                    left_out.join(" and ")
+                ));
             }
-            Err(why) if left_out.is_empty() => differences.push(format!("its lifecycle rule {label} was not carried over: {why}")),
-            Err(why) => differences.push(format!("its lifecycle rule {label} was not carried over, because Hamster does not have {} ({why})", left_out.join(" or "))),
+            Err(why) if left_out.is_empty() => differences.push(format!(
+                "its lifecycle rule {label} was not carried over: {why}"
+            )),
+            Err(why) => differences.push(format!(
+                "its lifecycle rule {label} was not carried over, \
+                 because Hamster does not have {} ({why})",
+                left_out.join(" or ")
+            )),
         }
     }
 

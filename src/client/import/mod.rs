@@ -418,18 +418,27 @@ impl<'a> Bucket<'a> {
         }
 
         if self.has_lock {
-            self.importer.note_once("--quick has not compared the retention and the legal hold of the versions that Hamster has already");
+            self.importer.note_once(
+                "--quick has not compared the retention and the legal hold of \
+                 the versions that Hamster has already",
+            );
         }
         let lacks_tags = |version: &Version| version.tags.is_none() && !version.is_marker;
         if !needs_proof && source.iter().chain(target).any(lacks_tags) {
-            self.importer.note_once("--quick has not compared the tags of the versions that Hamster has already, because a listing lacks them");
+            self.importer.note_once(
+                "--quick has not compared the tags of the versions that \
+                 Hamster has already, because a listing lacks them",
+            );
         }
         if source
             .iter()
             .zip(target)
             .any(|(original, copy)| original.etag != copy.etag)
         {
-            self.importer.note_once("--quick has compared the versions whose ETag was not kept only by their time and size");
+            self.importer.note_once(
+                "--quick has compared the versions whose ETag was not kept \
+                 only by their time and size",
+            );
         }
 
         let versions = source.len() as u64;

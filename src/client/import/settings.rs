@@ -1,5 +1,5 @@
-//! Creates a bucket in Hamster, and copies its settings. Lifecycle rules and policies are adapted, and the other documents are
-//! passed on as the source sends them.
+//! Creates a bucket in Hamster, and copies its settings. Lifecycle rules and policies are adapted, and the other
+//! documents are passed on as the source sends them.
 
 use std::sync::atomic::Ordering;
 
@@ -116,10 +116,16 @@ impl Bucket<'_> {
                 .setting(Side::Source, ENCRYPTION)
                 .is_ok_and(|setting| setting.is_some())
         {
-            self.importer.note_once("the source encrypts a bucket, but its copies are encrypted only if `hamster encrypt` was run before");
+            self.importer.note_once(
+                "the source encrypts a bucket, but its copies are encrypted \
+                 only if `hamster encrypt` was run before",
+            );
         }
         if self.name != self.target_name && self.importer.options.merges {
-            self.report_difference("the policies of users still name this bucket, but its objects now fall under the policies for the new bucket: correct the policies by hand");
+            self.report_difference(
+                "the policies of users still name this bucket, but its objects \
+                 now fall under the policies for the new bucket: correct the policies by hand",
+            );
         } else if self.name != self.target_name {
             self.report_difference(format!(
                 "the policies of users still name this bucket, so they do not apply to the new bucket: run `hamster \
@@ -130,7 +136,10 @@ impl Bucket<'_> {
 
         if let Some(xml) = versioning {
             if xml.contains("<Exclude") {
-                self.report_difference("Hamster keeps the versions of all keys, including keys that the source excludes from versioning");
+                self.report_difference(
+                    "Hamster keeps the versions of all keys, including keys \
+                     that the source excludes from versioning",
+                );
             }
             let Versioning { status } = parse(&xml)?;
             self.set(
@@ -197,11 +206,17 @@ impl Bucket<'_> {
     /// Copies the remaining settings, after the objects.
     pub(super) fn finish(&self) -> Result<()> {
         if self.importer.options.merges {
-            self.report_difference("with --merge, its policy, lifecycle rules and other settings are not copied, and those in Hamster stay");
+            self.report_difference(
+                "with --merge, its policy, lifecycle rules and other settings \
+                 are not copied, and those in Hamster stay",
+            );
             return Ok(());
         }
         if !self.importer.options.prefix.is_empty() {
-            self.importer.note_once("with --prefix, a bucket's policy, lifecycle rules and other settings are not copied, because they concern all its keys");
+            self.importer.note_once(
+                "with --prefix, a bucket's policy, lifecycle rules and other \
+                 settings are not copied, because they concern all its keys",
+            );
             return Ok(());
         }
 
@@ -247,7 +262,10 @@ impl Bucket<'_> {
                 self.report_difference(ANY_ORIGIN);
             }
         } else if self.source_kind == ServerKind::Minio {
-            self.importer.note_once("MinIO has a list of CORS origins (cors_allow_origin) that the import cannot read: give it to `hamster tune --default-cors`");
+            self.importer.note_once(
+                "MinIO has a list of CORS origins (cors_allow_origin) that the \
+                 import cannot read: give it to `hamster tune --default-cors`",
+            );
         }
         Ok(())
     }

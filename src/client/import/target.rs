@@ -83,9 +83,7 @@ impl PublicAccessBlock {
 
     fn to_xml(&self) -> String {
         format!(
-            "<PublicAccessBlockConfiguration><BlockPublicAcls>{}</BlockPublicAcls><IgnorePublicAcls>{}</IgnorePublicAcls>\
-             <BlockPublicPolicy>{}</BlockPublicPolicy><RestrictPublicBuckets>{}</RestrictPublicBuckets>\
-             </PublicAccessBlockConfiguration>",
+            "<PublicAccessBlockConfiguration><BlockPublicAcls>{}</BlockPublicAcls><IgnorePublicAcls>{}</IgnorePublicAcls><BlockPublicPolicy>{}</BlockPublicPolicy><RestrictPublicBuckets>{}</RestrictPublicBuckets></PublicAccessBlockConfiguration>",
             self.block_public_acls,
             self.ignore_public_acls,
             self.block_public_policy,
@@ -219,8 +217,8 @@ impl Bucket<'_> {
 
     fn stale_setting(&self, possession: &str, remedy: &str) -> Failure {
         Failure::Invalid(format!(
-            "{} in Hamster has {possession}, so nothing was copied: {remedy} in Hamster and run the import again, or keep \
-             Hamster's settings with --merge",
+            "{} in Hamster has {possession}, so nothing was copied: {remedy} in Hamster and run \
+             the import again, or keep Hamster's settings with --merge",
             self.target_name
         ))
     }

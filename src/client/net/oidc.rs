@@ -1,5 +1,5 @@
-//! Calls an OpenID Connect provider: reads its discovery document (OpenID Connect Discovery 1.0, 4), fetches its public keys,
-//! and redeems authorisation codes (OpenID Connect Core 1.0, 3.1.3). All calls block.
+//! Calls an OpenID Connect provider: reads its discovery document (OpenID Connect Discovery 1.0, 4), fetches its public
+//! keys, and redeems authorisation codes (OpenID Connect Core 1.0, 3.1.3). All calls block.
 
 use std::net::IpAddr;
 

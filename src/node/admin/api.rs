@@ -1,6 +1,6 @@
-//! The table of admin operations. Each row gives an operation's name, its request and response types, its time limit, its
-//! handler and its [`Level`]. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI document are
-//! all generated from it.
+//! The table of admin operations. Each row gives an operation's name, its request and response types, its time limit,
+//! its handler and its [`Level`]. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI
+//! document are all generated from it.
 //!
 //! Every operation can be called in JSON. An operation whose row has a number, such as `GetStatus = 3`, is also a
 //! [`ProtobufOperation`].

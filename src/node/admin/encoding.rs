@@ -3,12 +3,12 @@
 //! A node accepts every operation in JSON. On the admin port, the path names the operation. On the cluster port, the
 //! message has the kind [`RpcKind::JsonCall`], and its body begins with the operation's name and a line feed.
 //!
-//! A few operations must also work between different versions, during a rolling upgrade. Those operations have a message
-//! kind of their own, and nodes and the CLI call them in protobuf. The table in [`super::api`] lists them.
+//! A few operations must also work between different versions, during a rolling upgrade. Those operations have a
+//! message kind of their own, and nodes and the CLI call them in protobuf. The table in [`super::api`] lists them.
 //!
-//! A client and a node of different versions can still exchange JSON. The client omits the fields of a request that have
-//! their default value, so an older node rejects a request only if it uses a newer feature. In a response, the client
-//! ignores unknown fields, and uses the default for missing ones.
+//! A client and a node of different versions can still exchange JSON. The client omits the fields of a request that
+//! have their default value, so an older node rejects a request only if it uses a newer feature. In a response, the
+//! client ignores unknown fields, and uses the default for missing ones.
 
 use engine::transport::wire;
 use prost::Message;

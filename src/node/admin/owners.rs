@@ -18,8 +18,8 @@ use crate::cluster::{ErrorCode, RpcResult};
 pub struct BlobOwner {
     pub bucket: String,
     pub key: String,
-    /// The version id that clients see, which may be `null`; absent for an upload, and for an object that only the bucket's
-    /// history keeps.
+    /// The version id that clients see, which may be `null`; absent for an upload, and for an object that only the
+    /// bucket's history keeps.
     pub version: Option<String>,
     /// The upload id, if the blob is a part of an upload in progress.
     pub upload_id: Option<String>,

@@ -187,7 +187,8 @@ pub(super) async fn list(admin: &Admin, request: PrefixPageRequest) -> RpcResult
 fn parse(text: &str) -> RpcResult<QuotaPrefix> {
     let advice = match QuotaPrefix::parse(text) {
         Some(QuotaPrefix::Tenant(start)) if !can_begin_bucket_name(&start) => {
-            "a tenant is the start of a bucket's name, in lowercase letters, digits, dots and hyphens, followed by one *"
+            "a tenant is the start of a bucket's name, in lowercase letters, digits, dots and \
+             hyphens, followed by one *"
         }
         Some(QuotaPrefix::Folder { bucket, .. }) if BucketName::parse(&bucket).is_err() => {
             "a folder begins with the whole name of one bucket, as in home/alice/"

@@ -1,5 +1,5 @@
-//! Collects the facts for the [rules of `/health/settled`](crate::health::settling), and publishes the result. Runs on the
-//! Raft core.
+//! Collects the facts for the [rules of `/health/settled`](crate::health::settling), and publishes the result. Runs on
+//! the Raft core.
 //!
 //! A node has *settled* when nothing on its side makes it unsafe to stop the next node. A node that has just started
 //! must meet all conditions. Once it has settled, it no longer waits for drives to open, and it tolerates a missing

@@ -215,7 +215,11 @@ impl Replica {
             return Err("the replica is the bucket itself: choose another bucket".to_owned());
         }
         if self.downstream.contains(&identity) {
-            return Err("the replica replicates back to this bucket, which would be a loop: remove that rule first".to_owned());
+            return Err(
+                "the replica replicates back to this bucket, which would be a loop: remove \
+                 that rule first"
+                    .to_owned(),
+            );
         }
         if source.object_lock.is_some() && !self.has_lock {
             return Err(
@@ -229,9 +233,11 @@ impl Replica {
     /// deleted.
     pub(crate) fn check_markers(&self, rule: &ReplicationRule) -> Result<(), String> {
         if self.kind == ReplicaKind::Unversioned && rule.copies_markers && !rule.deletes_versions {
-            return Err("the replica has no versioning, so a delete marker would destroy the copy: enable versioning there, or \
-                        disable DeleteMarkerReplication"
-                .to_owned());
+            return Err(
+                "the replica has no versioning, so a delete marker would destroy the copy: \
+                 enable versioning there, or disable DeleteMarkerReplication"
+                    .to_owned(),
+            );
         }
         Ok(())
     }

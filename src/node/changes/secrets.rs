@@ -110,9 +110,10 @@ impl Job for TargetSecretsUpdater {
             && let Some(name) = self.update(targets).await?.first()
         {
             return Err(format!(
-                "cannot decrypt the secrets of the target {name}, because the root credential has changed: restart a node with \
-                 the previous credential in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or give the secrets \
-                 again with `hamster target update`"
+                "cannot decrypt the secrets of the target {name}, because the root credential has \
+                 changed: restart a node with the previous credential in HAMSTER_OLD_ACCESS_KEY_ID \
+                 and HAMSTER_OLD_SECRET_ACCESS_KEY, or give the secrets again with `hamster target \
+                 update`"
             )
             .into());
         }

@@ -399,7 +399,8 @@ impl Worker {
 mod tests {
     use super::*;
 
-    /// Regression: a large save deleted all old rows first, and lifecycle expired a failed version before it had its new row.
+    /// Regression: a large save deleted all old rows first, and lifecycle expired a failed version before it had its
+    /// new row.
     #[test]
     fn no_command_deletes_a_row_whose_replacement_is_not_written_yet() {
         let count = 2 * DEFERRED_PER_SAVE + 1;

@@ -1,4 +1,5 @@
-//! Asks a node whether it belongs to a cluster, and for a join token if it does. A shared secret authenticates both sides.
+//! Asks a node whether it belongs to a cluster, and for a join token if it does. A shared secret authenticates both
+//! sides.
 //!
 //! The caller has no certificate, and cannot verify the node's certificate. Instead, each side sends an HMAC-SHA-256
 //! over its message, the caller's nonce and the public key that the node used in the TLS handshake. A man in the middle

@@ -118,8 +118,8 @@ pub const PURPOSE_RAFT: u32 = 2;
 pub const PURPOSE_DATA: u32 = 3;
 
 /// The error message for a connection between nodes on different timelines.
-const OTHER_TIMELINE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node \
-     that was left out, with a token from the recovered cluster";
+const OTHER_TIMELINE: &str = "`hamster recover` has separated these two nodes: run `hamster join \
+     --readmit` on the node that was left out, with a token from the recovered cluster";
 
 /// The current members as one node knows them. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -127,8 +127,8 @@ pub struct MemberList {
     /// The members by number.
     #[prost(btree_map = "uint32, message", tag = "1")]
     pub members: BTreeMap<u32, MemberRecord>,
-    /// The IP addresses of the members that advertise a host name and are connected to that node, by number. Version 0.4
-    /// sends none.
+    /// The IP addresses of the members that advertise a host name and are connected to that node, by number. Version
+    /// 0.4 sends none.
     #[prost(btree_map = "uint32, string", tag = "2")]
     pub ip_addresses: BTreeMap<u32, String>,
 }

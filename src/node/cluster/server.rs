@@ -37,7 +37,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The node behind the cluster port.
 pub(crate) trait Handler: 'static {
-    /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to the server's hello.
+    /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to the server's
+    /// hello.
     async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello>;
 
     /// Takes over an authorised connection whose purpose is not control calls.

@@ -72,8 +72,8 @@ impl Credentials {
         })
     }
 
-    /// Derives the keys and the fingerprints of a root credential in the cluster with the id `cluster`. This runs Argon2, so
-    /// call it before the cores start.
+    /// Derives the keys and the fingerprints of a root credential in the cluster with the id `cluster`. This runs
+    /// Argon2, so call it before the cores start.
     ///
     /// # Errors
     /// Fails if Argon2 rejects its input.

@@ -149,7 +149,8 @@ impl MemoryPlan {
 
         // The allocator requests transparent huge pages, and partly used huge pages waste tens of MiB.
         if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-            tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use more memory than --memory");
+            tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use \
+                 more memory than --memory");
         }
     }
 }

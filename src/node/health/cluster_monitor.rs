@@ -98,7 +98,6 @@ impl ClusterMonitor {
                 log_verdict(&status.health, &mut logged_checks);
             }
 
-
             self.health.set_report(LocalReport {
                 status,
                 scrub_finished_ms,

@@ -14,8 +14,9 @@
 //! Separately, [`settling`] decides whether an orchestrator may proceed to stop another node.
 //!
 //! To add a check:
-//! 1. Add a variant to [`CheckKind`], and report it with a message and a next step from a rule in `rules/`. In the next step,
-//!    write placeholders such as `--node NODE`, `--drive DRIVE` or `TARGET` instead of names: see `Subject::fill_in`.
+//! 1. Add a variant to [`CheckKind`], and report it with a message and a next step from a rule in `rules/`. In the next
+//!    step, write placeholders such as `--node NODE`, `--drive DRIVE` or `TARGET` instead of names: see
+//!    `Subject::fill_in`.
 //! 2. If the check results from another check, add an arm to `rules/causes.rs`. If it is an error, give it a headline
 //!    in the console's `overview.js`.
 //! 3. Test it in `rules/tests.rs`, and describe it in `docs/reference/health.md`.

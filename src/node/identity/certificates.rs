@@ -191,7 +191,8 @@ pub fn request(key: &str) -> Result<Vec<u8>> {
         .to_vec())
 }
 
-/// Returns the public key in a certificate signing request; `None` if the request's signature is invalid or the key is not Ed25519.
+/// Returns the public key in a certificate signing request; `None` if the request's signature is invalid or the key is
+/// not Ed25519.
 pub fn requested_key(request: &[u8]) -> Option<PublicKey> {
     let key = CertificateSigningRequestParams::from_der(&request.into())
         .ok()?

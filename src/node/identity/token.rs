@@ -72,7 +72,10 @@ impl Token {
     /// Issues a token that is valid for `ttl`, and returns its text.
     pub fn issue(issuer: &Identity, address: String, ttl: Duration) -> Result<String> {
         let ca = issuer.ca.as_ref().ok_or_else(|| {
-            Error::refused("this node has no identity/ca.key: make the token at another member, or run `hamster rotate-ca`")
+            Error::refused(
+                "this node has no identity/ca.key: make the token at another member, or \
+                 run `hamster rotate-ca`",
+            )
         })?;
 
         let token = Token {

@@ -107,7 +107,8 @@ impl BucketUsage {
     }
 }
 
-/// Returns a sort key. The records that use at least half of a limit come first, fullest first. The rest follow, largest first.
+/// Returns a sort key. The records that use at least half of a limit come first, fullest first. The rest follow,
+/// largest first.
 fn rank(usage: Usage, quota: Quota, history: Option<HistoryRecord>) -> Reverse<(u64, u64)> {
     let history = history.unwrap_or_default();
     let mut ratio = quota.used_ratio(usage).unwrap_or(0.0);
@@ -133,7 +134,8 @@ impl Job for BucketUsage {
         let uncounted_prefixes = self.publish_prefixes().await?;
         self.due = now() + pause_after_scan(began.elapsed(), PAUSE_FACTOR, INTERVAL);
 
-        // Stop between two counts once the metrics are due again. An upgraded cluster may have thousands of buckets to count.
+        // Stop between two counts once the metrics are due again. An upgraded cluster may have thousands of buckets to
+        // count.
         let metadata = &self.context.metadata;
         let may_count = || self.group.is_leader() && now() < self.due;
         for prefix in uncounted_prefixes.iter().take_while(|_| may_count()) {

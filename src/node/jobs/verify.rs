@@ -25,7 +25,8 @@ use crate::telemetry::stats::JobProgress;
 /// The maximum number of attempts to verify a shard whose record keeps changing.
 const ATTEMPTS: usize = 8;
 
-/// A shard counts as damaged after this many verifications in which its drive hung. A disk can retry a bad sector for minutes.
+/// A shard counts as damaged after this many verifications in which its drive hung. A disk can retry a bad sector for
+/// minutes.
 const STALLS_MAX: u32 = 3;
 
 /// For each suspect, the number of times that its drive hung while verifying that shard alone.

@@ -88,7 +88,8 @@ const LABELS_RECORDED: [&str; 7] = [
     "target",
 ];
 /// The link to the runbooks, without the anchor.
-const RUNBOOKS: &str = "{{ or (query \"hamster:runbooks\" | first | label \"site\") $externalURL }}/consoles/hamster.html";
+const RUNBOOKS: &str = "{{ or (query \"hamster:runbooks\" | first | label \"site\") $externalURL \
+     }}/consoles/hamster.html";
 /// The scrape job that the rules assume.
 const SCRAPED_AS: &str = "up{job=\"hamster\"}";
 

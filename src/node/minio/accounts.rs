@@ -52,7 +52,8 @@ pub(crate) fn with_built_in(stored: MinioPolicies) -> Policies {
     policies
 }
 
-/// Validates a policy, and returns it without white space; `None` if it is the document that MinIO writes in place of no policy.
+/// Validates a policy, and returns it without white space; `None` if it is the document that MinIO writes in place of
+/// no policy.
 pub(crate) fn compact(text: &str) -> Result<Option<String>, String> {
     // Validate the original text, because converting it to the compact form drops duplicate names.
     let document = parse(text)?;

@@ -58,7 +58,8 @@ impl Gate {
     }
 }
 
-/// The actions that Hamster allows to every reader of an object unless they are denied. MinIO needs an Allow for each gate.
+/// The actions that Hamster allows to every reader of an object unless they are denied. MinIO needs an Allow for each
+/// gate.
 pub(super) const IMPLIED_BY_READING: [Gate; 3] = [
     Gate::same("s3:GetObjectAttributes", Target::Object),
     Gate::same("s3:GetObjectVersionAttributes", Target::Object),

@@ -332,7 +332,11 @@ fn planned_key(
     if rights.is_admin {
         differences.push("it may do everything at MinIO, so it is an admin key".to_owned());
     } else if rights.has_admin_actions {
-        differences.push("its admin: actions are left out; `hamster key create --help` shows the admin rights that a key can have".to_owned());
+        differences.push(
+            "its admin: actions are left out; `hamster key create --help` shows the \
+             admin rights that a key can have"
+                .to_owned(),
+        );
     }
 
     PlannedKey {

@@ -21,19 +21,22 @@ use document::Document;
 use rights::{Caller, Rights};
 use s3::iam::policy::S3_ARN;
 
-const CANNED_DIFFERENCE: &str = "what everyone may do now includes keys without rights of their own, and GetObjectAttributes, but no \
-                                 request for versions";
+const CANNED_DIFFERENCE: &str = "what everyone may do now includes keys without rights of their \
+     own, and GetObjectAttributes, but no request for versions";
 
 /// The differences that concern all translated policies.
 pub const GENERAL_DIFFERENCES: [&str; 8] = [
-    "the keys are independent of each other: disabling, revoking or limiting USER does not affect the keys USER+ID of its service accounts",
+    "the keys are independent of each other: disabling, revoking or limiting USER does not affect \
+     the keys USER+ID of its service accounts",
     "an upload or a copy with tags also needs s3:PutObjectTagging, which MinIO does not ask for",
     "a missing object gives 404 to a caller with s3:ListBucket and 403 to others, where MinIO asks for s3:GetObject",
     "GetObjectAttributes with a version id also needs s3:GetObject",
     "a Deny also applies to the actions for ACLs that it matches, where MinIO checks those for a bucket's policy",
     "only an admin key may set an object's ACL, which MinIO accepts and ignores",
-    "a key that may set a bucket's policy or CORS rules can do more with them: MinIO applies a policy only to anonymous callers, and takes no rules",
-    "ListBuckets also shows the buckets whose objects a key's policy names, and gives an empty list where MinIO refuses",
+    "a key that may set a bucket's policy or CORS rules can do more with them: MinIO applies a \
+     policy only to anonymous callers, and takes no rules",
+    "ListBuckets also shows the buckets whose objects a key's policy names, and gives an empty \
+     list where MinIO refuses",
 ];
 
 /// A translated bucket policy.

@@ -124,7 +124,10 @@ impl Rights {
             .iter()
             .any(|statement| resources::has_single_character_wildcard(statement))
         {
-            rights.differ("a ? matches one byte at MinIO and one character here, which differs for keys that are not ASCII");
+            rights.differ(
+                "a ? matches one byte at MinIO and one character here, which differs for \
+                 keys that are not ASCII",
+            );
         }
         if !rights.is_anonymous {
             rights.evaluate_other_services(&statements);
@@ -224,7 +227,10 @@ impl Rights {
         if translation.kept.values().any(|keys| {
             keys.contains_key("aws:SourceIp") || keys.contains_key("aws:SecureTransport")
         }) {
-            self.differ("a condition on the client's address or on TLS needs --trust-proxy if Hamster runs behind a proxy");
+            self.differ(
+                "a condition on the client's address or on TLS needs --trust-proxy if \
+                 Hamster runs behind a proxy",
+            );
         }
         Some(Scope {
             conditions: translation.kept,
@@ -247,7 +253,10 @@ impl Rights {
             .or_default()
             .push(Scope::unconditional(outside));
         if !allows.iter().all(Scope::is_plain) {
-            self.differ(format!("an Allow of {action} with a condition or a NotResource cannot be combined with the other rights, and is left out"));
+            self.differ(format!(
+                "an Allow of {action} with a condition or a NotResource cannot be \
+                 combined with the other rights, and is left out"
+            ));
         }
     }
 

@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 use crate::identity;
 use crate::text::counted;
 
-/// Restores a data directory that holds no node, if its `--drive` flags name the drives of a single node. Also repeats a
-/// restore that was interrupted. Call it before the identity is loaded.
+/// Restores a data directory that holds no node, if its `--drive` flags name the drives of a single node. Also repeats
+/// a restore that was interrupted. Call it before the identity is loaded.
 ///
 /// # Errors
 /// Fails if writes might be lost, which needs an operator's consent, or if another process is using the drives.

@@ -1,7 +1,8 @@
 //! Enumerates an operator's mistakes with the disks of a single node, and checks that no acknowledged write is lost.
 //!
-//! The disks are a model, in which a log is a list of numbers. All decisions are made by the real functions. Paths, cores,
-//! shards and clusters are left to `tests/cluster/recovery`, which runs a sample of such sequences with real processes.
+//! The disks are a model, in which a log is a list of numbers. All decisions are made by the real functions. Paths,
+//! cores, shards and clusters are left to `tests/cluster/recovery`, which runs a sample of such sequences with real
+//! processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

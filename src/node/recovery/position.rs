@@ -280,7 +280,8 @@ mod tests {
             .0
     }
 
-    /// Regression: only the first of two unconfirmed recoveries was remembered, so the term of the second counted as progress.
+    /// Regression: only the first of two unconfirmed recoveries was remembered, so the term of the second counted as
+    /// progress.
     #[test]
     fn copies_that_share_a_recovery_are_compared_where_they_part() {
         let first = recovery(1, 17, 1);

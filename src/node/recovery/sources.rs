@@ -1,4 +1,5 @@
-//! Finds the remains of a node's metadata, in its data directory and on its drives, and builds the best store from them.
+//! Finds the remains of a node's metadata, in its data directory and on its drives, and builds the best store from
+//! them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -55,7 +55,8 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
 pub(super) const PAGES_MAX: u64 = 100;
 
 /// The cause that is reported if a server has stored a copy unencrypted.
-pub(super) const IGNORES_ENCRYPTION: &str = "the server has ignored a request for encryption, so delete the unencrypted copies that it has stored";
+pub(super) const IGNORES_ENCRYPTION: &str = "the server has ignored a request for encryption, so \
+     delete the unencrypted copies that it has stored";
 /// After a server has stored a copy unencrypted, it is sent no encrypted objects for this long.
 const UNENCRYPTED_PAUSE_MS: u64 = 3600 * 1000;
 
@@ -267,7 +268,8 @@ impl Server {
                     tracing::warn!(
                         target = self.target.record.name,
                         %failure,
-                        "cannot list the replica's versions, so each is looked up, which is slow: the key needs s3:ListBucketVersions"
+                        "cannot list the replica's versions, so each is looked up, which is slow: \
+                         the key needs s3:ListBucketVersions"
                     );
                 });
                 page(Lister::new(client, name, false))
@@ -390,7 +392,9 @@ impl Server {
             Action::Delete(version) => return generic::delete(target, key, version),
             Action::Copy(_) if is_ambiguous => {
                 return Err(Failure::Invalid(
-                    "its key has an empty or a special segment, such as `..`, so this server may take it for another key".to_owned(),
+                    "its key has an empty or a special segment, such as `..`, so this server may \
+                     take it for another key"
+                        .to_owned(),
                 ));
             }
             Action::Copy(request) => request,

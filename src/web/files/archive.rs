@@ -58,7 +58,8 @@ const MISSING_NAME: &str = "MISSING-FILES.txt";
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct ArchiveRequest {
     bucket: String,
-    /// The folder that the archive stands for. It is left out of the names, and all `keys` and `folders` must begin with it.
+    /// The folder that the archive stands for. It is left out of the names, and all `keys` and `folders` must begin
+    /// with it.
     prefix: String,
     /// Single objects.
     #[serde(default)]
@@ -153,7 +154,8 @@ struct Archive {
     unlisted_count: usize,
 }
 
-/// The names of an archive's entries. Names that differ only in case count as the same, as they do on macOS and Windows.
+/// The names of an archive's entries. Names that differ only in case count as the same, as they do on macOS and
+/// Windows.
 struct Names {
     /// The hashes of the files' names.
     hashes: BTreeSet<[u8; 32]>,

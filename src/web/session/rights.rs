@@ -63,7 +63,8 @@ pub(crate) struct PlaceRights {
     actions: Vec<&'static str>,
     /// Whether the bucket's policy or ACL lets anyone in.
     is_public: bool,
-    /// The first second of the bucket's history, since 1970. Absent without a window, or if none of the actions may succeed.
+    /// The first second of the bucket's history, since 1970. Absent without a window, or if none of the actions may
+    /// succeed.
     history_from_s: Option<u64>,
     /// The part of the names of the bucket's views before `--at-`. It differs from the bucket's name if that is long.
     view_stem: String,

@@ -192,7 +192,8 @@ def documented_operations(node):
 
 @pytest.mark.ci
 def test_no_s3_credential_can_destroy_data_or_obtain_the_keys_of_the_cluster(node):
-    """Regression: the root credential removed two of three nodes by force, and with them versions under COMPLIANCE retention."""
+    """Regression: the root credential removed two of three nodes by force, and with them versions under COMPLIANCE
+    retention."""
     admin = new_key(node, "--admin")
     for operation, request in LOCAL:
         for status, error in (

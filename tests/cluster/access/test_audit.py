@@ -139,7 +139,8 @@ def test_a_key_that_creates_and_deletes_buckets_in_a_loop_does_not_flood_the_eve
 
 @pytest.mark.ci
 def test_refused_requests_are_summarised_on_every_port(lab):
-    """Regression: each malformed credential on the admin port wrote a line of 2 KiB, and so did each denial of a key."""
+    """Regression: each malformed credential on the admin port wrote a line of 2 KiB, and so did each denial of a
+    key."""
     node = lab.add()
     tenant = new_key(node, "--read", BUCKET)
     session = bearer(tenant)

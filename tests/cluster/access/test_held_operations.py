@@ -1,4 +1,5 @@
-"""An admin operation is authorised where its command is ordered. Each one here waits for an issuer while its caller changes."""
+"""An admin operation is authorised where its command is ordered. Each one here waits for an issuer while its caller
+changes."""
 
 import pytest
 

@@ -1,4 +1,5 @@
-"""A write is authorised where it is ordered, so a client keeps no right by holding back its body. Requests go to a follower."""
+"""A write is authorised where it is ordered, so a client keeps no right by holding back its body. Requests go to a
+follower."""
 
 import base64
 import contextlib
@@ -52,7 +53,8 @@ def user(nodes, bucket):
 
 @contextlib.contextmanager
 def held(user, method, path, query=(), headers=None, body=b"data"):
-    """Sends a request's head, and waits until it is authorised. Yields a function that sends the body and returns the reply."""
+    """Sends a request's head, and waits until it is authorised. Yields a function that sends the body and returns the
+    reply."""
     client = RawClient(user)
     headers = {"expect": "100-continue", **(headers or {})}
     if user.session_token:
@@ -117,7 +119,8 @@ def test_a_public_access_block_binds_an_upload_that_has_begun(root, bucket, user
 
 
 def open_upload(user, bucket):
-    """Creates an upload with every property, and a part. Returns a function that sends the head of its completion: see `held`."""
+    """Creates an upload with every property, and a part. Returns a function that sends the head of its completion: see
+    `held`."""
     client = user.boto3()
     name = {"Bucket": bucket, "Key": "k"}
     upload = client.create_multipart_upload(

@@ -1,4 +1,5 @@
-"""One key cannot take the time, the memory or the disk of a node from the others. With -s, the tests show what they measure."""
+"""One key cannot take the time, the memory or the disk of a node from the others. With -s, the tests show what they
+measure."""
 
 import contextlib
 import re
@@ -25,8 +26,8 @@ from support.nodes.lab import BUCKET, KIB, MIB, until
 
 CORES = 2
 MEMORY_BYTES = 256 * MIB
-# The disk may hold the rows four times: in the store, in two checkpoints and in the log since the older one. The logs have a
-# fixed size besides, which docs/how-to/hardware.md states.
+# The disk may hold the rows four times: in the store, in two checkpoints and in the log since the older one. The logs
+# have a fixed size besides, which docs/how-to/hardware.md states.
 DISK_FACTOR = 4
 LOG_BYTES = 640 * MIB
 # What a delete marker with the longest names is charged.
@@ -51,7 +52,8 @@ def allocated_bytes(node):
 def beside(node, flood):
     """Writes, reads and lists with another key during a flood. Each request must succeed.
 
-    Returns the median milliseconds of each kind of request, the flood's statuses, and the peak of the node's use of disk."""
+    Returns the median milliseconds of each kind of request, the flood's statuses, and the peak of the node's use of
+    disk."""
     bystander = Session(node.user)
     requests = {
         "PUT": lambda: bystander.put(BUCKET, "bystander", b"x" * 100),
@@ -129,7 +131,8 @@ def test_a_key_that_sends_every_operation_in_its_most_expensive_form_harms_no_ot
             break
     assert reply.code == "QuotaExceeded"
 
-    # The margin of docs/reference/quotas.md. The bound on the disk above includes the logs, and so would miss a small breach.
+    # The margin of docs/reference/quotas.md. The bound on the disk above includes the logs, and so would miss a small
+    # breach.
     usage = node.report("quota", PATTERN)
     assert (
         usage["bytes"] + usage["upload_bytes"] + usage["metadata_bytes"]

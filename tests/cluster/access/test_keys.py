@@ -1,4 +1,5 @@
-"""`hamster key`: revocation with nodes that are cut off, rotation, import, a change of the root credential, and the audit log."""
+"""`hamster key`: revocation with nodes that are cut off, rotation, import, a change of the root credential, and the
+audit log."""
 
 import json
 import signal
@@ -115,7 +116,8 @@ def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
 
 @pytest.mark.root
 def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appears(lab):
-    """Regression: the operation was dropped, a single node went on reading without waiting for it, and then it took effect."""
+    """Regression: the operation was dropped, a single node went on reading without waiting for it, and then it took
+    effect."""
     point = disk.mounted(2048)
     node = lab.add(data_dir=point / "data", drives=0)
     with disk.frozen(point):

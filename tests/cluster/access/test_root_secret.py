@@ -1,4 +1,5 @@
-"""The drives give no quick test of the root secret, and a new root secret does not lock the other keys out unnoticed."""
+"""The drives give no quick test of the root secret, and a new root secret does not lock the other keys out
+unnoticed."""
 
 import pytest
 

@@ -1,4 +1,5 @@
-"""Single sign-on against a real OpenID provider, at the followers of three nodes. test_console.py does it in a browser."""
+"""Single sign-on against a real OpenID provider, at the followers of three nodes. test_console.py does it in a
+browser."""
 
 import concurrent.futures
 import http.server

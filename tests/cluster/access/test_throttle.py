@@ -59,8 +59,8 @@ def import_short_secret(node, tmp_path):
 
 @contextlib.contextmanager
 def guesses(owner, guesser):
-    """Sends more guesses than the limit allows, and yields their connections. The limit recovers by one attempt in 200 ms, so
-    the guesses are sent together, and every tenth is right."""
+    """Sends more guesses than the limit allows, and yields their connections. The limit recovers by one attempt in 200
+    ms, so the guesses are sent together, and every tenth is right."""
     with contextlib.ExitStack() as stack:
         wires = [stack.enter_context(guesser.connect()) for _ in range(2 * BURST + 50)]
         for number, wire in enumerate(wires):
@@ -102,7 +102,8 @@ def test_a_throttled_right_guess_does_not_wait_for_a_quorum(lab, tmp_path):
 
 @contextlib.contextmanager
 def flood(node, request):
-    """Keeps sending `request(number)` on new connections, without waiting for replies, from when the node begins to refuse them."""
+    """Keeps sending `request(number)` on new connections, without waiting for replies, from when the node begins to
+    refuse them."""
     done, refused = threading.Event(), node.metric("hamster_auth_throttled_total")
 
     def run():

@@ -51,7 +51,8 @@ def expire(node):
 
 
 def slow_copies(node, key, count):
-    """Makes concurrent copies to a key, and pauses the node meanwhile. Returns the ids of all copies, once `count` were slow."""
+    """Makes concurrent copies to a key, and pauses the node meanwhile. Returns the ids of all copies, once `count` were
+    slow."""
     s3 = node.s3()
     if "large" not in current_keys(s3, BUCKET):
         s3.put_object(Bucket=BUCKET, Key="large", Body=bytes(64 * MIB))

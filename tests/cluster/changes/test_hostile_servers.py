@@ -1,6 +1,7 @@
 """Every outgoing client against servers that send malformed, endless and slow replies.
 
-Each call must end and fail, and the node must go on within its memory. The servers of one test attack at the same time."""
+Each call must end and fail, and the node must go on within its memory. The servers of one test attack at the same
+time."""
 
 import concurrent.futures
 import contextlib

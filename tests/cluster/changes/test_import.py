@@ -52,8 +52,8 @@ def source(request):
 
 
 class Relay:
-    """Relays connections to a server. After `limit` bytes of responses it stalls, or with `corrupts` flips a bit in each later large read.
-    It waits `pause_s` seconds after each read."""
+    """Relays connections to a server. After `limit` bytes of responses it stalls, or with `corrupts` flips a bit in
+    each later large read. It waits `pause_s` seconds after each read."""
 
     def __init__(self, server, limit, corrupts=False, pause_s=0):
         self.pause_s = pause_s
@@ -299,7 +299,8 @@ def test_only_an_administrator_can_backdate(lab):
         put(node, value)
         for value in ("null", "modified=99999999999999999&null", "modified=1000&null", "modified=1000&null")
     ] == ["InvalidArgument", "InvalidArgument", "ok", "PreconditionFailed"]
-    # Regression: the fields of a form become headers later, so a stranger could replace a version and escape the default retention.
+    # Regression: the fields of a form become headers later, so a stranger could replace a version and escape the
+    # default retention.
     node.s3().put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("PutObject", f"{BUCKET}/*", Principal="*")))
     fields = {
         "key": "k",
@@ -437,7 +438,8 @@ def test_a_prefix_and_a_new_name_limit_what_is_copied_and_deleted(lab):
 
 @pytest.mark.ci
 def test_a_bucket_with_a_life_of_its_own_is_not_imported_into_unasked(lab):
-    """Regression: its rules expired the copies, its policy published them, and it got a retention that cannot be undone."""
+    """Regression: its rules expired the copies, its policy published them, and it got a retention that cannot be
+    undone."""
     source, target = Lab().add(), lab.add()
     s3, ours = source.s3(), target.s3()
     for bucket in ("expiring", "public", "filled"):
@@ -503,7 +505,8 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
 
 @pytest.mark.ci
 def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
-    """Regression: it skipped the whole public access block if Hamster's had another flag, and it turned ACLs on for all objects."""
+    """Regression: it skipped the whole public access block if Hamster's had another flag, and it turned ACLs on for all
+    objects."""
     source, target = Lab().add(), lab.add()
     s3, ours = source.s3(), target.s3()
     s3.put_object(Bucket=BUCKET, Key="k")

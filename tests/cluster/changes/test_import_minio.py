@@ -1,4 +1,5 @@
-"""What is special about a move from a real MinIO: its users and their rights, and the ways in which it departs from AWS."""
+"""What is special about a move from a real MinIO: its users and their rights, and the ways in which it departs from
+AWS."""
 
 import base64
 import collections

@@ -58,7 +58,8 @@ def versions_in(events):
 
 
 def assert_complete(events, s3, writers):
-    """Checks that the events are exactly the bucket's history, and that the last event of each key names its newest version."""
+    """Checks that the events are exactly the bucket's history, and that the last event of each key names its newest
+    version."""
     stored = history(s3, writers.bucket)
     assert sorted(versions_in(events)) == sorted(stored) and set(writers.acknowledged) <= set(stored)
     assert set(dict(versions_in(events)).items()) == {name for name, facts in stored.items() if facts["IsLatest"]}
@@ -397,9 +398,7 @@ def test_a_gap_beyond_the_logs_bound_is_counted_until_it_is_acknowledged(lab, re
     receiver.start()
     assert caught_up(node)[0]["missed"] == 500 and len(receiver.events()) == 1000
     with lab.without(lab.leader()) as survivor:
-        survivor.shows(
-            lambda status: any("of 500 changes" in check["message"] for check in status["health"]["checks"])
-        )
+        survivor.shows(lambda status: any("of 500 changes" in check["message"] for check in status["health"]["checks"]))
     assert node.report("target", "acknowledge", "hook")["changes"] == 500
     node.shows(lambda status: status["health"]["status"] == "OK")
 

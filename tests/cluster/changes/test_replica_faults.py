@@ -1,4 +1,5 @@
-"""Replicas that act on what they get, lose it, store it in plain text, or stand behind a faulty proxy. And the cost of `verify`."""
+"""Replicas that act on what they get, lose it, store it in plain text, or stand behind a faulty proxy. And the cost of
+`verify`."""
 
 import io
 import json

@@ -706,7 +706,8 @@ def test_verify_ends_although_new_keys_keep_arriving(lab, remote):
 
 
 def test_verify_compares_an_object_whose_tags_change_before_it_gets_there(lab, remote):
-    """Regression: the change took the version out of the verification, which then missed that the replica shows another one."""
+    """Regression: the change took the version out of the verification, which then missed that the replica shows another
+    one."""
     node, site = lab.add(), remote.add()
     source, _ = connect(node, site)
     replicate(node)
@@ -727,7 +728,8 @@ def test_verify_compares_an_object_whose_tags_change_before_it_gets_there(lab, r
 
 @pytest.mark.parametrize("kind", ["hamster", "minio"])
 def test_a_deletion_follows_a_release_that_came_too_late_and_spares_the_replicas_own_hold(request, lab, remote, kind):
-    """Regression: the version was gone before its release was replicated, so the copy kept its hold, and its deletion failed for ever."""
+    """Regression: the version was gone before its release was replicated, so the copy kept its hold, and its deletion
+    failed for ever."""
     node = lab.add()
     site = remote.add() if kind == "hamster" else request.getfixturevalue("minio")
     source = node.s3(6)

@@ -1,5 +1,5 @@
-"""The console's work with objects, in headless Chromium at a follower of three nodes: as root with all nodes up and with one
-down, and with a restricted key while one is down."""
+"""The console's work with objects, in headless Chromium at a follower of three nodes: as root with all nodes up and
+with one down, and with a restricted key while one is down."""
 
 import io
 import itertools

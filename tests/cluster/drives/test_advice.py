@@ -1,4 +1,5 @@
-"""The advice on a dead drive names `hamster drive replace`, and an operator who follows it literally gets a healthy cluster."""
+"""The advice on a dead drive names `hamster drive replace`, and an operator who follows it literally gets a healthy
+cluster."""
 
 import contextlib
 import re

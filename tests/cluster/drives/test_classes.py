@@ -1,4 +1,5 @@
-"""SSDs and hard drives in one cluster. The drives of a test share a disk, so `hamster drive class` sets their classes."""
+"""SSDs and hard drives in one cluster. The drives of a test share a disk, so `hamster drive class` sets their
+classes."""
 
 import datetime
 import os

@@ -1,5 +1,5 @@
-"""Each way in which a drive half works, on a real file system, under checked load: on one node with four drives and on three nodes
-with two each. The faults that block or fail a write are repeated on epoll and on our own executor."""
+"""Each way in which a drive half works, on a real file system, under checked load: on one node with four drives and on
+three nodes with two each. The faults that block or fail a write are repeated on epoll and on our own executor."""
 
 import contextlib
 import time

@@ -64,11 +64,12 @@ def sample(objects):
 
 @contextlib.contextmanager
 def reading_sequentially(drive, work, bytes_per_seek=BYTES_PER_SEEK, other_reads=0):
-    """Checks and prints the seeks of the block, during which other work may read `other_reads` times. Yields its `Counts`."""
+    """Checks and prints the seeks of the block, during which other work may read `other_reads` times. Yields its
+    `Counts`."""
     with drive.counting() as counts:
         yield counts
-    # Probes, deletes and the copy of the metadata are written at intervals, so a slow machine has more of them. Each takes the
-    # head away, and the next read brings it back.
+    # Probes, deletes and the copy of the metadata are written at intervals, so a slow machine has more of them. Each
+    # takes the head away, and the next read brings it back.
     own_seeks = max(counts.read_seeks - counts.write_seeks, 0)
     print(f"\n{work}: {own_seeks} seeks of its own, {counts.seeks} in all; {counts}")
     assert own_seeks <= FIXED_SEEKS + 2 * other_reads + counts.read_bytes / bytes_per_seek
@@ -89,8 +90,8 @@ def scrub_report(said):
 def test_the_scrub_reads_a_drive_from_front_to_back(lab, size, count):
     node, drive = add_node(lab)
     fill(node, size, count)
-    # Beside the shards, the scrub reads the drive's mirror of the metadata in pieces of 1 MiB: once as it is, and again when
-    # the mirror has the scrub's new checkpoint.
+    # Beside the shards, the scrub reads the drive's mirror of the metadata in pieces of 1 MiB: once as it is, and again
+    # when the mirror has the scrub's new checkpoint.
     mirror_read_bytes = 2 * mirror_bytes(drive)
 
     work = f"scrub of {count} x {size // KIB} KiB"

@@ -34,7 +34,8 @@ def test_the_records_of_a_removed_log_are_copied(lab):
 
 
 def test_no_node_may_stop_while_another_has_just_lost_a_file(lab):
-    """Regression: until the next inventory, a minute later, `can-stop` counted the shards that were known to be gone."""
+    """Regression: until the next inventory, a minute later, `can-stop` counted the shards that were known to be
+    gone."""
     first, second, third = lab.cluster(3, cores=1, drives=1)
     objects = first.fill("object", 20, MIB)
     for path in third.stored("*/extent-*"):

@@ -15,7 +15,8 @@ from support.nodes.lab import BUCKET, KIB, MIB, UNHEALTHY, until
 
 # A store leaves fewer logs than this without a summary.
 UNSUMMARISED_LOGS = 8
-# What a start may seek for whatever the drive holds: directories, markers, the copy of the metadata and the newest logs.
+# What a start may seek for whatever the drive holds: directories, markers, the copy of the metadata and the newest
+# logs.
 FIXED_SEEKS = 60
 
 

@@ -1,4 +1,5 @@
-"""The cluster knows its redundancy exactly, restores it without help, and answers `can-stop` and `--replaces` from it."""
+"""The cluster knows its redundancy exactly, restores it without help, and answers `can-stop` and `--replaces` from
+it."""
 
 import os
 import pathlib
@@ -28,7 +29,8 @@ def rot(node, offsets):
 
 
 def grown(lab):
-    """Three nodes, of which the first holds the only shards of an object and of an open upload's part. Repair is slow."""
+    """Three nodes, of which the first holds the only shards of an object and of an open upload's part. Repair is
+    slow."""
     first = lab.add(**SLOW)
     objects, s3, at = first.fill("k", 1, 64 * MIB), first.s3(6), {"Bucket": BUCKET, "Key": "open"}
     s3.upload_part(**at, UploadId=s3.create_multipart_upload(**at)["UploadId"], PartNumber=1, Body=bytes(64 * MIB))

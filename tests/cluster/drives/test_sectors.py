@@ -1,4 +1,5 @@
-"""One bad sector in a log segment costs only the shards that lie in it. The node has one drive, so no repair hides a loss."""
+"""One bad sector in a log segment costs only the shards that lie in it. The node has one drive, so no repair hides a
+loss."""
 
 import os
 

@@ -153,7 +153,8 @@ def test_a_namesake_at_another_address_evicts_nobody_and_pauses_between_attempts
 
 @pytest.mark.ci
 def test_a_node_whose_drives_are_mounted_but_not_its_data_directory_waits(lab):
-    """Regression: it was readmitted with its metadata in the bare mount point, and its intact volume was then refused."""
+    """Regression: it was readmitted with its metadata in the bare mount point, and its intact volume was then
+    refused."""
     (first, _, third), objects = formed(lab, 3, drives=1)
     volume = third.data_dir.with_name("volume")
     # A member keeps its id when it is readmitted, so this would be consent for every later start.
@@ -173,7 +174,8 @@ def test_a_node_whose_drives_are_mounted_but_not_its_data_directory_waits(lab):
 
 @pytest.mark.ci
 def test_an_empty_node_with_another_name_at_the_address_of_a_member_waits(lab):
-    """Regression: a container with a new host name joined as a further member, and stored shards in the bare mount point."""
+    """Regression: a container with a new host name joined as a further member, and stored shards in the bare mount
+    point."""
     (first, _, third), objects = formed(lab, 3, drives=0)
     member = first.member(third)["node_id"]
     third.stop()

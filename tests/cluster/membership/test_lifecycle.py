@@ -21,7 +21,8 @@ class Story:
 
     @contextlib.contextmanager
     def step(self, name, profile, optimized=True):
-        """Runs a step under load. If `optimized`, all blobs must end with `profile`, and use no more space than it needs."""
+        """Runs a step under load. If `optimized`, all blobs must end with `profile`, and use no more space than it
+        needs."""
         print(f"step: {name}")
         with self.load.running():
             yield
@@ -140,7 +141,8 @@ def overwritten_while_stopped(node, drive):
 
 @pytest.mark.parametrize("accident", [deleted, overwritten, overwritten_while_stopped])
 def test_a_destroyed_drive_is_healed_without_a_read(lab, accident):
-    """The load never touches the data set. The data set is read only after a second failure, which needs the rebuilt shards."""
+    """The load never touches the data set. The data set is read only after a second failure, which needs the rebuilt
+    shards."""
     # 4+2 needs two drives of each node, so the third is the spare.
     nodes = lab.cluster(3, drives=3)
     story, owner = Story(lab), nodes[1]

@@ -178,7 +178,8 @@ def advertised_entry(node, *flags):
 
 @pytest.mark.ci
 def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_one(lab):
-    """Regression: a recovery begins a new term, so the worse copy looked like the later one, and the advice went in a circle."""
+    """Regression: a recovery begins a new term, so the worse copy looked like the later one, and the advice went in a
+    circle."""
     lab.cluster(3)
     better, worse = lab.leader(), lab.follower()
     objects, file = mixed(better), better.data_dir.with_name("backup")
@@ -280,7 +281,8 @@ def contents(directories):
 
 @pytest.mark.ci
 def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(lab):
-    """Regression: the scratch node took the drives at the paths in the backup, and deleted the shards of newer objects."""
+    """Regression: the scratch node took the drives at the paths in the backup, and deleted the shards of newer
+    objects."""
     real = lab.add()
     objects, file = mixed(real), real.data_dir.with_name("backup")
     real.does("backup", file)
@@ -496,7 +498,8 @@ def ranking(node):
 
 @pytest.mark.ci
 def test_after_a_recovery_of_an_unconfirmed_recovery_all_advice_leads_to_the_better_survivor(lab):
-    """Regression: only the first recovery was remembered, so the advice was to give up the writes of the better survivor."""
+    """Regression: only the first recovery was remembered, so the advice was to give up the writes of the better
+    survivor."""
     first, *others = lab.cluster(3)
     for node in lab.nodes:
         node.kill()

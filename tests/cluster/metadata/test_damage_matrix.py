@@ -1,11 +1,11 @@
 """Damages each kind of file of a crashed node in six ways, after flushes, compactions and a purged log.
 
-With several drives or nodes, every object is served again, after at most one command that the error names. On one drive, a
-clear error passes too. A wrong answer never does.
+With several drives or nodes, every object is served again, after at most one command that the error names. On one
+drive, a clear error passes too. A wrong answer never does.
 
-The files are found by walking the directories, so a new kind is covered without a change here. All cases of a shape run on
-one cluster, which is built again only if a case leaves it unusable. To run only some kinds, set HAMSTER_TEST_KINDS to a
-regular expression, such as `^data/raft/`."""
+The files are found by walking the directories, so a new kind is covered without a change here. All cases of a shape run
+on one cluster, which is built again only if a case leaves it unusable. To run only some kinds, set HAMSTER_TEST_KINDS
+to a regular expression, such as `^data/raft/`."""
 
 import contextlib
 import dataclasses
@@ -234,7 +234,8 @@ class Site:
             leader.wait_down(self.victim)
             command += ["--token", leader.cli("token", "--data-dir", leader.data_dir).split()[-1]]
         if "the disks hold two timelines" in error:
-            # An older record of the timeline looks like a second timeline, so the command asks for this flag. It must lose nothing.
+            # An older record of the timeline looks like a second timeline, so the command asks for this flag. It must
+            # lose nothing.
             command.append("--force")
         self.victim.does(*command)
         second_error = self.serve()

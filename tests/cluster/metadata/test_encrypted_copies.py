@@ -50,7 +50,8 @@ def encrypted_server(lab, flags):
 
 
 def copies(node):
-    """Returns a digest of each file of the copies. The sync marker is left out, because it may catch up at the next startup."""
+    """Returns a digest of each file of the copies. The sync marker is left out, because it may catch up at the next
+    startup."""
     paths = [path for path in node.stored("metadata/*/*") if path.name != "synced"]
     return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in paths}
 

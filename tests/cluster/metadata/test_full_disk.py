@@ -123,7 +123,8 @@ def test_the_metadata_is_full_when_most_voters_are_although_most_nodes_have_room
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_deletes_that_outrun_the_purge_of_a_full_log_wait_for_it(lab, count):
-    """Regression: they filled the last segment, so that the purge could not write its record, and the log hung for good."""
+    """Regression: they filled the last segment, so that the purge could not write its record, and the log hung for
+    good."""
     points = [add_on_own_disk(lab)[1] for _ in range(count)]
     node = lab.nodes[0]
     node.set_up()

@@ -111,7 +111,8 @@ def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
     """Regression: the hedged read went to a node that was down, and the read of the live copy was dropped."""
     nodes = lab.cluster(4)
     reader = lab.leader()
-    # The dead node has no vote, so a quorum confirms each read while the late one is paused, and only a shard has to wait.
+    # The dead node has no vote, so a quorum confirms each read while the late one is paused, and only a shard has to
+    # wait.
     dead = next(node for node in nodes if reader.member(node)["role"] == "learner")
     late = lab.follower(dead)
     objects = reader.fill("small", 24, 40_000) | reader.fill("large", 12, 300_000)
@@ -166,7 +167,8 @@ def make_leader(lab, node):
         with paused(leader):
             time.sleep(3)
         lab.settle()
-    # New voters are shown as soon as a change of the membership begins. Until it ends, the founder is needed for a quorum.
+    # New voters are shown as soon as a change of the membership begins. Until it ends, the founder is needed for a
+    # quorum.
     time.sleep(2)
 
 

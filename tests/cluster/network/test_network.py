@@ -68,7 +68,8 @@ def answers(node):
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_a_write_that_was_answered_with_an_error_never_takes_effect_later(network, role):
-    """Regression: a node that was cut off proposed its failed writes for ever, and they undid later ones when it returned."""
+    """Regression: a node that was cut off proposed its failed writes for ever, and they undid later ones when it
+    returned."""
     nodes = leader_first(network, 3)
     cut_off = nodes.pop(0 if role == "leader" else 1)
     keys = [f"k{number}" for number in range(12)]
@@ -130,8 +131,8 @@ def test_the_failed_deletes_of_a_key_do_not_run_after_it_is_revoked(network):
 @pytest.mark.ci
 @pytest.mark.parametrize("operation", ["DeleteObject", "DeleteObjects"])
 def test_a_write_is_no_longer_proposed_once_its_client_has_disconnected(lab, operation):
-    """Regression: DeleteObjects went on to propose its keys for minutes. The client closes only its sending half, so that it
-    can see when the node gives up."""
+    """Regression: DeleteObjects went on to propose its keys for minutes. The client closes only its sending half, so
+    that it can see when the node gives up."""
     survivor, *others = reversed(leader_first(lab, 3))
     survivor.fill("k", 1, 100)
     for node in others:
@@ -359,7 +360,8 @@ def shorten(log, start):
 
 @pytest.mark.parametrize("damage", [flip_a_byte, shorten])
 def test_a_node_whose_log_has_lost_its_end_resynchronises_before_it_votes(lab, damage):
-    """Regression: the damage counted as a torn write, and the node elected a leader that lacked an acknowledged write."""
+    """Regression: the damage counted as a torn write, and the node elected a leader that lacked an acknowledged
+    write."""
     leader, follower, absent = leader_first(lab, 3)
     absent.kill()
     leader.wait_down(absent)

@@ -100,8 +100,8 @@ def test_a_flood_causes_no_election_and_marks_nobody_down(lab):
 
 @pytest.mark.ci
 def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_sdk(lab):
-    # The flood and the SDKs must share one queue. They use the root credentials, because without a quorum any other key is
-    # refused at the read barrier, before it queues.
+    # The flood and the SDKs must share one queue. They use the root credentials, because without a quorum any other key
+    # is refused at the read barrier, before it queues.
     lab.cluster(2, cores=1)[0].fill("k", 1, 1000)
     leader, follower = lab.leader(), lab.follower()
     clients = [
@@ -181,7 +181,8 @@ def test_a_slow_drive_shows_in_health_and_reads_avoid_it(lab):
             until(lambda: slow.name in other.checks().get("drive_slow", ""), 60)
             time.sleep(1)
             assert other.drive(point, slow)["slow"]
-            # On a busy machine other drives are sometimes late too, and a hedged read then rightly goes to the slow one.
+            # On a busy machine other drives are sometimes late too, and a hedged read then rightly goes to the slow
+            # one.
             assert any(sectors() < usual / 10 for _ in range(5))
         finally:
             stop.set()

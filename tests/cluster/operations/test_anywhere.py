@@ -1,4 +1,5 @@
-"""A node starts in a default container: without io_uring, without privileges, on any file system, and configured by its environment."""
+"""A node starts in a default container: without io_uring, without privileges, on any file system, and configured by its
+environment."""
 
 import itertools
 import os
@@ -223,11 +224,13 @@ def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
 
 @pytest.mark.root
 def test_a_full_disk_recovers_without_fallocate(lab):
-    """Ranges that could not be punched counted as holes, so their reuse needed free space. Sparse growth also ate the reserve."""
+    """Ranges that could not be punched counted as holes, so their reuse needed free space. Sparse growth also ate the
+    reserve."""
     point = tmpfs()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=900m", "none", point], check=True)
     add_cleanup(subprocess.run, ["umount", "-l", point])
-    # The ring's fallocate bypasses seccomp. Each core has its own file, and the last object can keep only one from shrinking.
+    # The ring's fallocate bypasses seccomp. Each core has its own file, and the last object can keep only one from
+    # shrinking.
     node = sandboxed(lab.node(data_dir=point / "data", cores=1, drives=0), "io_uring,fallocate")
     node.start()
     node.set_up()
@@ -303,7 +306,8 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
 
 @pytest.mark.root
 def test_the_kernel_does_not_pick_a_port_of_a_starting_node_again(lab):
-    """A node released the port that it got for port 0 until it listened there. With few ports, it got the same one twice."""
+    """A node released the port that it got for port 0 until it listened there. With few ports, it got the same one
+    twice."""
     few_ports = 'ip link set lo up && echo 40000 40003 >/proc/sys/net/ipv4/ip_local_port_range && exec "$@"'
     node = lab.node()
     node.init()

@@ -1,4 +1,5 @@
-"""Commands that root runs on the directories of a service user. Regression: they left files that the service could not open."""
+"""Commands that root runs on the directories of a service user. Regression: they left files that the service could not
+open."""
 
 import os
 import pathlib
@@ -16,7 +17,8 @@ SERVICE = 54321
 
 
 class ServiceNode(Member):
-    """A node whose `serve` runs as the service user, in directories that were made for that user. Other commands run as root."""
+    """A node whose `serve` runs as the service user, in directories that were made for that user. Other commands run as
+    root."""
 
     def __init__(self, place, name, first=None):
         super().__init__(data_dir=place / name, name=name, first=first)
@@ -45,7 +47,8 @@ class ServiceNode(Member):
 
 @pytest.fixture
 def place():
-    """A directory with the binary that the service user can enter but not write. The checkout may be closed to that user."""
+    """A directory with the binary that the service user can enter but not write. The checkout may be closed to that
+    user."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as path:
         os.chmod(path, 0o755)
         shutil.copy(binary(), pathlib.Path(path) / "hamster")
@@ -147,7 +150,8 @@ def test_a_node_that_has_always_run_as_root_starts_in_the_directory_of_another_u
 
 
 def test_files_that_root_has_left_are_taken_neither_for_a_bad_disk_nor_for_lost_metadata(place, lab):
-    """Regression: `recover` advised to check the disk, and `join --readmit` gave the metadata up without comparing it."""
+    """Regression: `recover` advised to check the disk, and `join --readmit` gave the metadata up without comparing
+    it."""
     node = ServiceNode(place, "node1")
     lab.nodes.append(node)
     node.start()

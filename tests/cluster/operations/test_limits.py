@@ -14,7 +14,8 @@ VERSION_2 = "0::/box\n"
 
 
 def confine(node, groups, files):
-    """At its next start, the node gets no --cores, reads `groups` in /proc/self/cgroup and finds `files` in /sys/fs/cgroup."""
+    """At its next start, the node gets no --cores, reads `groups` in /proc/self/cgroup and finds `files` in
+    /sys/fs/cgroup."""
     folder = temp_dir("cgroup")
     for name, text in {"groups": groups, "box/cgroup.controllers": "cpu memory", **files}.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)

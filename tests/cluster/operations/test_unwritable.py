@@ -1,4 +1,5 @@
-"""A directory that the node cannot write is reported with the id of the node's user, and with a command that cures it."""
+"""A directory that the node cannot write is reported with the id of the node's user, and with a command that cures
+it."""
 
 import os
 import pathlib
@@ -30,7 +31,8 @@ def volume():
 
 @pytest.fixture
 def node(volume, lab):
-    """A node that runs as `uid`, with its data directory in the volume. It runs `quickstart`, unless `verb` is changed."""
+    """A node that runs as `uid`, with its data directory in the volume. It runs `quickstart`, unless `verb` is
+    changed."""
     node = lab.node(drives=0)
     node.data_dir, node.founded, node.uid, node.verb, node.wrapper = volume / "data", True, USER, "quickstart", []
     flags = node.command

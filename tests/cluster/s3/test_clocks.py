@@ -105,7 +105,8 @@ def test_a_clock_that_was_ahead_leaves_no_trace(lab, tmp_path):
 
 
 def expiring(s3):
-    """Gives the bucket `locked` rules of one day, an upload, and three versions of which the oldest has a legal hold."""
+    """Gives the bucket `locked` rules of one day, an upload, and three versions of which the oldest has a legal
+    hold."""
     s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
     held = s3.put_object(Bucket="locked", Key="k", ObjectLockLegalHoldStatus="ON")["VersionId"]
     current = [s3.put_object(Bucket="locked", Key="k")["VersionId"] for _ in range(2)][-1]

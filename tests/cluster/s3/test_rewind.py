@@ -205,7 +205,8 @@ def test_a_rewind_restores_the_intact_objects_and_names_one_whose_bytes_are_lost
 
 
 def fail_a_rewind(node):
-    """Leaves BUCKET with a failed rewind whose view is older than the window. Returns the objects, the second and the output."""
+    """Leaves BUCKET with a failed rewind whose view is older than the window. Returns the objects, the second and the
+    output."""
     s3 = node.s3()
     older = node.fill("older", 1, MIB)
     moment()

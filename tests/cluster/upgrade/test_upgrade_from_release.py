@@ -1,4 +1,5 @@
-"""A cluster of an earlier release, built from its own sources, is filled with all its features and upgraded under load."""
+"""A cluster of an earlier release, built from its own sources, is filled with all its features and upgraded under
+load."""
 
 import io
 import json
@@ -341,7 +342,8 @@ def restart_with(node, program, serve_args=None):
 
 
 def form_cluster(lab, program):
-    """Returns a data set, of which parts were written before the founder left, before encryption, and before a change of the master key."""
+    """Returns a data set, of which parts were written before the founder left, before encryption, and before a change
+    of the master key."""
     first_key = temp_dir("keys") / "first"
     second_key = first_key.with_name("second")
     for path in (first_key, second_key):
@@ -376,7 +378,8 @@ def form_cluster(lab, program):
 
 @pytest.mark.parametrize("damaged_offset", [None, 4096, 8192, 20480])
 def test_the_store_of_version_0_3_is_converted_if_its_log_is_purged(lab, damaged_offset):
-    """Damage to the journal is either reported, or cuts it silently. A cut before the recovery used to discard the log."""
+    """Damage to the journal is either reported, or cuts it silently. A cut before the recovery used to discard the
+    log."""
     node = lab.node(drives=3)
     node.binary = node.cli_binary = RELEASE_0_3.build()
     node.start()

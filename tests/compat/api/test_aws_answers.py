@@ -1,4 +1,5 @@
-"""Small answers that must be AWS's. Most are recorded in the snapshots of LocalStack's tests (tests/aws/services/s3)."""
+"""Small answers that must be AWS's. Most are recorded in the snapshots of LocalStack's tests
+(tests/aws/services/s3)."""
 
 import datetime
 

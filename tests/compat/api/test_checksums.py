@@ -198,7 +198,8 @@ def test_an_upload_without_a_checksum_gets_crc64nvme(server, bucket):
 
 @pytest.mark.parametrize("algorithm, kind", [("SHA256", None), ("CRC32", None), ("CRC32", "FULL_OBJECT")])
 def test_a_complete_must_fit_the_checksum_of_its_upload(s3, bucket, algorithm, kind, refused):
-    """AWS, "CompleteMultipartUpload": the type is compared, a composite needs every part's checksum, and numbers have no gaps."""
+    """AWS, "CompleteMultipartUpload": the type is compared, a composite needs every part's checksum, and numbers have
+    no gaps."""
     upload_id, parts = upload(s3, bucket, algorithm, kind, [value(1, PART), value(2, 1000)])
     where = {"Bucket": bucket, "Key": "k", "UploadId": upload_id}
     other = "COMPOSITE" if kind else "FULL_OBJECT"

@@ -1,4 +1,5 @@
-"""Every header and parameter of botocore and minio-go is in the table of s3/request/inputs.rs, and what it refuses is refused."""
+"""Every header and parameter of botocore and minio-go is in the table of s3/request/inputs.rs, and what it refuses is
+refused."""
 
 import fnmatch
 import pathlib

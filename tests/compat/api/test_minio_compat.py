@@ -110,7 +110,8 @@ def test_slashes_do_not_get_round_a_policy(server, s3, bucket):
         for source in ("/secret/k", "/original"):
             assert outcome(client.copy_object, Bucket=bucket, Key="copy", CopySource=f"{bucket}/{source}") == DENIED
         assert post(user, bucket, "/secret/k") == 403
-        # Regression: with such a header, the key was stored as it is, and hid the other from the clients that use a slash.
+        # Regression: with such a header, the key was stored as it is, and hid the other from the clients that use a
+        # slash.
         for header in ({"x-hamster-bucket": "\xff"}, {REPLICA: "modified=1700000000000"}):
             reply = RawClient(user).request("PUT", f"/{bucket}//secret/k", headers=header)
             assert reply.status == 403 and "s3:PutObject" in reply.message, reply

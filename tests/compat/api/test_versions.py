@@ -22,7 +22,8 @@ def body(s3, bucket, key="k", **more):
 
 
 def listed(s3, bucket, **more):
-    """The versions and markers of all keys, newest first, as (key, id, whether it is the latest, whether it is a marker)."""
+    """The versions and markers of all keys, newest first, as (key, id, whether it is the latest, whether it is a
+    marker)."""
     page = s3.list_object_versions(Bucket=bucket, **more)
     rows = [(row, False) for row in page.get("Versions", [])] + [(row, True) for row in page.get("DeleteMarkers", [])]
     rows.sort(key=lambda row: (row[0]["Key"], not row[0]["IsLatest"], -row[0]["LastModified"].timestamp()))

@@ -1,5 +1,5 @@
-"""minio-py, minio-js and minio-java get the same results from Hamster with `--minio-compat` as from a real MinIO. Their programs are
-in tests/compat/sdk/minio."""
+"""minio-py, minio-js and minio-java get the same results from Hamster with `--minio-compat` as from a real MinIO. Their
+programs are in tests/compat/sdk/minio."""
 
 import subprocess
 import venv

@@ -35,7 +35,8 @@ DENIED = "AccessDenied"
 
 
 def request_of(row, bucket):
-    """Returns the method, the path, the query, the headers and the body of a request that selects a row of the table."""
+    """Returns the method, the path, the query, the headers and the body of a request that selects a row of the
+    table."""
     name, target, method, selectors, _ = row
     query, headers, body = [], {}, b""
     for selector in re.findall(r'"(.+?)"', selectors):

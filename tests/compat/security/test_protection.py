@@ -1,4 +1,5 @@
-"""Protective input is enforced, or its request is refused: signed fields, conditions, locks, denies, filters and quotas."""
+"""Protective input is enforced, or its request is refused: signed fields, conditions, locks, denies, filters and
+quotas."""
 
 import datetime
 import hashlib

@@ -1,5 +1,5 @@
-//! Fuzzes the handshake and the record layer of the cluster port. Anyone can complete a handshake there, to ask to join, and
-//! can then send authentic records with any content.
+//! Fuzzes the handshake and the record layer of the cluster port. Anyone can complete a handshake there, to ask to
+//! join, and can then send authentic records with any content.
 #![no_main]
 
 use std::cell::RefCell;

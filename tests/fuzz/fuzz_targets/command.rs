@@ -1,6 +1,6 @@
 //! Fuzzes Raft log commands and the state machine. Decoded commands survive a round trip. Applying any command returns
-//! an outcome and leaves readable rows, the placement index and the census match the records, and the rows do not depend
-//! on how commands are batched or when the node restarts.
+//! an outcome and leaves readable rows, the placement index and the census match the records, and the rows do not
+//! depend on how commands are batched or when the node restarts.
 //!
 //! Each input runs three times: before the cluster has a generation, in the present one, and on buckets with a history.
 #![no_main]

@@ -1,5 +1,5 @@
-//! Fuzzes the parsers of access policies and of the policies of forms. Memory is proportional to the text, evaluation ends, and a
-//! policy that is not public grants nothing to an anonymous caller.
+//! Fuzzes the parsers of access policies and of the policies of forms. Memory is proportional to the text, evaluation
+//! ends, and a policy that is not public grants nothing to an anonymous caller.
 #![no_main]
 
 use hamster_fuzz::{base64, bounded};

@@ -1,5 +1,5 @@
-//! Fuzzes the parsers of lifecycle rules, CORS rules, websites, notifications, replication, ACLs, object ownership and the
-//! public access block. Memory is proportional to the document, and accepted rules survive a round trip.
+//! Fuzzes the parsers of lifecycle rules, CORS rules, websites, notifications, replication, ACLs, object ownership and
+//! the public access block. Memory is proportional to the document, and accepted rules survive a round trip.
 #![no_main]
 
 use futures_lite::future::block_on;

@@ -1,6 +1,6 @@
-//! Lints the sources for problems that clippy does not find: long files, imports against the crate layering, `unsafe` outside
-//! the allowed modules, directories missing from the code map, unused files, and machine-specific paths. Each detector is
-//! tested below on small inputs, to prove that it can fail.
+//! Lints the sources for problems that clippy does not find: long files, imports against the crate layering, `unsafe`
+//! outside the allowed modules, directories missing from the code map, unused files, and machine-specific paths. Each
+//! detector is tested below on small inputs, to prove that it can fail.
 
 mod oneof;
 mod structure;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Source, assert_none, check_all, rust_sources, segments_used, uses};
 
-/// Returns the top-level modules of the crate in `directory` that import themselves through other modules. Test code does
-/// not count.
+/// Returns the top-level modules of the crate in `directory` that import themselves through other modules. Test code
+/// does not count.
 fn modules_in_cycles(sources: &[Source], directory: &str) -> Vec<String> {
     let mut imports: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for source in sources

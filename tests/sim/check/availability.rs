@@ -74,7 +74,8 @@ impl Availability {
             .set(self.excused_until.get().max(now() + duration));
     }
 
-    /// Notes a fault of a drive that only a real write can reveal. Its recovery time begins when it first fails a request.
+    /// Notes a fault of a drive that only a real write can reveal. Its recovery time begins when it first fails a
+    /// request.
     pub fn hide_drive_fault(&self, duration: Duration) {
         self.hidden_faults.borrow_mut().push(now() + duration);
     }

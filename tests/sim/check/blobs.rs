@@ -1,5 +1,6 @@
-//! Checks that metadata and segments agree. Every shard that metadata refers to is in its store on its drive, and every stored
-//! shard is referenced or queued for reclaim. Once a node has settled, the reclaim queue has nothing of its drives.
+//! Checks that metadata and segments agree. Every shard that metadata refers to is in its store on its drive, and every
+//! stored shard is referenced or queued for reclaim. Once a node has settled, the reclaim queue has nothing of its
+//! drives.
 
 use std::collections::BTreeSet;
 

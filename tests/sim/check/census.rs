@@ -1,5 +1,5 @@
-//! Checks that the placement index and the census equal a full scan of the records. The row formats are implemented again here,
-//! so that a bug in the server's version cannot hide.
+//! Checks that the placement index and the census equal a full scan of the records. The row formats are implemented
+//! again here, so that a bug in the server's version cannot hide.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
 //! Checks that the delivered notifications equal the committed changes apart from repetitions, and that the replica has
-//! converged. What was committed is known from the client's responses and from the bucket's rows, not from the change log.
+//! converged. What was committed is known from the client's responses and from the bucket's rows, not from the change
+//! log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,8 @@ pub struct Ledger {
     pub replicates: bool,
     /// Whether it deletes versions.
     pub deletes_versions: bool,
-    /// For each time that a watcher has watched without a reported gap: its first cursor, its last, and those of its changes.
+    /// For each time that a watcher has watched without a reported gap: its first cursor, its last, and those of its
+    /// changes.
     pub watched: Vec<(String, String, Vec<String>)>,
 }
 

@@ -98,8 +98,9 @@ impl Process {
             return Ok(());
         };
 
-        // At startup, a member starts a mirror anew that has nothing in common with its log. The manifest of the previous
-        // process lists that mirror until the node serves, but a member's manifest proves nothing to a recovery.
+        // At startup, a member starts a mirror anew that has nothing in common with its log. The manifest of the
+        // previous process lists that mirror until the node serves, but a member's manifest proves nothing to a
+        // recovery.
         let may_start_anew = !mirror.is_synchronous && !self.is_serving.load(Ordering::Relaxed);
         let before = mirror.files();
         if before.is_damaged() || may_start_anew {

@@ -1,4 +1,5 @@
-//! Checks that no record refers to the old master key once a key rotation has finished, and that none begins to while it runs.
+//! Checks that no record refers to the old master key once a key rotation has finished, and that none begins to while
+//! it runs.
 
 use std::collections::BTreeMap;
 

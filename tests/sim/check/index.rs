@@ -1,5 +1,5 @@
-//! Checks that the stores' indexes match their segments: recovery rebuilds the indexes that the cores had in memory, and finds
-//! no corruption. Client reads check the individual entries.
+//! Checks that the stores' indexes match their segments: recovery rebuilds the indexes that the cores had in memory,
+//! and finds no corruption. Client reads check the individual entries.
 
 use std::collections::BTreeSet;
 

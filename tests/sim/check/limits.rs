@@ -68,7 +68,8 @@ pub fn check_idle(machine: &Machine) -> Result<(), String> {
         let reserved = core.reserved_bytes;
         if memory > 0 || reserved > 0 || waiting > 0 || core.connections_open > 0 {
             return Err(format!(
-                "while idle it holds {memory} bytes of memory, {reserved} reserved on disk, {} connections, queues {:?}",
+                "while idle it holds {memory} bytes of memory, {reserved} reserved on disk, {} \
+                 connections, queues {:?}",
                 core.connections_open, core.queues
             ));
         }

@@ -7,8 +7,8 @@
 //! also valid without it, and so was not minimal. Likewise, a value that is never written again is not overwritten
 //! until all operations that require it are placed.
 //!
-//! An operation that was answered with an error is over: if it happened, then before every operation that began later (strict
-//! linearizability). Placing such a later operation therefore omits it for good.
+//! An operation that was answered with an error is over: if it happened, then before every operation that began later
+//! (strict linearizability). Placing such a later operation therefore omits it for good.
 //!
 //! This implies that nothing acknowledged is lost, even by a crash: the reads after it are part of the history.
 
@@ -299,7 +299,8 @@ fn search(entries: &[Entry]) -> Option<bool> {
         };
         let begun = (0..entries.len()).take_while(|at| entries[*at].invoked < end);
         let mut next: Vec<usize> = begun.filter(may_be_next).collect();
-        // A read that matches the current state can be placed here without ruling out any order, unless that omits a failed write.
+        // A read that matches the current state can be placed here without ruling out any order, unless that omits a
+        // failed write.
         let looks = |at: &&usize| {
             let action = &entries[**at].action;
             action.is_read_only()

@@ -77,8 +77,8 @@ pub async fn run_in_process<T: 'static>(
     None
 }
 
-/// Checks the drives and metadata of a node that was shut down; `reported` is what its cores last reported. The segments of a
-/// drive that may have lost shards only have to open.
+/// Checks the drives and metadata of a node that was shut down; `reported` is what its cores last reported. The
+/// segments of a drive that may have lost shards only have to open.
 ///
 /// # Errors
 /// The invariant that does not hold.

@@ -1,4 +1,5 @@
-//! Checks the owners of blobs, which are the rows that refer to them. `census.rs` checks that the index lists exactly those rows.
+//! Checks the owners of blobs, which are the rows that refer to them. `census.rs` checks that the index lists exactly
+//! those rows.
 //!
 //! - A blob with several owners is marked as shared in all of them, and they agree on where it is stored.
 //! - No shard of a blob that has an owner is queued for reclaim.

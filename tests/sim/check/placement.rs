@@ -1,7 +1,7 @@
-//! Checks shard placement. Each shard of a blob is on a different drive, and with several nodes the loss of any one leaves k.
-//! In a healthy cluster every blob is fully redundant and spread over zones, hosts and nodes, and lies on its class of drives
-//! unless that would cost tolerance. The rules are implemented again
-//! here, so that a bug in the server's version cannot hide.
+//! Checks shard placement. Each shard of a blob is on a different drive, and with several nodes the loss of any one
+//! leaves k. In a healthy cluster every blob is fully redundant and spread over zones, hosts and nodes, and lies on its
+//! class of drives unless that would cost tolerance. The rules are implemented again here, so that a bug in the
+//! server's version cannot hide.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,7 +185,8 @@ impl Topology {
         [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][steps.clamp(1, 6) - 1]
     }
 
-    /// The profile with the most parity, and then the most data shards, that fits and has no more of either than this one.
+    /// The profile with the most parity, and then the most data shards, that fits and has no more of either than this
+    /// one.
     fn narrow(&self, (k, m): Profile) -> Option<Profile> {
         let mut narrower = (m.min(1)..=m)
             .rev()
@@ -214,8 +215,9 @@ impl Topology {
         }
     }
 
-    /// Checks that new blobs tolerate no fewer failures of drives than they did `before`, unless an operator has agreed to that by
-    /// giving up a drive, by confirming an undrain or by changing the profile. The drives of a node that is `replaced` are not given up.
+    /// Checks that new blobs tolerate no fewer failures of drives than they did `before`, unless an operator has agreed
+    /// to that by giving up a drive, by confirming an undrain or by changing the profile. The drives of a node that is
+    /// `replaced` are not given up.
     ///
     /// # Errors
     /// They do.
@@ -270,7 +272,8 @@ impl Topology {
         own.into_iter().zip(other).all(|(own, other)| own >= other)
     }
 
-    /// Tries every distribution of a profile's shards over the nodes of these drives. Returns the best tolerance, zones first.
+    /// Tries every distribution of a profile's shards over the nodes of these drives. Returns the best tolerance, zones
+    /// first.
     fn best_tolerance(&self, (k, m): Profile, drives: &[DriveId]) -> Tolerated {
         let key = ((k, m), drives.to_vec());
         if let Some(known) = self.best.borrow().get(&key) {
@@ -537,7 +540,8 @@ pub fn check_distinct(blob: &BlobRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the `chosen` sites are spread evenly over zones, within each zone over hosts, and on each host over nodes.
+/// Checks that the `chosen` sites are spread evenly over zones, within each zone over hosts, and on each host over
+/// nodes.
 ///
 /// # Errors
 /// Swapping a chosen site for one of the `others` would spread them better.

@@ -98,8 +98,8 @@ fn is_recent(fault: Fault, ago: Duration) -> bool {
 }
 
 fn explains_500(request: &Request, ago: Duration) -> bool {
-    // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start. It explains only
-    // the failure of a request that reads stored bytes.
+    // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start. It
+    // explains only the failure of a request that reads stored bytes.
     let is_copy = request
         .headers
         .iter()

@@ -1,5 +1,5 @@
-//! Computes which failures the stored blobs tolerate, from their records, to compare with what the cluster says. The rule is
-//! implemented again here, so that a bug in the server's version cannot hide.
+//! Computes which failures the stored blobs tolerate, from their records, to compare with what the cluster says. The
+//! rule is implemented again here, so that a bug in the server's version cannot hide.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +35,8 @@ impl Level {
     }
 }
 
-/// Returns the fewest of the `domains` whose failure leaves a blob with fewer than k shards on the `available` drives, those
-/// with the most of its shards first. `None` without blobs.
+/// Returns the fewest of the `domains` whose failure leaves a blob with fewer than k shards on the `available` drives,
+/// those with the most of its shards first. `None` without blobs.
 pub fn fatal_failures(
     blobs: &Blobs,
     domains: &[Vec<DriveId>],

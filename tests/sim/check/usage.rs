@@ -1,5 +1,5 @@
-//! Checks that the usage of each bucket, tenant and folder equals a scan of its rows, and that each bucket is within its quota.
-//! Clients set a quota only on an empty bucket.
+//! Checks that the usage of each bucket, tenant and folder equals a scan of its rows, and that each bucket is within
+//! its quota. Clients set a quota only on an empty bucket.
 
 use std::collections::BTreeMap;
 

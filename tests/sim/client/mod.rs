@@ -274,7 +274,8 @@ impl Client {
 
     /// Signs a request, sometimes as a presigned URL. Also returns the expected error code if that URL has expired.
     fn sign(&mut self, request: &Request) -> (Message, Option<Code>) {
-        // The clients of a cluster know the clock of each node, so that their requests reach a node whose clock is wrong.
+        // The clients of a cluster know the clock of each node, so that their requests reach a node whose clock is
+        // wrong.
         let now_s = if control::nodes() > 1 {
             Clock::at(self.server()).unix_s
         } else {

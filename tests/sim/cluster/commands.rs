@@ -1,5 +1,6 @@
-//! An operator who uses the admin operations at any node and at any moment, also during faults: drains, undrains and removes
-//! nodes and drives, and changes the profile and the settings. The monitor destroys whatever the cluster has removed.
+//! An operator who uses the admin operations at any node and at any moment, also during faults: drains, undrains and
+//! removes nodes and drives, and changes the profile and the settings. The monitor destroys whatever the cluster has
+//! removed.
 
 use std::rc::Rc;
 use std::time::Duration;

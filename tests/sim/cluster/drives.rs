@@ -73,7 +73,8 @@ impl Cluster {
         staying + lost < 2
     }
 
-    /// Whether every blob has k shards on intact drives other than those that `fail`, and nothing else rules out a loss.
+    /// Whether every blob has k shards on intact drives other than those that `fail`, and nothing else rules out a
+    /// loss.
     fn can_spare(&self, fail: impl Fn(&Drive) -> bool) -> bool {
         let mut others = self.drives();
         others.retain(|drive| !fail(drive) && drive.loss.get() <= Loss::Repaired);

@@ -10,7 +10,8 @@ use engine::io::{now, sleep};
 use super::faults::up_to;
 use super::{Cluster, Node};
 
-/// The time that a cluster gets to notice a bad link, which takes several failures, or to use it again after the back-off.
+/// The time that a cluster gets to notice a bad link, which takes several failures, or to use it again after the
+/// back-off.
 const LINK_RECOVERY: Duration = Duration::from_secs(14);
 
 /// Gives the links of a node a defect, and returns when it has ended.
@@ -75,8 +76,8 @@ async fn flap(cluster: &Cluster, node: &Node, duration: Duration, random: &mut R
     }
 }
 
-/// Cuts one node off, and the leader from all others but one. The remaining nodes must elect a leader, although that one still
-/// hears the old.
+/// Cuts one node off, and the leader from all others but one. The remaining nodes must elect a leader, although that
+/// one still hears the old.
 pub async fn leave_one_voter(
     cluster: &Cluster,
     leader: Rc<Node>,

@@ -11,8 +11,8 @@ use raft::offline;
 use crate::check::run_in_process;
 use crate::machine::{Machine, WAL_DIR};
 
-/// Cuts the last batches off the log of a stopped node, or corrupts the last one. Then checks the log as a start does, and
-/// returns whether that has found damage.
+/// Cuts the last batches off the log of a stopped node, or corrupts the last one. Then checks the log as a start does,
+/// and returns whether that has found damage.
 pub async fn damage_and_check(node: &Machine, random: &mut Random) -> Result<bool, String> {
     let batches = 1 + random.index(2) * random.index(16);
     control::record_fault(

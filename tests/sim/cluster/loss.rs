@@ -1,4 +1,5 @@
-//! Checks that the loss which `remove --force` states is exactly what a scan of the records finds, while other drives are down.
+//! Checks that the loss which `remove --force` states is exactly what a scan of the records finds, while other drives
+//! are down.
 
 use engine::io::sim::Random;
 use engine::io::sim::control::Attachment;
@@ -14,13 +15,14 @@ use crate::check::placement::{self, Blobs};
 use crate::drive::Loss;
 use crate::operator;
 
-/// A drive that holds no shard is removed without a question. Repair cannot empty one with this many during one request.
+/// A drive that holds no shard is removed without a question. Repair cannot empty one with this many during one
+/// request.
 const SHARDS_MIN: usize = 3;
 /// Longer than the check waits for a true statement.
 const LONG_OUT_DELAY_MS: u64 = 600_000;
 
-/// Unplugs as many drives of a blob as it tolerates, or one less, and asks what the removal of a further one would lose. The
-/// cluster must be settled.
+/// Unplugs as many drives of a blob as it tolerates, or one less, and asks what the removal of a further one would
+/// lose. The cluster must be settled.
 pub async fn check_statement(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     let blobs = placement::blobs(&cluster.rows());
     let Some(blob) = blobs.values().nth(random.index(blobs.len())) else {

@@ -133,10 +133,11 @@ pub enum LogLoss {
     End,
 }
 
-/// Makes a node give up its log and its store, as after damage to one of them. It keeps its shards, and must serve again.
+/// Makes a node give up its log and its store, as after damage to one of them. It keeps its shards, and must serve
+/// again.
 ///
-/// Often some voters have missed the last writes, and the others are down when the node starts. If it voted, it would form a
-/// quorum that lacks those writes.
+/// Often some voters have missed the last writes, and the others are down when the node starts. If it voted, it would
+/// form a quorum that lacks those writes.
 pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Result<(), String> {
     if cluster.lost.get().is_some() || cluster.nodes().len() < 2 {
         return Ok(());
@@ -164,8 +165,8 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
         cluster.stop(other, random);
     }
     if loss == LogLoss::End {
-        // Damage that follows a power cut within moments of the last sync cannot be told from a torn write. Clients keep writing,
-        // so the node must get no entries, and no acknowledgements, until its marker is durable.
+        // Damage that follows a power cut within moments of the last sync cannot be told from a torn write. Clients
+        // keep writing, so the node must get no entries, and no acknowledgements, until its marker is durable.
         let quiet = Duration::from_millis(1500);
         for other in cluster.nodes().iter().filter(|other| other.id != node.id) {
             control::partition_one_way(other.id, node.id, quiet + Duration::from_millis(1));

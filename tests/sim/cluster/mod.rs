@@ -485,7 +485,8 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
     spawn(monitor::run(cluster.clone()));
     let phases = async {
         cluster.grow(None).await?;
-        // The blobs that are written while nodes join are then encrypted, and repair re-encodes them during the rotation.
+        // The blobs that are written while nodes join are then encrypted, and repair re-encodes them during the
+        // rotation.
         let encryption = random.one_in(2).then(|| {
             let machines = cluster.clone();
             spawn(operator::encrypt_and_rotate(

@@ -258,8 +258,8 @@ fn destroy_removed(
     }
 }
 
-/// Restarts the nodes that do not use a drive which works again, as an operator would. `working` lists the drives that worked
-/// at the last call.
+/// Restarts the nodes that do not use a drive which works again, as an operator would. `working` lists the drives that
+/// worked at the last call.
 fn watch_drives(
     cluster: &Cluster,
     working: &mut Vec<DriveId>,

@@ -1,6 +1,6 @@
-//! Takes the cluster at its word: stops the node that `can-stop` allows to stop, or takes down as many drives, nodes, hosts or
-//! zones as `status` says are tolerated. Every blob that existed before the question must stay readable. Only corruption that no
-//! node could have known of excuses a failure.
+//! Takes the cluster at its word: stops the node that `can-stop` allows to stop, or takes down as many drives, nodes,
+//! hosts or zones as `status` says are tolerated. Every blob that existed before the question must stay readable. Only
+//! corruption that no node could have known of excuses a failure.
 
 use std::cmp::Reverse;
 use std::rc::Rc;
@@ -95,8 +95,8 @@ fn quorum_tolerates(cluster: &Cluster, level: Level, topology: &Topology) -> usi
     (1..=domains.len()).take_while(keeps).count()
 }
 
-/// Asks a node what can fail: the node `victim`, or else domains of a `level`. `None` if nothing can, or the answer cannot be
-/// judged because the members changed meanwhile.
+/// Asks a node what can fail: the node `victim`, or else domains of a `level`. `None` if nothing can, or the answer
+/// cannot be judged because the members changed meanwhile.
 async fn ask(
     cluster: &Cluster,
     victim: Option<&Node>,
@@ -198,8 +198,8 @@ async fn ask(
 }
 
 impl Promise {
-    /// Checks that its blobs have k shards without the victims, less the shards that were found missing since from drives whose
-    /// nodes could have known.
+    /// Checks that its blobs have k shards without the victims, less the shards that were found missing since from
+    /// drives whose nodes could have known.
     fn check(&self, cluster: &Cluster) -> Result<(), String> {
         let current = placement::blobs(&cluster.rows());
         let mut left = self.available.clone();
@@ -298,8 +298,8 @@ pub async fn take_at_its_word(cluster: &Cluster, random: &mut Random) -> Result<
     Ok(())
 }
 
-/// Checks that a node of a settled cluster reports exactly what a scan of the records finds, and no problem unless a member is
-/// lost.
+/// Checks that a node of a settled cluster reports exactly what a scan of the records finds, and no problem unless a
+/// member is lost.
 pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> Result<(), String> {
     let status = operator::call::<GetStatus>(at, &StatusRequest::default())
         .await

@@ -1,6 +1,6 @@
-//! Recovers a settled cluster on one of its nodes, as after the loss of its quorum, and readmits the others with their shards.
-//! Often that node lags: the others have restarted and stored objects, which the recovery forgets.
-//! Often it has lost its log and its store too, and only one mirror on its drives is left.
+//! Recovers a settled cluster on one of its nodes, as after the loss of its quorum, and readmits the others with their
+//! shards. Often that node lags: the others have restarted and stored objects, which the recovery forgets. Often it has
+//! lost its log and its store too, and only one mirror on its drives is left.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -78,8 +78,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     Ok(())
 }
 
-/// Stops the survivor, and lets the others commit entries that it will lack. Those only add objects: an entry that releases or
-/// moves a shard would cost data, as it may in a real recovery.
+/// Stops the survivor, and lets the others commit entries that it will lack. Those only add objects: an entry that
+/// releases or moves a shard would cost data, as it may in a real recovery.
 async fn leave_behind(
     cluster: &Cluster,
     survivor: &Node,
@@ -146,7 +146,8 @@ async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String>
     metadata::refound(node, terms, history).await
 }
 
-/// Returns the history that an operator's command gives a stopped node's new log. It abandons the timelines on the drives.
+/// Returns the history that an operator's command gives a stopped node's new log. It abandons the timelines on the
+/// drives.
 async fn history_after_choice(node: &Node) -> Result<TimelineHistory, String> {
     let mut history = TimelineHistory::of_timeline(node.identity().record.timeline);
     let drives = Vec::from_iter(node.drives().iter().map(|drive| drive.id));

@@ -1,4 +1,5 @@
-//! Rotations of the CA during all other faults. Simulated TLS verifies nothing, so the stored certificates are compared instead.
+//! Rotations of the CA during all other faults. Simulated TLS verifies nothing, so the stored certificates are compared
+//! instead.
 
 use std::rc::Rc;
 

@@ -1,5 +1,5 @@
-//! Scripted faults. Each needs a request at one node within a window of a second or so, or a cluster of one size, which random
-//! faults and clients would take thousands of seeds to meet. A run plays one scene before its random faults.
+//! Scripted faults. Each needs a request at one node within a window of a second or so, or a cluster of one size, which
+//! random faults and clients would take thousands of seeds to meet. A run plays one scene before its random faults.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ const LINK_DEFECT_TIME: Duration = Duration::from_secs(28);
 /// The most entries between two snapshots with which a scene can afford to leave a follower behind the log.
 const SHORT_LOG_ENTRIES: u64 = 20;
 
-/// Plays a random scene that the cluster has enough voters for. `may_encrypt` says that nobody else changes the encryption
-/// settings in this run.
+/// Plays a random scene that the cluster has enough voters for. `may_encrypt` says that nobody else changes the
+/// encryption settings in this run.
 pub async fn play(
     cluster: &Rc<Cluster>,
     may_encrypt: bool,
@@ -66,8 +66,8 @@ pub async fn play(
     }
 }
 
-/// Deletes at `writer` during a fault that ends after `duration`. Whatever the answer is, the delete must not take effect
-/// after the next read at `reader`.
+/// Deletes at `writer` during a fault that ends after `duration`. Whatever the answer is, the delete must not take
+/// effect after the next read at `reader`.
 async fn check_answer_is_final(
     sentinel: &Sentinel,
     writer: &Node,
@@ -88,7 +88,8 @@ async fn check_answer_is_final(
     Ok(())
 }
 
-/// Hangs the disks of a bare majority. The leader has the entry, and can confirm reads, but cannot commit before the answer.
+/// Hangs the disks of a bare majority. The leader has the entry, and can confirm reads, but cannot commit before the
+/// answer.
 async fn stall_the_commit(
     cluster: &Cluster,
     sentinel: &Sentinel,
@@ -124,7 +125,8 @@ async fn delay_the_proposal(
     check_answer_is_final(sentinel, follower, leader, latency).await
 }
 
-/// Stops the leader and its clock while the others elect a successor and delete. When it runs again, it is still cut off.
+/// Stops the leader and its clock while the others elect a successor and delete. When it runs again, it is still cut
+/// off.
 async fn freeze_the_leader(
     cluster: &Rc<Cluster>,
     sentinel: &Sentinel,
@@ -166,7 +168,8 @@ async fn learn_from_snapshots(
 ) {
     /// A key of the probes that hardly ever changes.
     const KEY: usize = 16;
-    // By then the first requests of the other clients, whose commands would be mistaken for this one, have mostly ended.
+    // By then the first requests of the other clients, whose commands would be mistaken for this one, have mostly
+    // ended.
     sleep(Duration::from_secs(2)).await;
     let write = cluster
         .probes

@@ -109,7 +109,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         }
     }
     if lost.is_none() && random.one_in(4) {
-        // A shard that moves or expires in an entry which the survivor lacks would be lost, as it may be in a real recovery.
+        // A shard that moves or expires in an entry which the survivor lacks would be lost, as it may be in a real
+        // recovery.
         wait_for_expiry(cluster).await?;
         sleep(SETTLE_TIME).await;
         wait_for_redundancy(cluster).await?;
@@ -410,8 +411,8 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that new blobs are fully redundant immediately, and spread over the failure domains. One blob may lack shards for each
-/// write that has left a slow shard behind.
+/// Checks that new blobs are fully redundant immediately, and spread over the failure domains. One blob may lack shards
+/// for each write that has left a slow shard behind.
 async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
     let before = placement::blobs(&cluster.rows());
     let early_commits = || {
@@ -452,8 +453,8 @@ async fn restart_without_old_key(cluster: &Cluster) -> Result<(), String> {
     check_reads(cluster).await
 }
 
-/// Checks that every key can be read with as many nodes down as its shards and the voters allow. This reads parity and rebuilt shards, which may be unread so
-/// far.
+/// Checks that every key can be read with as many nodes down as its shards and the voters allow. This reads parity and
+/// rebuilt shards, which may be unread so far.
 async fn check_node_loss(
     cluster: &Cluster,
     node: &Node,
@@ -522,8 +523,8 @@ async fn check_scrub(cluster: &Cluster, victim: &Node, random: &mut Random) -> R
     }
 }
 
-/// Gives a drive bad sectors that it retries for so long that it counts as hung. Checks that their shards are recorded as damaged
-/// and rebuilt all the same, so that a scrub comes to skip nothing.
+/// Gives a drive bad sectors that it retries for so long that it counts as hung. Checks that their shards are recorded
+/// as damaged and rebuilt all the same, so that a scrub comes to skip nothing.
 async fn check_stalling_sectors(
     cluster: &Cluster,
     victim: &Node,

@@ -1,5 +1,5 @@
-//! A rolling upgrade to the latest generation, with rollbacks, during other faults. Apply stops a node at an entry of a later
-//! generation, and the monitor reports that exit, so every command that passes the gate too early is found.
+//! A rolling upgrade to the latest generation, with rollbacks, during other faults. Apply stops a node at an entry of a
+//! later generation, and the monitor reports that exit, so every command that passes the gate too early is found.
 
 use std::rc::Rc;
 

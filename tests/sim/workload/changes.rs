@@ -1,5 +1,5 @@
-//! Changes a bucket that has notifications, replication and a watcher, while their destinations fail, in a multi-node run.
-//! `check/changes.rs` judges the result.
+//! Changes a bucket that has notifications, replication and a watcher, while their destinations fail, in a multi-node
+//! run. `check/changes.rs` judges the result.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,8 +28,7 @@ const CHANGES_MAX: usize = 150;
 const NOTIFICATIONS: &str = "<NotificationConfiguration><QueueConfiguration><Queue>arn:aws:sqs:::hook</Queue>\
     <Event>s3:ObjectCreated:*</Event><Event>s3:ObjectRemoved:*</Event><Event>s3:ObjectTagging:*</Event>\
     <Event>s3:LifecycleExpiration:*</Event></QueueConfiguration></NotificationConfiguration>";
-const LIFECYCLE: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>aging</Prefix></Filter>\
-    <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule></LifecycleConfiguration>";
+const LIFECYCLE: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>aging</Prefix></Filter><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule></LifecycleConfiguration>";
 
 fn setting(name: &'static str, document: &str) -> Request {
     let request = Request {
@@ -46,10 +45,7 @@ fn replication(deletes_versions: bool) -> String {
         "Disabled"
     };
     format!(
-        "<ReplicationConfiguration><Role>site</Role><Rule><Status>Enabled</Status><Priority>1</Priority><Filter><Prefix></Prefix></Filter>\
-         <DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication>\
-         <DeleteReplication><Status>{deletes}</Status></DeleteReplication>\
-         <Destination><Bucket>arn:aws:s3:::replica</Bucket></Destination></Rule></ReplicationConfiguration>"
+        "<ReplicationConfiguration><Role>site</Role><Rule><Status>Enabled</Status><Priority>1</Priority><Filter><Prefix></Prefix></Filter><DeleteMarkerReplication><Status>Enabled</Status></DeleteMarkerReplication><DeleteReplication><Status>{deletes}</Status></DeleteReplication><Destination><Bucket>arn:aws:s3:::replica</Bucket></Destination></Rule></ReplicationConfiguration>"
     )
 }
 

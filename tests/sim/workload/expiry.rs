@@ -1,7 +1,8 @@
 //! Tests lifecycle rules together with versions, tags and legal holds, in a multi-node run.
 //!
-//! One client changes the versions of a few keys while the lifecycle job works on them. The model knows, by the true time,
-//! which versions a rule may have removed. Every other version must be listed, and nothing that is gone may return.
+//! One client changes the versions of a few keys while the lifecycle job works on them. The model knows, by the true
+//! time, which versions a rule may have removed. Every other version must be listed, and nothing that is gone may
+//! return.
 
 use raft::state::generation::DRIVE_CLASS_GENERATION;
 use std::rc::Rc;
@@ -17,16 +18,7 @@ use crate::client::{Request, Response, element};
 const BUCKET: &str = "/aging";
 const NO_VERSION: Expected = (404, "NoSuchVersion");
 const VERSIONS_MAX: usize = 8;
-const RULES: &str = "<LifecycleConfiguration>\
-    <Rule><Status>Enabled</Status><Filter><Prefix>current/</Prefix></Filter><Expiration><Days>1</Days></Expiration></Rule>\
-    <Rule><Status>Enabled</Status><Filter><Prefix>noncurrent/</Prefix></Filter>\
-    <Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>\
-    <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule>\
-    <Rule><Status>Enabled</Status><Filter><Prefix>keep-one/</Prefix></Filter><NoncurrentVersionExpiration>\
-    <NoncurrentDays>1</NoncurrentDays><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration></Rule>\
-    <Rule><Status>Enabled</Status><Filter><And><Prefix>tagged/</Prefix><Tag><Key>expires</Key><Value>yes</Value></Tag></And></Filter>\
-    <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule>\
-    </LifecycleConfiguration>";
+const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>current/</Prefix></Filter><Expiration><Days>1</Days></Expiration></Rule><Rule><Status>Enabled</Status><Filter><Prefix>noncurrent/</Prefix></Filter><Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule><Rule><Status>Enabled</Status><Filter><Prefix>keep-one/</Prefix></Filter><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration></Rule><Rule><Status>Enabled</Status><Filter><And><Prefix>tagged/</Prefix><Tag><Key>expires</Key><Value>yes</Value></Tag></And></Filter><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule></LifecycleConfiguration>";
 
 /// A rule that changes nothing that the model knows.
 const TRANSITION_RULE: &str = "<Rule><Status>Enabled</Status><Filter><Prefix></Prefix></Filter>\
@@ -37,7 +29,8 @@ const TRANSITION_RULE: &str = "<Rule><Status>Enabled</Status><Filter><Prefix></P
 /// The rule that covers a key.
 #[derive(Clone, Copy, PartialEq)]
 enum Rule {
-    /// A current version gets a delete marker after a day. As at AWS, a delete marker that is alone is removed at that age.
+    /// A current version gets a delete marker after a day. As at AWS, a delete marker that is alone is removed at that
+    /// age.
     Current,
     /// A version is removed a day after it became noncurrent, and so is a delete marker that is left alone.
     Noncurrent,

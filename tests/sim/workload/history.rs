@@ -1,8 +1,8 @@
 //! Tests the views of a bucket. [`rewinds`] tests its rewinds.
 //!
-//! One client changes a few keys, and reads each after its change, which gives the model. At a *checkpoint* it changes nothing
-//! until the view of the next second opens. That view must equal the model, whatever the clocks do. A view between two checkpoints
-//! must equal one of the states between them. No view may ever change.
+//! One client changes a few keys, and reads each after its change, which gives the model. At a *checkpoint* it changes
+//! nothing until the view of the next second opens. That view must equal the model, whatever the clocks do. A view
+//! between two checkpoints must equal one of the states between them. No view may ever change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -151,7 +151,8 @@ impl Client {
         })
     }
 
-    /// Changes keys around a few checkpoints, reads views, and rewinds. Returns `None` if the bucket can be used no more.
+    /// Changes keys around a few checkpoints, reads views, and rewinds. Returns `None` if the bucket can be used no
+    /// more.
     async fn round(&mut self) -> Option<()> {
         if self.random.one_in(3) {
             self.change_versioning().await?;
@@ -317,7 +318,8 @@ impl Client {
         self.send_change(&key, &request).await;
     }
 
-    /// Sends a request that changes a key, and reads the result into the model. Returns whether the request got its answer.
+    /// Sends a request that changes a key, and reads the result into the model. Returns whether the request got its
+    /// answer.
     pub async fn send_change(&mut self, key: &str, request: &Request) -> bool {
         let expected = [OK, NO_CONTENT, NO_KEY, NO_VIEW, (405, "MethodNotAllowed")];
         let (outcome, response) = self.tenants.worker().call(request, &expected).await;

@@ -1,6 +1,7 @@
 //! Rewinds the bucket of the [`history`](super::history) client, and compares the result with its model.
 //!
-//! - A rewind makes exactly the keys with its prefix equal to its view, whatever a lifecycle rule has done since the preview.
+//! - A rewind makes exactly the keys with its prefix equal to its view, whatever a lifecycle rule has done since the
+//!   preview.
 //! - It never undoes what the client writes after the preview, whether before its start or while it runs.
 //! - A rewind that has left keys out holds its view beyond the window, and a second one completes it.
 
@@ -32,8 +33,7 @@ const LOOKS_MAX: usize = 8;
 const EXPIRING_RULE: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>1/</Prefix></Filter>\
     <Expiration><Date>2001-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
 /// This rule matches no key, but a rewind cannot know that.
-const HALTING_RULE: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>1/unused</Prefix></Filter>\
-    <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>";
+const HALTING_RULE: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>1/unused</Prefix></Filter><Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>";
 
 /// What happens between the preview of a rewind and its end.
 #[derive(Clone, Copy, PartialEq)]

@@ -1,8 +1,8 @@
 //! Tests blobs that have several owners against an exact model.
 //!
-//! One client gives large blobs further owners, with CopyObject and with UploadPartCopy. It deletes and overwrites any of the
-//! owners, and a lifecycle rule expires others. Often it does so just when the cluster repairs a blob, rotates its key or
-//! rebuilds its metadata. All other owners must keep their bytes.
+//! One client gives large blobs further owners, with CopyObject and with UploadPartCopy. It deletes and overwrites any
+//! of the owners, and a lifecycle rule expires others. Often it does so just when the cluster repairs a blob, rotates
+//! its key or rebuilds its metadata. All other owners must keep their bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

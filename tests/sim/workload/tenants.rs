@@ -1,10 +1,11 @@
 //! Tests access keys, lifecycle rules and quotas during a multi-node run, each in a bucket of its own.
 //!
-//! - Between the returns of `key create` and `key revoke` every node accepts a key, and afterwards none does, for reads or
-//!   writes. [`check_keys`] repeats that at the end of the run.
+//! - Between the returns of `key create` and `key revoke` every node accepts a key, and afterwards none does, for reads
+//!   or writes. [`check_keys`] repeats that at the end of the run.
 //! - By the true time, no object expires early, and in a cluster without faults none stays long.
-//! - Clients at several nodes race for the rest of a quota, with objects, copies and multipart uploads, while lifecycle rules
-//!   free it, sometimes in a versioned bucket. `check/usage.rs` compares the usage with the rows and with the quota.
+//! - Clients at several nodes race for the rest of a quota, with objects, copies and multipart uploads, while lifecycle
+//!   rules free it, sometimes in a versioned bucket. `check/usage.rs` compares the usage with the rows and with the
+//!   quota.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -36,17 +37,11 @@ const MISSING: Expected = (404, "NoSuchKey");
 pub(super) const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
 /// Two clocks without a fault differ by up to this much.
 pub(super) const SKEW: Duration = Duration::from_secs(2);
-/// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
+/// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the
+/// job.
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
 /// The first rule matches nothing. It makes the job scan the whole bucket, and not only the prefix of the second.
-const RULES: &str = "<LifecycleConfiguration>\
-    <Rule><Status>Enabled</Status><Filter><Prefix>unused/</Prefix></Filter><Expiration><Days>1</Days></Expiration></Rule>\
-    <Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
-    <Expiration><Days>1</Days></Expiration>\
-    <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
-    <Rule><Status>Disabled</Status><Filter><Prefix></Prefix></Filter><Expiration><Days>1</Days></Expiration>\
-    <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
-    </LifecycleConfiguration>";
+const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>unused/</Prefix></Filter><Expiration><Days>1</Days></Expiration></Rule><Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter><Expiration><Days>1</Days></Expiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule><Rule><Status>Disabled</Status><Filter><Prefix></Prefix></Filter><Expiration><Days>1</Days></Expiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule></LifecycleConfiguration>";
 const LIMITED: &str = "/limited";
 pub(super) const VERSIONING: &str =
     "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
@@ -495,7 +490,8 @@ async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, sta
         .call(&request, &[OK, NO_CONTENT, MISSING, UNKNOWN_KEY])
         .await;
     let (_, ahead_ms) = control::wall_clock(machine_at(address));
-    // A jump of the node's clock outdates the signature, and the 403 of a HEAD has no code that tells this from an unknown key.
+    // A jump of the node's clock outdates the signature, and the 403 of a HEAD has no code that tells this from an
+    // unknown key.
     let has_jumped = ahead_ms.abs_diff(ahead_ms_before) > SKEW_SECONDS_MAX * 1000;
     let is_valid = state == KeyState::Created;
     if is_valid && has_jumped && request.method == "HEAD" {

@@ -18,8 +18,7 @@ const IS_MARKER: Expected = (405, "MethodNotAllowed");
 const NO_VERSION: Expected = (404, "NoSuchVersion");
 pub(super) const LOCKED: Expected = (403, "AccessDenied");
 /// Every object is retained for longer than the clock of a single node jumps.
-const RETAIN_ALL: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
-    <Mode>COMPLIANCE</Mode><Years>1</Years></DefaultRetention></Rule></ObjectLockConfiguration>";
+const RETAIN_ALL: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Years>1</Years></DefaultRetention></Rule></ObjectLockConfiguration>";
 /// Limits on versions per key, version size and bucket count: disks are small, and versions accumulate.
 const VERSIONS_MAX: usize = 6;
 const VERSION_BYTES_MAX: usize = 200 << 10;

@@ -1,4 +1,5 @@
-// Runs oidc-provider, a certified OpenID provider, for the tests of single sign-on. Its own login page takes any password.
+// Runs oidc-provider, a certified OpenID provider, for the tests of single sign-on. Its own login page takes any
+// password.
 //
 //   node provider.js SETTINGS_JSON
 //

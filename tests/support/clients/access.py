@@ -1,4 +1,5 @@
-"""Access keys and policies for tests. A *caller* is a copy of a `Server` with other credentials, from which clients are made."""
+"""Access keys and policies for tests. A *caller* is a copy of a `Server` with other credentials, from which clients are
+made."""
 
 import copy
 import itertools

@@ -11,7 +11,8 @@ PROBE = {"Bucket": "probe", "Key": "probe"}
 def wait_for_blobs(lab, count):
     """Waits until the drives hold the shards of exactly `count` blobs, of the cluster's full profile.
 
-    The nodes publish their counts with a delay. So a probe is written and deleted, which an outdated count cannot follow."""
+    The nodes publish their counts with a delay. So a probe is written and deleted, which an outdated count cannot
+    follow."""
     node = lab.running()[0]
     width = sum(map(int, node.status()["data"]["profile"].split("+")))
     s3 = root(node)

@@ -69,7 +69,8 @@ def owner(lab):
 
 
 class Writers:
-    """Clients that put and delete a few keys of a versioned bucket at all nodes. So the bucket's history is all that was committed."""
+    """Clients that put and delete a few keys of a versioned bucket at all nodes. So the bucket's history is all that
+    was committed."""
 
     def __init__(self, lab, bucket, sizes=(0, 100, 5000, 200_000)):
         self.lab, self.bucket, self.sizes = lab, bucket, sizes
@@ -103,7 +104,8 @@ class Writers:
         until(lambda: len(self.acknowledged) >= goal, 90, "further writes")
 
     def survive(self, stop_destination, start_destination, arrivals):
-        """Kills the leader, the delivering node and the destination in turn. `arrivals` counts what the destination has."""
+        """Kills the leader, the delivering node and the destination in turn. `arrivals` counts what the destination
+        has."""
         for victim in (self.lab.leader, lambda: owner(self.lab)):
             self.progress()
             with self.lab.without(victim()):

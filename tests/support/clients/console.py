@@ -26,7 +26,8 @@ def chromium():
 
 @contextlib.contextmanager
 def three_nodes(name, add=Lab.add):
-    """Yields a lab with some data. Unless `name` is "healthy", the follower `lab.down` is killed. `lab.asked` is a follower."""
+    """Yields a lab with some data. Unless `name` is "healthy", the follower `lab.down` is killed. `lab.asked` is a
+    follower."""
     lab = Lab(drives=3)
     for zone in "abc":
         add(lab, zone=zone)
@@ -43,7 +44,8 @@ def three_nodes(name, add=Lab.add):
 
 
 class Console:
-    """A tab. It fails the test on a script error, an alert, a violation of the security policy, or a request to another origin."""
+    """A tab. It fails the test on a script error, an alert, a violation of the security policy, or a request to another
+    origin."""
 
     def __init__(self, context, node, label):
         self.node, self.label, self.problems = node, label, []
@@ -118,7 +120,8 @@ class Console:
         return started.value.path().read_bytes()
 
     def look(self, name):
-        """Checks that the page fits a wide and a narrow screen, and that axe-core finds nothing serious, once it has loaded."""
+        """Checks that the page fits a wide and a narrow screen, and that axe-core finds nothing serious, once it has
+        loaded."""
         expect(self.page.locator(".spinner")).to_have_count(0)
         if not self.page.evaluate("() => 'axe' in window"):
             self.page.evaluate((packages() / "node_modules" / "axe-core" / "axe.min.js").read_text())

@@ -1,7 +1,8 @@
 """A tenant that sends every S3 operation in its most expensive form.
 
-`HostileTenant` first stores what makes requests expensive: versions and uploads with the longest headers, keys that XML must
-escape, delete markers, uploads with many parts, and buckets with the largest settings. Its key may use all buckets `mallory-*`.
+`HostileTenant` first stores what makes requests expensive: versions and uploads with the longest headers, keys that XML
+must escape, delete markers, uploads with many parts, and buckets with the largest settings. Its key may use all buckets
+`mallory-*`.
 """
 
 import asyncio
@@ -68,7 +69,8 @@ def operation_rows():
 
 @dataclasses.dataclass(frozen=True)
 class Form:
-    """One way to send an operation. `status` is that of its first reply, which shows that the request gets as far as intended."""
+    """One way to send an operation. `status` is that of its first reply, which shows that the request gets as far as
+    intended."""
 
     operation: str
     message: bytes
@@ -219,7 +221,8 @@ class HostileTenant:
         queue = element("QueueConfiguration", "<Queue>arn:aws:sqs:::none</Queue><Event>s3:ObjectCreated:*</Event>")
         algorithm = element("ApplyServerSideEncryptionByDefault", "<SSEAlgorithm>AES256</SSEAlgorithm>")
 
-        # Each change rewrites all settings of its bucket. Targets and encryption need an operator, so those are refused.
+        # Each change rewrites all settings of its bucket. Targets and encryption need an operator, so those are
+        # refused.
         changes = [
             ("PutBucketPolicy", 204, large["policy"]),
             ("PutBucketLifecycleConfiguration", 200, large["lifecycle"]),
@@ -418,7 +421,8 @@ class Connection:
 
 @dataclasses.dataclass
 class Flood:
-    """Half of the connections send `repeated` in turn. The others all send one of `focused`, and change it over the time."""
+    """Half of the connections send `repeated` in turn. The others all send one of `focused`, and change it over the
+    time."""
 
     address: tuple[str, int]
     connections: int
@@ -432,8 +436,8 @@ class Flood:
 
     @contextlib.contextmanager
     def running(self):
-        """Floods from another process, which leaves the timing of this one alone. Yields the future of the number of replies, by
-        operation and status."""
+        """Floods from another process, which leaves the timing of this one alone. Yields the future of the number of
+        replies, by operation and status."""
         with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             yield pool.submit(_run, self)
 

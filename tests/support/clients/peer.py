@@ -1,4 +1,5 @@
-"""Speaks the cluster port's protocol, to play a faulty or hostile peer. See src/node/cluster/mod.rs and engine/transport/link/frame.rs."""
+"""Speaks the cluster port's protocol, to play a faulty or hostile peer. See src/node/cluster/mod.rs and
+engine/transport/link/frame.rs."""
 
 import base64
 import json
@@ -130,7 +131,8 @@ class Peer:
         return self
 
     def link(self, command=None):
-        """Starts a link, forwards a command, and answers pings. The returned thread ends when the node closes the link."""
+        """Starts a link, forwards a command, and answers pings. The returned thread ends when the node closes the
+        link."""
         self.call(LINK_GREETING, {}, LINK_GREETING)
         if command:
             entry = b"\2" + protobuf({2: 3, 3: {1: b"", **command}})

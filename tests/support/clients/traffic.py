@@ -1,4 +1,5 @@
-"""Clients for the scenarios that change a cluster's nodes and drives: a load in the background, and a data set at rest."""
+"""Clients for the scenarios that change a cluster's nodes and drives: a load in the background, and a data set at
+rest."""
 
 import contextlib
 import datetime
@@ -21,7 +22,8 @@ WRITES_AFTERWARDS = 10
 
 
 class Load:
-    """Clients that write, read, list and delete at all nodes of a `Lab`, with an SDK's retries, and verify every response."""
+    """Clients that write, read, list and delete at all nodes of a `Lab`, with an SDK's retries, and verify every
+    response."""
 
     def __init__(self, lab, clients=2, has_disk_faults=False):
         self.has_disk_faults = has_disk_faults
@@ -29,7 +31,8 @@ class Load:
 
     @contextlib.contextmanager
     def running(self, others=()):
-        """Runs the clients. Afterwards, all that they have ever written must be intact. The bucket may also hold the keys `others`."""
+        """Runs the clients. Afterwards, all that they have ever written must be intact. The bucket may also hold the
+        keys `others`."""
         stop = threading.Event()
         self.workers = [
             ClusterWorker(

@@ -1,4 +1,5 @@
-"""A disk on which one sector cannot be read until it is written: ext4 on a loop device, whose image a FUSE process serves.
+"""A disk on which one sector cannot be read until it is written: ext4 on a loop device, whose image a FUSE process
+serves.
 
 Unlike an injected error, this reaches io_uring and direct I/O, and stays with the file's blocks when it is renamed."""
 

@@ -29,7 +29,8 @@ def quiet(*command):
 
 
 def enter_mount_namespace():
-    """Hides the further mounts of this thread and its children from the rest of the machine. They end with the last of them.
+    """Hides the further mounts of this thread and its children from the rest of the machine. They end with the last of
+    them.
 
     A container that starts meanwhile would copy them, and keep a disk mounted that its test has unmounted."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
@@ -153,7 +154,8 @@ def frozen(point):
 
 @contextlib.contextmanager
 def unopenable(*paths):
-    """Makes attempts to open these files wait, each for at most 45 s (fs.lease-break-time). Nothing may have them open."""
+    """Makes attempts to open these files wait, each for at most 45 s (fs.lease-break-time). Nothing may have them
+    open."""
     with contextlib.ExitStack() as stack:
         for path in paths:
             file = stack.enter_context(open(path, "rb"))
@@ -175,7 +177,8 @@ def immutable(*paths):
 
 @contextlib.contextmanager
 def intermittent(fault, pause_seconds, fault_seconds):
-    """Enters the context `fault()` again and again, in a thread. The other two functions give the length of each pause and fault."""
+    """Enters the context `fault()` again and again, in a thread. The other two functions give the length of each pause
+    and fault."""
     stop = threading.Event()
 
     def repeat():

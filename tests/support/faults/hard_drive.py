@@ -1,8 +1,8 @@
 """A model of a hard drive, which counts what its one head does: ext4 on a disk of `bad_sector`.
 
-A request *seeks* unless it begins where the last one ended, or so little further on that the head just lets the gap pass. The model
-serves requests in the order of their arrival and has no cache, so a real drive seeks no more often. It takes no time unless it is told
-to: tests assert counts, and compute times from them."""
+A request *seeks* unless it begins where the last one ended, or so little further on that the head just lets the gap
+pass. The model serves requests in the order of their arrival and has no cache, so a real drive seeks no more often. It
+takes no time unless it is told to: tests assert counts, and compute times from them."""
 
 import contextlib
 import dataclasses
@@ -82,7 +82,8 @@ class HardDrive(bad_sector.Disk):
         self._shared[IS_TIMED] = is_timed
 
     def forget_cache(self):
-        """Mounts the file system again, so that inodes and directories come from the drive. Nothing may have it open."""
+        """Mounts the file system again, so that inodes and directories come from the drive. Nothing may have it
+        open."""
         device = subprocess.check_output(
             ["findmnt", "--noheadings", "--output", "SOURCE", self.point], text=True
         ).strip()

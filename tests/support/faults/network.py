@@ -18,7 +18,8 @@ RULES = "table ip faults {\nchain input {\ntype filter hook input priority 0\n%s
 
 @contextlib.contextmanager
 def own_network():
-    """Moves this thread, and the threads and processes that it starts, into a new network namespace with a bridge for the nodes."""
+    """Moves this thread, and the threads and processes that it starts, into a new network namespace with a bridge for
+    the nodes."""
     libc = ctypes.CDLL(None, use_errno=True)
     with open("/proc/thread-self/ns/net") as original:
         assert libc.unshare(CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
@@ -131,7 +132,8 @@ class NetworkLab(Lab):
         return node
 
     def drop(self, node, others, match=""):
-        """Drops the packets between `node` and `others` in both directions: all, or those that fit the nftables expression `match`."""
+        """Drops the packets between `node` and `others` in both directions: all, or those that fit the nftables
+        expression `match`."""
         addresses = ", ".join(other.host for other in others)
         node.nft(RULES % f"ip saddr {{ {addresses} }} {match} drop")
         for other in others:

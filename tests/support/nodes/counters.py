@@ -51,7 +51,8 @@ def table_bytes_written(node):
 
 
 def kernel_counts(nodes, client, operation, **flags):
-    """Runs a workload as `client`. Returns the counts of TRACEPOINTS and the bytes written, per request, over all `nodes`."""
+    """Runs a workload as `client`. Returns the counts of TRACEPOINTS and the bytes written, per request, over all
+    `nodes`."""
     command = ["perf", "stat", "--field-separator=,", "--pid", ",".join(str(node.pid) for node in nodes)]
     for events in TRACEPOINTS.values():
         for event in events:

@@ -1,6 +1,7 @@
 """Clusters of real processes on loopback, for the scenarios in tests/cluster. Needs no root.
 
-Unless a test asks for another shape, each node has two cores and two drives, and S3 requests are signed with a restricted key."""
+Unless a test asks for another shape, each node has two cores and two drives, and S3 requests are signed with a
+restricted key."""
 
 import contextlib
 import json
@@ -61,7 +62,8 @@ def start_together(nodes):
 
 
 class Member(Server):
-    """A node in a `Lab`. `extra_env` is added to its environment at its next start, and each of `drives` is a `--drive`."""
+    """A node in a `Lab`. `extra_env` is added to its environment at its next start, and each of `drives` is a
+    `--drive`."""
 
     # The time limit of `run_command`.
     command_seconds = 180
@@ -257,7 +259,8 @@ class Member(Server):
     def corrupt_again(self, drive):
         """Corrupts a drive that has just been repaired, scrubs, and waits until the node has counted the damage.
 
-        The scrub itself may find none: the node reads back the repaired shards, and may find and repair the damage first."""
+        The scrub itself may find none: the node reads back the repaired shards, and may find and repair the damage
+        first."""
         before = self.drive(drive)["counts"]["corrupt_shards"]
         rot_extents(drive)
         code, output = self.run_command("scrub")

@@ -1,4 +1,5 @@
-"""Throw-away machines that boot systemd under systemd-nspawn, with host names, addresses and empty disks. Needs root."""
+"""Throw-away machines that boot systemd under systemd-nspawn, with host names, addresses and empty disks. Needs
+root."""
 
 import contextlib
 import os
@@ -21,8 +22,9 @@ ENVIRONMENT = {
 }
 DISK_MIB = 8192
 CGROUPS = pathlib.Path("/sys/fs/cgroup")
-# Runs in a mount namespace, and takes flags for systemd-nspawn. The new machine sees this one's /usr, /etc and /var through
-# overlays, which keep all its writes. It starts none of this machine's services, and has no network but loopback.
+# Runs in a mount namespace, and takes flags for systemd-nspawn. The new machine sees this one's /usr, /etc and /var
+# through overlays, which keep all its writes. It starts none of this machine's services, and has no network but
+# loopback.
 BOOT = """
 set -eu
 # This namespace must not keep the file systems of other tests mounted.
@@ -80,7 +82,8 @@ class Machine:
             name,
             *(f"--bind-ro={source}:{path}" for path, source in shared.items()),
         ]
-        # Only systemd can give the machine a unit of its own. Machines in one control group would stop each other's services.
+        # Only systemd can give the machine a unit of its own. Machines in one control group would stop each other's
+        # services.
         if not os.path.isdir("/run/systemd/system"):
             flags.append("--keep-unit")
             self.cgroups = new_cgroups(unique)
@@ -114,7 +117,8 @@ class Machine:
         self.run(f"ip address add {address}/24 dev eth0; ip link set eth0 up")
 
     def attempt(self, script, typed=None):
-        """Runs a script as root, in /root, with Hamster's part of the login profile. It reads `typed` from a terminal."""
+        """Runs a script as root, in /root, with Hamster's part of the login profile. It reads `typed` from a
+        terminal."""
         profile = "for file in /etc/profile.d/hamster*.sh; do [ ! -e $file ] || . $file; done; cd; umask 022\n"
         enter = ["nsenter", "--all", "--root", "--wd", "--target", str(self.pid)]
         command = [*enter, "bash", "-euo", "pipefail", "-c", profile + script]

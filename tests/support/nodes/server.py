@@ -234,8 +234,8 @@ class Server:
             connection.close()
 
     def find_metric(self, name, **labels):
-        """Returns the sum of a metric's series that have the given labels, or None if the node exports no series of that
-        name. Fails if the node does not answer."""
+        """Returns the sum of a metric's series that have the given labels, or None if the node exports no series of
+        that name. Fails if the node does not answer."""
         status, text = self.admin("/metrics")
         assert status == 200, f"cannot read {name}: /metrics at port {self.admin_port} gave {status or 'no answer'}"
         lines = [line for line in text.splitlines() if line.split("{")[0].split(" ")[0] == name]
@@ -245,8 +245,8 @@ class Server:
         return sum(float(line.split()[-1]) for line in lines if all(label in line for label in wanted))
 
     def metric(self, name, **labels):
-        """Returns the sum of a metric's series that have the given labels. Fails if the node does not answer, or does not
-        export the metric."""
+        """Returns the sum of a metric's series that have the given labels. Fails if the node does not answer, or does
+        not export the metric."""
         deadline = time.monotonic() + PUBLISH_SECONDS
         while (found := self.find_metric(name, **labels)) is None:
             assert time.monotonic() < deadline, f"the node at port {self.admin_port} does not export {name}"

@@ -8,7 +8,8 @@ SOURCES = [".cargo", "Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s
 
 
 def copy_sources(directory, changed):
-    """`changed` has the text of each changed file by its path. Only files that differ are written, so that cargo rebuilds little."""
+    """`changed` has the text of each changed file by its path. Only files that differ are written, so that cargo
+    rebuilds little."""
     sources = [path for name in SOURCES for path in [ROOT / name, *(ROOT / name).rglob("*")] if path.is_file()]
     for source in sources:
         name = str(source.relative_to(ROOT))

@@ -7,8 +7,8 @@ import pytest
 
 @dataclasses.dataclass(frozen=True)
 class Variant:
-    """`build` replaces the binary under test, `io` is the default of `--io`, and `denied` has features of faults/sandbox.py.
-    They apply to every node. The other fields describe the cluster of the S3 tests."""
+    """`build` replaces the binary under test, `io` is the default of `--io`, and `denied` has features of
+    faults/sandbox.py. They apply to every node. The other fields describe the cluster of the S3 tests."""
 
     build: str | None = None
     io: str | None = None

@@ -75,8 +75,8 @@ KAFKA = {
 
 
 class Hostile:
-    """Sends `reply()` to each request, unless `script` returns a proper reply for it. `ended` counts the hostile replies that
-    were sent whole, or whose client has hung up."""
+    """Sends `reply()` to each request, unless `script` returns a proper reply for it. `ended` counts the hostile
+    replies that were sent whole, or whose client has hung up."""
 
     def __init__(self, reply, script=lambda *_: None):
         self.reply, self.script, self.ended = reply, script, 0
@@ -140,8 +140,8 @@ def forward(node, head):
 
 
 def broker_until(stage, error_of=lambda request: 0, partitions=1):
-    """Returns the script of a broker with the topic `events`, which turns hostile at the requests of one kind. `error_of` gives
-    the error code for a request to produce."""
+    """Returns the script of a broker with the topic `events`, which turns hostile at the requests of one kind.
+    `error_of` gives the error code for a request to produce."""
 
     def script(server, kind, version, request):
         if kind == stage:

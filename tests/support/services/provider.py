@@ -90,7 +90,8 @@ class Provider:
             return json.load(reply).get("lastToken")
 
     def log_in(self, url, subject):
-        """Goes through the provider's pages as a browser would. Returns the parameters with which it sends the browser back."""
+        """Goes through the provider's pages as a browser would. Returns the parameters with which it sends the browser
+        back."""
         opener, form = self.opener(), None
         while url.startswith(self.issuer):
             try:

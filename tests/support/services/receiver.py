@@ -1,4 +1,5 @@
-"""A webhook that verifies signatures with the library of Standard Webhooks, and what tests need to send events to it."""
+"""A webhook that verifies signatures with the library of Standard Webhooks, and what tests need to send events to
+it."""
 
 import http.server
 import json
@@ -108,7 +109,8 @@ def sequencer(record):
 
 
 def first_arrivals(records):
-    """Returns the records without repetitions, in commit order. Checks that the events of each key first arrived in that order."""
+    """Returns the records without repetitions, in commit order. Checks that the events of each key first arrived in
+    that order."""
     seen, last = {}, {}
     for record in list(records):
         bucket = record["s3"]["bucket"]["name"]

@@ -25,7 +25,8 @@ HEALTHY_DRIVE = {
 
 
 class Node:
-    """The series of one target. Names of metrics are given without `hamster_`, and a span of minutes excludes its end."""
+    """The series of one target. Names of metrics are given without `hamster_`, and a span of minutes excludes its
+    end."""
 
     def __init__(self, name, **labels):
         self.name, self.labels = name, {"job": "hamster", **labels}

@@ -40,7 +40,8 @@ def public_key(key_id="one"):
 
 @contextlib.contextmanager
 def held_issuer(request):
-    """Runs `request(URL of an issuer)`, and yields its future once a node has called that issuer. It answers when the block ends."""
+    """Runs `request(URL of an issuer)`, and yields its future once a node has called that issuer. It answers when the
+    block ends."""
     asked, released = threading.Event(), threading.Event()
 
     class Handler(http.server.BaseHTTPRequestHandler):

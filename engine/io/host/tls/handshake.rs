@@ -168,8 +168,8 @@ async fn run<C: Side>(
     })
 }
 
-/// Lets rustls consume some of `input`, or append a record to `output`. Returns false if it needs more input, or the handshake is
-/// complete.
+/// Lets rustls consume some of `input`, or append a record to `output`. Returns false if it needs more input, or the
+/// handshake is complete.
 fn step(
     connection: &mut impl Side,
     input: &mut Vec<u8>,

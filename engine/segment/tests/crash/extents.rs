@@ -25,8 +25,8 @@ fn an_extent_segment_of_length_0_grows_when_needed() {
     });
 }
 
-/// S21: too short for its published extents. Once its space was no longer withheld, such a file used to take new extents
-/// beyond its end, and to hand out their ranges again when it grew.
+/// S21: too short for its published extents. Once its space was no longer withheld, such a file used to take new
+/// extents beyond its end, and to hand out their ranges again when it grew.
 #[test]
 fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
     run(async |data| {

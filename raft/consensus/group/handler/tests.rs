@@ -77,7 +77,8 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
         }
     });
     executors.expect("starts").join().expect("no core fails");
-    // A follower rightly stops if the leader contradicts committed entries, or sends it a later generation as it starts.
+    // A follower rightly stops if the leader contradicts committed entries, or sends it a later generation as it
+    // starts.
     let is_right = |why: &String| why.contains("diverged") || why.contains("later version");
     let fatal = fatal.lock();
     assert!(fatal.iter().all(is_right), "{fatal:?}");
@@ -180,8 +181,8 @@ fn a_follower_stops_when_the_leader_replaces_a_committed_entry() {
     });
 }
 
-/// Regression: an append that was cancelled while it waited for the disk was not recorded. The next one could then contradict
-/// it, and Raft committed an entry that its log did not hold.
+/// Regression: an append that was cancelled while it waited for the disk was not recorded. The next one could then
+/// contradict it, and Raft committed an entry that its log did not hold.
 #[test]
 fn a_cancelled_append_still_binds_its_leader() {
     on_node(2, async |handler| {
@@ -279,7 +280,8 @@ fn on_lagging_learner<F: Future<Output = ()> + 'static>(
     );
 }
 
-/// Regression: the index of a leader that was replaced lay beyond the log of its successor, and the node stayed behind for ever.
+/// Regression: the index of a leader that was replaced lay beyond the log of its successor, and the node stayed behind
+/// for ever.
 #[test]
 fn a_node_is_behind_until_it_has_applied_the_lowest_read_index() {
     on_lagging_learner(|_, monitor, leader| async move {
@@ -520,7 +522,8 @@ fn no_raft_message_makes_a_node_panic() {
     }
 }
 
-/// Regression: after a lost acknowledgement the leader sent the whole snapshot again, for ever if each installation broke the link.
+/// Regression: after a lost acknowledgement the leader sent the whole snapshot again, for ever if each installation
+/// broke the link.
 #[test]
 fn an_installed_snapshot_is_acknowledged_again_with_the_current_vote() {
     on_node(2, async |handler| {

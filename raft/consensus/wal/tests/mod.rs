@@ -244,8 +244,8 @@ fn forget_marker(directory: &Path) {
 
 /// L21: a last batch that was synced.
 ///
-/// Regression: damage to it counted as a torn write. The node voted without an entry that it had acknowledged, and so helped to
-/// elect a leader that erased the entry from the other logs.
+/// Regression: damage to it counted as a torn write. The node voted without an entry that it had acknowledged, and so
+/// helped to elect a leader that erased the entry from the other logs.
 #[test]
 fn a_damaged_or_shortened_end_is_refused() {
     for case in ["a wrong byte", "a zeroed batch", "a short file", "no file"] {

@@ -373,7 +373,8 @@ impl Sites {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// In version 0.3, a site that returned expired its outdated version, and that marker hid what the clients had written since.
+    /// In version 0.3, a site that returned expired its outdated version, and that marker hid what the clients had
+    /// written since.
     #[test]
     fn no_history_of_two_sites_hides_the_last_write(steps in prop::collection::vec(step(), 1..50)) {
         let mut sites = Sites { worlds: [site(), site()], active: 0, last: None, held: Vec::new() };

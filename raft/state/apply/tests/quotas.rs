@@ -341,7 +341,8 @@ fn a_full_history_stops_the_writes_of_its_folder_before_its_deletes() {
     assert!(rounds > 0);
 }
 
-/// Regression: the events counted towards the tenant's history, so one listener with a read-only key stopped its writes.
+/// Regression: the events counted towards the tenant's history, so one listener with a read-only key stopped its
+/// writes.
 #[test]
 fn the_events_of_a_listener_stay_within_the_quota_and_stop_no_write() {
     for prefix in [TENANT, FOLDER] {

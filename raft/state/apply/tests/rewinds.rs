@@ -1,4 +1,5 @@
-//! Tests of rewinds: what they compare, whose changes they leave alone, the views that they hold, and what a thief can do.
+//! Tests of rewinds: what they compare, whose changes they leave alone, the views that they hold, and what a thief can
+//! do.
 
 use super::views::{
     KEYS, WINDOW_S, expire, history_rows, next_second, present, set_history, state, tag, viewed,

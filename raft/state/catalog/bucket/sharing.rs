@@ -1,6 +1,7 @@
 //! The settings that open a bucket to the public and to browsers: ACLs, the public access block and CORS rules.
 
-/// A bucket's object ownership. One account owns every object, so this decides only whether ACLs apply. Numbers are frozen.
+/// A bucket's object ownership. One account owns every object, so this decides only whether ACLs apply. Numbers are
+/// frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Ownership {

@@ -165,8 +165,8 @@ impl ChangesSince {
     }
 }
 
-/// Returns the second and the value of a key's first undo record from `second` on; `None` if the key has not changed since the
-/// start of that second.
+/// Returns the second and the value of a key's first undo record from `second` on; `None` if the key has not changed
+/// since the start of that second.
 pub(super) fn first_undo_record(
     rows: &impl Reader,
     name: Name<'_>,

@@ -210,7 +210,8 @@ pub enum VersionChange {
     Metadata(Box<NewMetadata>),
 }
 
-/// Makes the current version look newly written, with the same bytes. The fields replace those of its [`VersionRecord`].
+/// Makes the current version look newly written, with the same bytes. The fields replace those of its
+/// [`VersionRecord`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct NewMetadata {
     /// The headers stored with the object.

@@ -259,7 +259,8 @@ impl<R: Reader> Transaction<'_, R> {
         is_beyond.then_some(Outcome::HistoryRefused(HistoryRefusal::QuotaFull))
     }
 
-    /// Whether the quota of a bucket's tenant allows the bucket's record to become `new`. `old` is `None` for a new bucket.
+    /// Whether the quota of a bucket's tenant allows the bucket's record to become `new`. `old` is `None` for a new
+    /// bucket.
     pub(crate) fn bucket_fits_quota(&self, old: Option<&BucketRecord>, new: &BucketRecord) -> bool {
         let Some(tenant) = self.applier.prefixes.tenant_of(&new.name) else {
             return true;

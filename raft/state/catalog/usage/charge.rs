@@ -42,8 +42,8 @@ impl Usage {
         }
     }
 
-    /// Returns the charge for an upload, without its parts. It covers the row of the version that the upload becomes, so
-    /// completing an upload adds nothing.
+    /// Returns the charge for an upload, without its parts. It covers the row of the version that the upload becomes,
+    /// so completing an upload adds nothing.
     pub fn of_upload(name: Name<'_>, upload: &UploadRecord) -> Usage {
         let chosen_bytes = encoded_bytes(upload.headers.as_ref())
             + encoded_bytes(upload.tags.as_ref())

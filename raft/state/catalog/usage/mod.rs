@@ -83,8 +83,8 @@ impl Usage {
         }
     }
 
-    /// Replaces negative counts by 0. Until a record is counted it holds only a difference, and the result is then a lower
-    /// bound of the true usage.
+    /// Replaces negative counts by 0. Until a record is counted it holds only a difference, and the result is then a
+    /// lower bound of the true usage.
     #[must_use]
     pub fn at_least_zero(self) -> Usage {
         self.combine(self, |count, _| count.cast_signed().max(0).cast_unsigned())
@@ -194,7 +194,8 @@ pub struct UsageRecord {
     /// began to track it.
     #[prost(message, required, tag = "1")]
     pub usage: Usage,
-    /// Whether [`Usage::data_only`] is complete. Unset for a bucket from generation 5, until a job has counted its contents.
+    /// Whether [`Usage::data_only`] is complete. Unset for a bucket from generation 5, until a job has counted its
+    /// contents.
     #[prost(bool, tag = "2")]
     pub is_counted: bool,
     /// The quota.
@@ -215,8 +216,8 @@ impl UsageRecord {
         !self.is_counted || self.quota.allows(self.usage, change)
     }
 
-    /// Whether the quota allows a rewind to add this many objects and bytes. Delete markers, uploads and metadata do not
-    /// count here, so that an attacker cannot prevent a rewind with them.
+    /// Whether the quota allows a rewind to add this many objects and bytes. Delete markers, uploads and metadata do
+    /// not count here, so that an attacker cannot prevent a rewind with them.
     pub fn allows_rewind(&self, objects: u64, object_bytes: u64) -> bool {
         let change = Usage {
             objects,

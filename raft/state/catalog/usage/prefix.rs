@@ -1,4 +1,5 @@
-//! The usage and the quotas of prefixes (`s/prefix` rows): a tenant, such as `alice-*`, or a folder, such as `home/alice/`.
+//! The usage and the quotas of prefixes (`s/prefix` rows): a tenant, such as `alice-*`, or a folder, such as
+//! `home/alice/`.
 //!
 //! Rows sort by bucket and key, so a prefix covers one contiguous range of each kind of row. Tenants cannot be nested,
 //! and neither can folders. A write therefore changes at most three records: those of its bucket, its tenant and its

@@ -19,8 +19,8 @@ pub enum VersionKind {
 /// One version of a key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionRecord {
-    /// The version's id, as in the row's key. Apply chooses it, so that the ids of a key ascend in the order of their commits.
-    /// If the version is null or has an alias, clients see this id only as a list marker.
+    /// The version's id, as in the row's key. Apply chooses it, so that the ids of a key ascend in the order of their
+    /// commits. If the version is null or has an alias, clients see this id only as a list marker.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
     /// Whether clients know this version as `null`, because it was written while the bucket did not
@@ -71,8 +71,8 @@ pub struct VersionRecord {
     /// The version's tags.
     #[prost(message, optional, tag = "17")]
     pub tags: Option<Tags>,
-    /// The id of the key's next older version, or all zeros if there is none, so that apply finds it without stepping over
-    /// tombstones. `None` if the row was written in an unversioned bucket, or before this field existed.
+    /// The id of the key's next older version, or all zeros if there is none, so that apply finds it without stepping
+    /// over tombstones. `None` if the row was written in an unversioned bucket, or before this field existed.
     #[prost(message, optional, tag = "18")]
     pub older: Option<Bytes16>,
     /// The id of the next newer version. `None` for the newest, and in rows written before this field existed.

@@ -60,7 +60,8 @@ pub struct DriveRecord {
     /// its own file system. Since generation 8.
     #[prost(uint32, tag = "6")]
     pub file_system: u32,
-    /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
+    /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since
+    /// generation 8.
     #[prost(uint64, tag = "7")]
     pub outage_ms: u64,
     /// The class that the node has detected; see [`DriveRecord::class`]. Since generation 9.
@@ -128,7 +129,8 @@ pub struct MemberRecord {
     /// bring the same number. Set by apply. Since generation 8.
     #[prost(uint32, tag = "17")]
     pub expected_drives: u32,
-    /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
+    /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since
+    /// generation 8.
     #[prost(uint64, tag = "18")]
     pub outage_ms: u64,
 }

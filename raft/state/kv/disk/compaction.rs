@@ -74,7 +74,8 @@ impl Planner {
         self.sweep_level.is_some()
     }
 
-    /// Chooses the next job that can run beside the others and fits into `free_bytes`. The caller must [finish](Self::finish) it.
+    /// Chooses the next job that can run beside the others and fits into `free_bytes`. The caller must
+    /// [finish](Self::finish) it.
     pub fn start(&mut self, levels: &[Level; LEVELS], free_bytes: u64) -> Option<Job> {
         // A sweep has nothing to take from an empty level, unless a job is still filling that level.
         while let Some(level) = self.sweep_level

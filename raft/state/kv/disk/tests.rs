@@ -190,7 +190,8 @@ fn a_table_with_the_contents_of_an_older_one_is_damage() {
     assert!(matches!(all(&kv.snapshot()), Err(Error::StoreDamaged(_))));
 }
 
-/// Regression: only further writes pushed tombstones down, so a mass delete slowed every listing and enlarged the store.
+/// Regression: only further writes pushed tombstones down, so a mass delete slowed every listing and enlarged the
+/// store.
 #[test]
 fn an_idle_store_drops_the_tombstones_of_a_mass_delete() {
     let directory = tempfile::tempdir().unwrap();

@@ -11,7 +11,8 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 
 use crate::state::kv::Yielder;
 
-/// The file in a tree's directory that keeps the number of tombstones across restarts, as a decimal number. It is only a hint.
+/// The file in a tree's directory that keeps the number of tombstones across restarts, as a decimal number. It is only
+/// a hint.
 const COUNT_FILE: &str = "tombstones";
 /// A sweep is due once one in this many stored values is a tombstone.
 const VALUES_PER_TOMBSTONE: u64 = 4;

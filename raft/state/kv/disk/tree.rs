@@ -3,10 +3,11 @@
 //! The writer switches to a new write buffer only between two batches, and a flush adds all its tables atomically, so
 //! the files always hold whole batches. On a full disk the buffers stay in memory, and the threads keep retrying.
 //!
-//! Neither readers nor the writer take a lock of `lsm-tree`: they use the latest [`Version`], which the threads replace.
+//! Neither readers nor the writer take a lock of `lsm-tree`: they use the latest [`Version`], which the threads
+//! replace.
 //!
-//! Index and filter blocks stay in memory only for level 0. In the other levels, which hold nearly all rows, these blocks are
-//! partitioned and share the block cache.
+//! Index and filter blocks stay in memory only for level 0. In the other levels, which hold nearly all rows, these
+//! blocks are partitioned and share the block cache.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -654,7 +655,8 @@ mod tests {
     use super::*;
     use crate::state::kv::Reader;
 
-    /// Regression: `lsm-tree` held this lock for seconds while it chose a merge among thousands of tables, and every read waited.
+    /// Regression: `lsm-tree` held this lock for seconds while it chose a merge among thousands of tables, and every
+    /// read waited.
     #[test]
     fn reads_and_writes_go_on_while_a_merge_holds_the_lock_of_the_tables() {
         let directory = tempfile::tempdir().unwrap();

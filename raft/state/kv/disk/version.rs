@@ -96,7 +96,8 @@ pub struct Version {
 }
 
 impl Version {
-    /// Captures the tree as it is now. `unflushed` are the buffers of the previous version that may not be in tables yet.
+    /// Captures the tree as it is now. `unflushed` are the buffers of the previous version that may not be in tables
+    /// yet.
     pub fn capture(files: &Arc<Files>, unflushed: &[Arc<Memtable>]) -> Version {
         // `lsm-tree` gives no access to the tables of `contents`, so read the tables separately, and retry if a merge
         // has finished in between.

@@ -167,7 +167,7 @@ fn malformed_trailer(what: &str) -> S3Error {
 fn wrong_length() -> S3Error {
     Code::IncompleteBody.with(
         "You did not provide the number of bytes specified by the x-amz-decoded-content-length \
-     HTTP header.",
+         HTTP header.",
     )
 }
 

@@ -21,9 +21,10 @@ fn example(trailer: bool) -> RequestHead {
         )
     };
     head(&format!(
-        "PUT /examplebucket/chunkObject.txt HTTP/1.1\r\nHost: s3.amazonaws.com\r\nx-amz-date: 20130524T000000Z\r\n\
-         x-amz-storage-class: REDUCED_REDUNDANCY\r\nx-amz-content-sha256: {mode}\r\nContent-Encoding: aws-chunked\r\n\
-         x-amz-decoded-content-length: 66560\r\n{more}Authorization: AWS4-HMAC-SHA256 \
+        "PUT /examplebucket/chunkObject.txt HTTP/1.1\r\nHost: s3.amazonaws.com\r\nx-amz-date: \
+         20130524T000000Z\r\nx-amz-storage-class: REDUCED_REDUNDANCY\r\nx-amz-content-sha256: \
+         {mode}\r\nContent-Encoding: aws-chunked\r\nx-amz-decoded-content-length: \
+         66560\r\n{more}Authorization: AWS4-HMAC-SHA256 \
          Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders={signed},Signature={signature}"
     ))
 }

@@ -54,8 +54,8 @@ pub struct NewBucket {
 pub struct SettingRequest {
     /// The bucket.
     pub bucket: String,
-    /// `versioning`, `object-lock`, `encryption`, `storage-class`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`,
-    /// `public-access-block` or `policy`.
+    /// `versioning`, `object-lock`, `encryption`, `storage-class`, `tags`, `cors`, `lifecycle`, `website`,
+    /// `notification`, `replication`, `public-access-block` or `policy`.
     pub setting: String,
     /// S3's document; empty to remove the setting. For versioning it is `Enabled` or `Suspended`, and for encryption
     /// `AES256`.
@@ -161,8 +161,8 @@ fn conclude(bucket: &str, outcome: Outcome) -> RpcResult<Empty> {
             format!("the bucket {bucket} exists: choose another name")
         }
         Outcome::BucketLimitReached { limit } => format!(
-            "cannot create the bucket {bucket}, because the cluster's limit of buckets is {limit}: delete a bucket, or raise \
-             `hamster tune --bucket-limit`"
+            "cannot create the bucket {bucket}, because the cluster's limit of buckets is {limit}: \
+             delete a bucket, or raise `hamster tune --bucket-limit`"
         ),
         Outcome::BucketNotEmpty => format!(
             "the bucket {bucket} is not empty: delete its objects first, with all their versions and delete markers"

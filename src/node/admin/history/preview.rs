@@ -55,7 +55,8 @@ pub struct ChangedSetting {
     pub changed_s: u64,
     /// Who made that change.
     pub caller: String,
-    /// How the setting would lock, expire or replicate the restored objects. If this is present, the operator must agree.
+    /// How the setting would lock, expire or replicate the restored objects. If this is present, the operator must
+    /// agree.
     pub hazard: Option<String>,
 }
 
@@ -80,7 +81,8 @@ pub struct RewindPreview {
     pub skipped: Vec<SkippedKey>,
     /// The sums over this page and the earlier ones. Pass them with the request for the next page.
     pub totals: Option<RewindTotals>,
-    /// On the last page: the settings that have changed after the chosen time, or after the restored objects were written.
+    /// On the last page: the settings that have changed after the chosen time, or after the restored objects were
+    /// written.
     pub settings: Vec<ChangedSetting>,
     /// On the last page: the value to pass as `accepted_settings_ms` to accept those settings.
     pub settings_ms: u64,
@@ -127,7 +129,8 @@ pub(crate) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
 
     let misdated_to_s = report(admin, bucket.name.clone()).await?.misdated_to_s;
     if misdated_to_s.is_some_and(|last_s| rewind.to_s <= last_s) {
-        let warning = "the clock was wrong within the window, so this view may show an earlier state than its name says";
+        let warning = "the clock was wrong within the window, so this view may show an earlier \
+             state than its name says";
         preview.warnings.push(warning.to_owned());
     }
     if admin.metadata.generation() < SHARING_GENERATION {
@@ -221,7 +224,8 @@ impl RewindPreview {
         self.warnings.extend(hazards.into_iter().map(describe));
     }
 
-    /// Adds an obstacle for each quota that the rewind would exceed. Every version counts in full, even if it shares its bytes.
+    /// Adds an obstacle for each quota that the rewind would exceed. Every version counts in full, even if it shares
+    /// its bytes.
     fn check_quota(&mut self, bucket: &BucketRecord, record: &UsageRecord, totals: &RewindTotals) {
         let (more_objects, more_bytes) = match bucket.versioning() {
             Versioning::Unversioned => (

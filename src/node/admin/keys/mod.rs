@@ -618,7 +618,9 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
         .extend(minio::accounts_left_behind(admin, &old, &key));
     if ends_sessions {
         report.warnings.push(
-            "all sessions of the role have ended, because its new trust settings may exclude identities that it trusted before".to_owned(),
+            "all sessions of the role have ended, because its new trust settings may exclude \
+             identities that it trusted before"
+                .to_owned(),
         );
     }
     Ok(report)
@@ -746,8 +748,8 @@ pub(super) async fn revoke(admin: &Admin, request: RevokeRequest) -> RpcResult<R
 fn changes_remain(key: &KeyRecord) -> Option<String> {
     key.is_admin.then(|| {
         format!(
-            "the keys, secrets and policies that {0} has set still work: if {0} was stolen, find them with `hamster audit \
-             --key {0}`",
+            "the keys, secrets and policies that {0} has set still work: if {0} was stolen, find \
+             them with `hamster audit --key {0}`",
             key.name
         )
     })

@@ -199,8 +199,8 @@ pub struct KeyReport {
     pub warnings: Vec<String>,
     /// The claims that a role requires.
     pub oidc_claims: Vec<ClaimRule>,
-    /// When the key or one of its sessions last signed a request, to within ten minutes; absent if no use was recorded. Only
-    /// `ShowKey` and `ListKeys` report it.
+    /// When the key or one of its sessions last signed a request, to within ten minutes; absent if no use was recorded.
+    /// Only `ShowKey` and `ListKeys` report it.
     pub last_used: Option<String>,
     /// For a service account from `mc admin`, the name of the key with which it is disabled and revoked.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -56,8 +56,8 @@ async fn refuse_revoked(admin: &Admin, name: &str, credentials: &Credentials) ->
     // Reviving takes two steps, because `mc admin` has no flag for it, and would not manage a key that `key import`
     // creates.
     let revival = format!(
-        "in two steps: repeat this command with a temporary secret, and then give the old secret to `hamster key import \
-         {name} --access-key-id {} --revive`",
+        "in two steps: repeat this command with a temporary secret, and then give the old secret \
+         to `hamster key import {name} --access-key-id {} --revive`",
         credentials.access_key_id
     );
     keys::revoked::refuse(admin, credentials, &revival).await
@@ -181,14 +181,14 @@ pub(super) fn check_independent(admin: &Admin, key: &KeyRecord) -> RpcResult<()>
     let name = &key.name;
     if let Some(user) = parent_key(key) {
         return Err(refused(format!(
-            "the key {name} is a service account, and gets its permissions from the user {user}: revoke it, and create an \
-             independent key instead"
+            "the key {name} is a service account, and gets its permissions from the user {user}: \
+             revoke it, and create an independent key instead"
         )));
     }
     if let Some(account) = accounts_of(admin, key).first() {
         return Err(refused(format!(
-            "the key {name} has service accounts, such as {}, which would keep their permissions: use `mc admin policy`, \
-             or revoke them first",
+            "the key {name} has service accounts, such as {}, which would keep their permissions: \
+             use `mc admin policy`, or revoke them first",
             account.name
         )));
     }
@@ -399,7 +399,8 @@ pub(super) async fn change_policy(admin: &Admin, request: MinioPolicyRequest) ->
             Outcome::Done => {}
             Outcome::KeyRefused(KeyRefusal::TooMany) => {
                 return Err(refused(format!(
-                    "the named policies would exceed {MINIO_POLICIES_BYTES_MAX} bytes in all: run `mc admin policy remove`"
+                    "the named policies would exceed {MINIO_POLICIES_BYTES_MAX} bytes in all: run \
+                     `mc admin policy remove`"
                 )));
             }
             other => return Err(unexpected(&other)),

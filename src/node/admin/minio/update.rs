@@ -210,8 +210,8 @@ pub(in crate::admin) fn untranslated(key: &KeyRecord) -> Option<String> {
         "keeps an earlier translation, which may be missing a Deny"
     };
     Some(format!(
-        "the key {} {consequence}, because its policies from `mc admin` cannot be translated, for example because they are \
-         too long: shorten or simplify them",
+        "the key {} {consequence}, because its policies from `mc admin` cannot be translated, for \
+         example because they are too long: shorten or simplify them",
         key.name
     ))
 }

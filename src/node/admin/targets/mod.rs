@@ -72,8 +72,8 @@ async fn find(admin: &Admin, name: &str) -> RpcResult<TargetRecord> {
 async fn secret_writer(admin: &Admin) -> RpcResult<SecretWriter> {
     admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
-            "this node does not have the cluster's root credential, which encrypts the secrets of targets: run the command \
-             on a node that serves S3",
+            "this node does not have the cluster's root credential, which encrypts the secrets of \
+             targets: run the command on a node that serves S3",
         )
     })
 }
@@ -95,8 +95,9 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
             format!("the target {name} was changed meanwhile: try again")
         }
         Outcome::TargetRefused(TargetRefusal::InUse) => format!(
-            "rules use the target {name}: `hamster target show {name}` lists them. Remove them from their buckets. A removed rule \
-             disappears a few seconds after its notifications have been delivered or discarded and its gaps acknowledged"
+            "rules use the target {name}: `hamster target show {name}` lists them. Remove them \
+             from their buckets. A removed rule disappears a few seconds after its notifications \
+             have been delivered or discarded and its gaps acknowledged"
         ),
         Outcome::TargetRefused(TargetRefusal::TooManyTargets) => {
             format!("the cluster has {TARGETS_MAX} targets, which is the limit: remove one")
@@ -280,7 +281,8 @@ pub(super) async fn test(
 
     let Some(target) = Target::unlock(record, &admin.secrets.roots.table()) else {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "this node cannot decrypt the secrets of the target {name}: run the command on a node that serves S3, or see `hamster status`"
+            "this node cannot decrypt the secrets of the target {name}: run the command on a node \
+             that serves S3, or see `hamster status`"
         )));
     };
 

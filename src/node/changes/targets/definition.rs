@@ -50,14 +50,34 @@ pub(crate) fn change(
     let old_server = record.server.take();
     let old_receiver = receiver_of_secret(old_server.as_ref(), &secrets);
     let server = match (old_server, request.webhook, request.kafka, request.s3) {
-        (None, Some(settings), None, None) => webhook(WebhookServer::default(), settings, &mut secrets)?,
+        (None, Some(settings), None, None) => {
+            webhook(WebhookServer::default(), settings, &mut secrets)?
+        }
         (None, None, Some(settings), None) => kafka(KafkaServer::default(), settings)?,
         (None, None, None, Some(settings)) => s3(S3Server::default(), settings)?,
-        (Some(TargetServer::Webhook(old)), settings, None, None) => webhook(old, settings.unwrap_or_default(), &mut secrets)?,
-        (Some(TargetServer::Kafka(old)), None, settings, None) => kafka(old, settings.unwrap_or_default())?,
-        (Some(TargetServer::S3(old)), None, None, settings) => s3(old, settings.unwrap_or_default())?,
-        (None, ..) => return Err("a target needs exactly one of --webhook, --kafka and --s3, and only the flags of that kind".to_owned()),
-        (Some(_), ..) => return Err("the kind of a target cannot be changed: give only the flags of its kind, or add another target".to_owned()),
+        (Some(TargetServer::Webhook(old)), settings, None, None) => {
+            webhook(old, settings.unwrap_or_default(), &mut secrets)?
+        }
+        (Some(TargetServer::Kafka(old)), None, settings, None) => {
+            kafka(old, settings.unwrap_or_default())?
+        }
+        (Some(TargetServer::S3(old)), None, None, settings) => {
+            s3(old, settings.unwrap_or_default())?
+        }
+        (None, ..) => {
+            return Err(
+                "a target needs exactly one of --webhook, --kafka and --s3, and \
+                 only the flags of that kind"
+                    .to_owned(),
+            );
+        }
+        (Some(_), ..) => {
+            return Err(
+                "the kind of a target cannot be changed: give only the flags \
+                 of its kind, or add another target"
+                    .to_owned(),
+            );
+        }
     };
 
     match request.secret {
@@ -67,7 +87,11 @@ pub(crate) fn change(
         None if !secrets.password.is_empty()
             && receiver_of_secret(Some(&server), &secrets) != old_receiver =>
         {
-            return Err("the secret would be sent elsewhere: give it again with --secret-file, or remove it with --no-secret".to_owned());
+            return Err(
+                "the secret would be sent elsewhere: give it again with --secret-file, or \
+                 remove it with --no-secret"
+                    .to_owned(),
+            );
         }
         None => {}
     }
@@ -164,7 +188,10 @@ fn webhook(
         secrets.url = url.expose().to_owned();
     }
     let origin = origin_of(&secrets.url).filter(|_| secrets.url.len() <= TEXT_BYTES_MAX);
-    server.origin = origin.ok_or("--webhook needs an http or https URL without a user name, such as https://app.example.com/events")?;
+    server.origin = origin.ok_or(
+        "--webhook needs an http or https URL without a user name, such \
+         as https://app.example.com/events",
+    )?;
 
     server.batch = settings.batch.unwrap_or(server.batch.max(1));
     if !(1..=BATCH_MAX).contains(&server.batch) {

@@ -27,8 +27,8 @@ pub struct TargetRequest {
     pub kafka: Option<KafkaSettings>,
     /// The settings of an S3 server.
     pub s3: Option<S3Settings>,
-    /// A webhook's bearer token, the SASL password, or the secret access key; empty for none. It must be given again whenever it
-    /// would be sent to another server.
+    /// A webhook's bearer token, the SASL password, or the secret access key; empty for none. It must be given again
+    /// whenever it would be sent to another server.
     #[serde(skip_serializing_if = "omit_from_logs")]
     pub secret: Option<SecretText>,
     /// The CA certificates for the server's TLS, as PEM; empty to trust the system's certificates.

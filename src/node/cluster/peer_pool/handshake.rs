@@ -127,7 +127,8 @@ impl PeerPool {
         self.known_members.borrow().verdict(peer)
     }
 
-    /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to this node's hello.
+    /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to this node's
+    /// hello.
     pub async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
         let peer = self.peer_id(hello, key.to_vec());
         let verdict = self.verdict(&peer);

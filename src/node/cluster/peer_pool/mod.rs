@@ -209,7 +209,8 @@ impl PeerPool {
         }
     }
 
-    /// Applies a new member list to the known members, the links and the placement layout. Exits if this node was removed.
+    /// Applies a new member list to the known members, the links and the placement layout. Exits if this node was
+    /// removed.
     pub fn update_members(&self, members: &[Member], settings: &SettingsRecord) {
         for member in members {
             self.known_members

@@ -68,7 +68,8 @@ pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
         .collect()
 }
 
-/// Returns the number of the drive in a directory, if it belongs to the node with this id. Blocks while the drive hangs.
+/// Returns the number of the drive in a directory, if it belongs to the node with this id. Blocks while the drive
+/// hangs.
 ///
 /// # Errors
 /// Returns the cause if the drive's marker cannot be read.
@@ -145,7 +146,8 @@ impl DataDir {
         entries.map(|entry| entry.path.into()).collect()
     }
 
-    /// The numbers and directories of the drives that are on record, but not claimed; empty if the record cannot be read.
+    /// The numbers and directories of the drives that are on record, but not claimed; empty if the record cannot be
+    /// read.
     pub fn unclaimed_drives(&self) -> Vec<(u32, PathBuf)> {
         let unclaimed = self.drive_entries().filter(DriveEntry::is_unclaimed);
         unclaimed

@@ -166,7 +166,7 @@ pub fn examine(
     if marker.node != node {
         return Err(
             "it holds a drive of another node. If that node has lost its data directory, start it \
-                    with an empty one, without `hamster init`"
+             with an empty one, without `hamster init`"
                 .to_owned(),
         );
     }

@@ -30,7 +30,8 @@ impl Volume {
 
         let volume = Volume::find(Path::new("/sys"), device, btrfs_id);
         Ok(volume.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "cannot find a directory's disk in /sys, so its file system counts as a separate disk");
+            tracing::warn!(path = %path.display(), %error, "cannot find a directory's disk in \
+                 /sys, so its file system counts as a separate disk");
             Volume::whole_disk(device)
         }))
     }

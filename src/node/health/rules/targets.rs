@@ -39,7 +39,8 @@ fn check_progress(found: &mut Observations, target: &TargetLoad) {
         let time = duration(Duration::from_millis(*duration_ms));
         found.add(
             CheckKind::TargetFailing,
-            format!("the target {name} has been failing for {time}, with a backlog of {backlog}. For the bucket {bucket}: {error}"),
+            format!("the target {name} has been failing for {time}, with a backlog of {backlog}. \
+                 For the bucket {bucket}: {error}"),
             "fix the target, and it catches up by itself; `hamster target show TARGET` lists its rules",
         );
     } else if age > age_max {
@@ -87,7 +88,10 @@ fn check_gaps(found: &mut Observations, target: &TargetLoad) {
     if target.was_recovered {
         found.add(
             CheckKind::ChangesMissed,
-            format!("the cluster was recovered, so the target {name} may have received changes that the cluster has lost"),
+            format!(
+                "the cluster was recovered, so the target {name} may have received changes \
+                 that the cluster has lost"
+            ),
             next_step,
         );
     }

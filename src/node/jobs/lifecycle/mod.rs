@@ -1,4 +1,5 @@
-//! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules change.
+//! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules
+//! change.
 //!
 //! The job only proposes candidates, and apply decides whether each candidate expires or transitions. The job runs on
 //! the leader, and scans one page of each bucket in turn. It saves its position in each bucket, so that a new leader

@@ -250,7 +250,8 @@ impl Worker {
             let drive = context.cluster.drive(self.source);
             let found = timeout(LOCATE_TIMEOUT, find_places(&drive, &mut shards)).await;
             if let Err(error) = found.unwrap_or(Err(engine::Error::Busy("the drive is too slow"))) {
-                tracing::debug!(drive = %self.source, %error, "cannot find out where shards lie; moving them in any order");
+                tracing::debug!(drive = %self.source, %error, "cannot find out where shards lie; \
+                     moving them in any order");
                 queue.is_answering = false;
             }
         }

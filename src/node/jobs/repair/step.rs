@@ -189,8 +189,8 @@ impl Repairer {
             let advice = if reason == Reason::Transition {
                 "Add drives of its class, or delete objects"
             } else {
-                "If other nodes have more room, lower its node's capacity with `hamster tune`; otherwise add a drive, or \
-                 delete objects"
+                "If other nodes have more room, lower its node's capacity with `hamster tune`; \
+                 otherwise add a drive, or delete objects"
             };
             return Err(format!("{to} is almost full. {advice}").into());
         }
@@ -236,7 +236,8 @@ impl Repairer {
         let reading = shards.budget().background_holder();
         let writing = shards.budget().background_holder();
 
-        // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a client's.
+        // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a
+        // client's.
         let key = KeyResolver::new(&self.keys, None)
             .data_key(old)
             .ok()

@@ -202,7 +202,8 @@ impl Scrub {
         since.elapsed() < FAULT_GRACE
     }
 
-    /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before its progress reaches `end`.
+    /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before its progress reaches
+    /// `end`.
     fn start_step(
         &mut self,
         record: &mut ScrubRecord,

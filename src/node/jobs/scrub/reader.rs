@@ -105,8 +105,8 @@ pub(super) struct DriveReader {
 }
 
 impl DriveReader {
-    /// Continues the pass for about a second, or until its progress reaches `end`. After an error, `step` can be continued
-    /// without another scan of the index.
+    /// Continues the pass for about a second, or until its progress reaches `end`. After an error, `step` can be
+    /// continued without another scan of the index.
     pub(super) async fn advance(self, step: &mut Step, end: Partition) -> Result<(), JobError> {
         let began = now();
         if step.cursor.is_empty() && step.plan.stretch.is_none() {
@@ -202,7 +202,8 @@ impl DriveReader {
         Ok(())
     }
 
-    /// Verifies the next shards of the window, and moves the cursor past them. Returns whether another window is needed.
+    /// Verifies the next shards of the window, and moves the cursor past them. Returns whether another window is
+    /// needed.
     async fn read(&self, stretch: &mut Stretch, step: &mut Step) -> Result<bool, JobError> {
         stretch.fill_batch();
         let Some(last) = stretch.batch.last() else {

@@ -45,7 +45,8 @@ const SCORE_MIN: f64 = 0.5;
 /// How many times as busy a name must be to take over another name's series. The margin keeps equally busy names from
 /// repeatedly replacing each other.
 const TAKEOVER_FACTOR: f64 = 2.0;
-/// The series of a deleted bucket or a revoked key stays for this long after its last request, so that a scrape sees that request.
+/// The series of a deleted bucket or a revoked key stays for this long after its last request, so that a scrape sees
+/// that request.
 const LINGER: Duration = Duration::from_secs(30);
 /// This many transferred bytes count as much as one request, because they cost a node about as much.
 const BYTES_PER_REQUEST: f64 = 65_536.0;

@@ -2,8 +2,8 @@
 //!
 //! 1. The console asks [`start`] for the provider's URL, and keeps the [flow]'s token in its tab.
 //! 2. The provider sends the browser back to the console, which passes the response and the token to [`finish`].
-//! 3. The node redeems the code, verifies the ID token, and begins a session with temporary credentials of a [role](roles).
-//!    A person with several roles first picks one, through [`choose`].
+//! 3. The node redeems the code, verifies the ID token, and begins a session with temporary credentials of a
+//!    [role](roles). A person with several roles first picks one, through [`choose`].
 //!
 //! No cookie is involved, and the browser never sees the ID token or the credentials. Calls to the provider run on
 //! separate threads, so a provider that hangs delays only these routes.
@@ -180,7 +180,8 @@ impl Sso {
         }
     }
 
-    /// Calls the provider for a client. The thread keeps the permits, so a client cannot get them back by disconnecting.
+    /// Calls the provider for a client. The thread keeps the permits, so a client cannot get them back by
+    /// disconnecting.
     async fn call<T: Send + 'static>(
         &self,
         client: Client,
@@ -309,7 +310,8 @@ impl Sso {
             .ok_or_else(|| refused("the provider does not accept its code"))
     }
 
-    /// Remembers a person who has to choose a role, in place of any earlier choice of theirs. Returns the choice's token.
+    /// Remembers a person who has to choose a role, in place of any earlier choice of theirs. Returns the choice's
+    /// token.
     fn await_choice(&self, person: Identified) -> ApiResult<String> {
         let mut choices = self.choices.lock();
         choices.retain(|_, choice| {

@@ -1,4 +1,5 @@
-//! A property test: whatever an operator does with disks, mount points and flags, no drive is overwritten, confused or forgotten.
+//! A property test: whatever an operator does with disks, mount points and flags, no drive is overwritten, confused or
+//! forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -73,8 +73,8 @@ impl Machine {
         })
     }
 
-    /// Returns each drive's number and directory, with `?` if it is missing and `-` if it is retired, then a `!` for each
-    /// flag that was skipped. A second start with the same flags must find the same.
+    /// Returns each drive's number and directory, with `?` if it is missing and `-` if it is retired, then a `!` for
+    /// each flag that was skipped. A second start with the same flags must find the same.
     fn start(&self, flags: &str) -> String {
         let describe = |drives: Drives| {
             let word = |drive: &Drive| {
@@ -128,7 +128,8 @@ impl Machine {
         probe::write_probe_count(&self.path(name), count).unwrap();
     }
 
-    /// Does what `recover` does with metadata that has drives 1, 2, ... at the `recorded` names, and with these `--drive` flags.
+    /// Does what `recover` does with metadata that has drives 1, 2, ... at the `recorded` names, and with these
+    /// `--drive` flags.
     fn adopt(&self, recorded: &str, flags: &str) {
         let drives = (1..)
             .zip(recorded.split_whitespace())
@@ -729,8 +730,8 @@ fn surviving_drives_are_adopted_by_a_new_data_directory() {
     assert_eq!(machine.stores("")[2], 2);
 }
 
-/// V13: regression test. A backup that was restored into a scratch directory took over the drives of the real node, at first
-/// always, and then if the service's `--drive` flags were in the environment.
+/// V13: regression test. A backup that was restored into a scratch directory took over the drives of the real node, at
+/// first always, and then if the service's `--drive` flags were in the environment.
 #[test]
 fn a_start_of_a_restored_data_directory_claims_no_drive() {
     let machine = Machine::with("a");
