@@ -291,7 +291,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_cache_behaves_like_a_list_in_the_order_of_use(calls in prop::collection::vec((0..12_u8, call()), 0..200)) {
+        fn the_cache_behaves_like_a_list_in_the_order_of_use(
+            calls in prop::collection::vec((0..12_u8, call()), 0..200),
+        ) {
             let capacity_bytes = 3 * BYTES_PER_TABLE;
             let mut cache = LruCache::new(capacity_bytes);
             // The keys, values and sizes, oldest first.

@@ -65,7 +65,8 @@ def main():
         for operation in before:
             old, new = before[operation]["p99_ms"], after[operation]["p99_ms"]
             print(
-                f"{operation}: p99 {old:.1f} ms, then {new:.1f} ms: {new / old:.2f} times; failed: {after[operation]['errors']}",
+                f"{operation}: p99 {old:.1f} ms, then {new:.1f} ms: {new / old:.2f} times; "
+                f"failed: {after[operation]['errors']}",
                 flush=True,
             )
         node.shows(lambda status: status["health"]["status"] == "OK", 600)

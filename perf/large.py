@@ -153,7 +153,9 @@ def cost_of_startup(node, objects):
     seconds = node.start(timeout=3600)
     read_bytes = node.disk_bytes()[0]
     return {
-        "start after `kill -9`": f"{seconds:.1f} s, {read_bytes / 1e6:,.0f} MB, {read_bytes / objects:,.0f} bytes per object"
+        "start after `kill -9`": (
+            f"{seconds:.1f} s, {read_bytes / 1e6:,.0f} MB, {read_bytes / objects:,.0f} bytes per object"
+        )
     }
 
 

@@ -129,7 +129,8 @@ def main():
         for method, found in ratios.items():
             error = statistics.stdev(found) / len(found) ** 0.5
             print(
-                f"{method} {size}: {statistics.geometric_mean(found):.3f} ± {error:.3f} times the CPU, {len(found)} rounds",
+                f"{method} {size}: {statistics.geometric_mean(found):.3f} ± {error:.3f} times the CPU, "
+                f"{len(found)} rounds",
                 flush=True,
             )
 

@@ -125,10 +125,16 @@ def chart(results):
                     top + 30 + 12 * (at - len(group) / 2),
                 )
                 parts += [
-                    f'<rect x="{left}" y="{y:.0f}" width="{width:.0f}" height="10" fill="{COLOURS[result["server"]]}"/>',
+                    (
+                        f'<rect x="{left}" y="{y:.0f}" width="{width:.0f}" height="10" '
+                        f'fill="{COLOURS[result["server"]]}"/>'
+                    ),
                     text(left + width + 5, y + 9, cpu(result), 'font-size="10"'),
                 ]
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{90 + 70 * len(scenarios)}" font-family="sans-serif" font-size="12" fill="#222">'
+    head = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{90 + 70 * len(scenarios)}" '
+        'font-family="sans-serif" font-size="12" fill="#222">'
+    )
     return "\n".join([head, '<rect width="100%" height="100%" rx="6" fill="#fff"/>', *parts, "</svg>", ""])
 
 

@@ -371,7 +371,9 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         /// Stored blobs depend on it.
         #[test]
-        fn a_single_parity_shard_equals_the_librarys(data in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..=200), 1..33)) {
+        fn a_single_parity_shard_equals_the_librarys(
+            data in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..=200), 1..33),
+        ) {
             let data: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
             let mut expected = vec![0; 200];
             encode_with_library(&data, &mut [&mut expected], 200).expect("codes");
@@ -380,12 +382,18 @@ mod tests {
 
         /// Covers each profile with parity and every set of m lost shards.
         #[test]
-        fn any_k_shards_restore_every_other(nodes in 3usize..7, length in 1usize..700, short in 0usize..700, seed: u64) {
+        fn any_k_shards_restore_every_other(
+            nodes in 3usize..7,
+            length in 1usize..700,
+            short in 0usize..700,
+            seed: u64,
+        ) {
             let profile = Profile::for_nodes(nodes);
             let k = usize::from(profile.k);
             let length = length * 8;
             let byte = |shard: usize, at: usize| (seed.wrapping_mul(at as u64 + 1) >> (8 * shard % 57)) as u8;
-            let mut shards: Vec<Vec<u8>> = (0..k).map(|shard| (0..length).map(|at| byte(shard, at)).collect()).collect();
+            let mut shards: Vec<Vec<u8>> =
+                (0..k).map(|shard| (0..length).map(|at| byte(shard, at)).collect()).collect();
             shards[k - 1].truncate(length.saturating_sub(short));
             let data: Vec<&[u8]> = shards.iter().map(Vec::as_slice).collect();
             let parity = parity(profile, &data, length);

@@ -88,7 +88,10 @@ macro_rules! add {
 }
 
 macro_rules! step {
-    ($op:ident, $n:expr, $multiply:literal, $plus:literal, $shift:literal, $w:ident, $a:ident, $b:ident, $c:ident, $d:ident) => {{
+    (
+        $op:ident, $n:expr, $multiply:literal, $plus:literal, $shift:literal,
+        $w:ident, $a:ident, $b:ident, $c:ident, $d:ident
+    ) => {{
         const WORD: usize = ($n * $multiply + $plus) % 16;
         const SINE: u32 = T[$n];
         for i in 0..I {

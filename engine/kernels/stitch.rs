@@ -109,7 +109,8 @@ mod tests {
         fn bodies_cut_into_any_chunks_get_the_digests_of_the_reference(
             bodies in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..700), 0..5), 1..=BODIES_MAX),
         ) {
-            let mut digests: Vec<_> = bodies.iter().map(|chunks| (Md5::new(), vec![Sha256::new(); chunks.len()])).collect();
+            let mut digests: Vec<_> =
+                bodies.iter().map(|chunks| (Md5::new(), vec![Sha256::new(); chunks.len()])).collect();
             let mut lanes: Vec<_> = digests.iter_mut().zip(&bodies).map(|((md5, sha256s), chunks)| {
                 Body { md5, sha256s, pieces: chunks.iter().map(Vec::as_slice).enumerate().rev().collect() }
             }).collect();

@@ -386,7 +386,12 @@ impl LogWriter {
     /// Seals the active log at shutdown, in such a way that the next startup may continue it.
     async fn close_log(&self, active: &ActiveSegment) {
         if let Err(error) = write_footer(active, active.batch).await {
-            tracing::warn!(directory = %self.shared.dir.display(), segment = active.id, %error, "cannot seal a log segment; the next startup scans it");
+            tracing::warn!(
+                directory = %self.shared.dir.display(),
+                segment = active.id,
+                %error,
+                "cannot seal a log segment; the next startup scans it"
+            );
         }
     }
 
@@ -398,7 +403,12 @@ impl LogWriter {
         let page = self.preallocator.header_page(log.salt(), log.length);
         let trailer_offset = log.length - PAGE_BYTES as u64;
         if let Err(error) = log.file.write_synced(page, trailer_offset).await {
-            tracing::warn!(directory = %self.shared.dir.display(), segment = log.id, %error, "cannot continue a log segment; starting another");
+            tracing::warn!(
+                directory = %self.shared.dir.display(),
+                segment = log.id,
+                %error,
+                "cannot continue a log segment; starting another"
+            );
             self.shared
                 .state_mut()
                 .logs

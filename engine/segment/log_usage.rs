@@ -475,7 +475,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn the_running_totals_equal_a_recount(steps in proptest::collection::vec((0..4, 1_u32..9, 1_u32..9, 0_u32..4), 0..60)) {
+        fn the_running_totals_equal_a_recount(
+            steps in proptest::collection::vec((0..4, 1_u32..9, 1_u32..9, 0_u32..4), 0..60),
+        ) {
             let mut logs = logs(&[1, 2, 3, 4, 5, 6, 7, 8]);
             let mut tombstones = Vec::new();
             for (kind, id, oldest, width) in steps {
@@ -485,9 +487,15 @@ mod tests {
                     logs.add_tombstone(id, (oldest, oldest + width));
                     tombstones.push((id, (oldest, id.min(oldest + width))));
                 }
-                let needed = |id| tombstones.iter().filter(|it| it.0 == id && logs.tombstone_needed(id, it.1)).count() as u64 * TOMBSTONE_COST;
+                let needed = |id| {
+                    let kept = tombstones.iter().filter(|it| it.0 == id && logs.tombstone_needed(id, it.1));
+                    kept.count() as u64 * TOMBSTONE_COST
+                };
                 proptest::prop_assert!(logs.iter().all(|(id, _)| logs.needed_bytes(id) == needed(id)));
-                proptest::prop_assert_eq!(logs.totals().needed_bytes, logs.iter().map(|(id, _)| needed(id)).sum::<u64>());
+                proptest::prop_assert_eq!(
+                    logs.totals().needed_bytes,
+                    logs.iter().map(|(id, _)| needed(id)).sum::<u64>()
+                );
             }
         }
     }

@@ -248,7 +248,12 @@ impl MissingHeader {
         let page = parts.preallocator.header_page(self.salt, self.length);
         if let Err(error) = self.file.write_synced(page, self.offset).await {
             let directory = parts.shared.dir.display();
-            tracing::warn!(%directory, segment = self.salt.segment, %error, "cannot restore the header of a log segment");
+            tracing::warn!(
+                %directory,
+                segment = self.salt.segment,
+                %error,
+                "cannot restore the header of a log segment"
+            );
         }
     }
 }

@@ -114,7 +114,12 @@ impl ReadBack {
         if let Err(error) = &checked
             && !self.shared.is_dead((Class::Log, id))
         {
-            tracing::warn!(directory = %self.shared.dir.display(), segment = id, %error, "cannot read back a log segment");
+            tracing::warn!(
+                directory = %self.shared.dir.display(),
+                segment = id,
+                %error,
+                "cannot read back a log segment"
+            );
             if let Place::Records(records) = place {
                 self.retry(records);
             }

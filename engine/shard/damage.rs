@@ -50,7 +50,12 @@ impl ShardStore {
             Drive::Remote(drive) => {
                 spawn(async move {
                     if let Err(error) = drive.report_suspect(suspect).await {
-                        tracing::warn!(%blob, drive = %drive.id, %error, "cannot report an unreadable shard to its node");
+                        tracing::warn!(
+                            %blob,
+                            drive = %drive.id,
+                            %error,
+                            "cannot report an unreadable shard to its node"
+                        );
                     }
                 });
             }

@@ -158,7 +158,12 @@ async fn delete_from(drive: &Drive, blob: BlobRef) {
         return;
     };
     if error != Error::Unreachable {
-        tracing::warn!(blob = %blob.data_id, drive = %drive.id(), %error, "cannot delete a shard of an abandoned write");
+        tracing::warn!(
+            blob = %blob.data_id,
+            drive = %drive.id(),
+            %error,
+            "cannot delete a shard of an abandoned write"
+        );
     }
     if let Drive::Local(drive) = drive {
         drive.disk().note_orphans();

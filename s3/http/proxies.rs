@@ -311,7 +311,11 @@ mod tests {
         }
 
         #[test]
-        fn a_network_contains_what_agrees_in_its_leading_bits(network in any::<u32>(), prefix in 1_u32..=32, other in any::<u32>()) {
+        fn a_network_contains_what_agrees_in_its_leading_bits(
+            network in any::<u32>(),
+            prefix in 1_u32..=32,
+            other in any::<u32>(),
+        ) {
             let mask = u32::MAX << (32 - prefix);
             let cidr: Cidr = format!("{}/{prefix}", std::net::Ipv4Addr::from(network & mask)).parse().unwrap();
             prop_assert_eq!(cidr.contains(IpAddr::V4(other.into())), other & mask == network & mask);

@@ -559,7 +559,12 @@ proptest! {
         let theirs = iam_rs::evaluate_policy(&iam_rs::IAMPolicy::from_json(&document(&statements)).unwrap(), &request);
         let max_keys = max_keys.to_string();
         let is_secure = is_secure.to_string();
-        let context = [("aws:Referer", referer), ("aws:SourceIp", address), ("s3:max-keys", &max_keys), ("aws:SecureTransport", &is_secure)];
+        let context = [
+            ("aws:Referer", referer),
+            ("aws:SourceIp", address),
+            ("s3:max-keys", &max_keys),
+            ("aws:SecureTransport", &is_secure),
+        ];
         let ours = match decide(&key("ann", Some(statements)), None, (action, path), &context) {
             (true, _) => iam_rs::Decision::Allow,
             (false, Reason::NoAllow) => iam_rs::Decision::NotApplicable,

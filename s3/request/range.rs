@@ -221,7 +221,11 @@ mod tests {
     proptest! {
         #[test]
         fn a_range_never_leaves_the_object(a in any::<u64>(), b in any::<u64>(), size in any::<u64>(), form in 0..3) {
-            let text = match form { 0 => format!("bytes={a}-{b}"), 1 => format!("bytes={a}-"), _ => format!("bytes=-{a}") };
+            let text = match form {
+                0 => format!("bytes={a}-{b}"),
+                1 => format!("bytes={a}-"),
+                _ => format!("bytes=-{a}"),
+            };
             if let Some(Ok((start, length))) = resolve(&text, size) {
                 prop_assert!((length > 0 || size == 0) && start.checked_add(length).is_some_and(|end| end <= size));
             }

@@ -9,14 +9,15 @@ use hamster_node::generated_docs::{assert_current, escape};
 const INTRODUCTION: &str = "\
 # Commands
 
-This page has the same texts as `hamster help COMMAND`. For example, this asks the node that runs in a data directory for the health of its cluster:
+This page has the same texts as `hamster help COMMAND`. For example, this asks the node that runs in a data
+directory for the health of its cluster:
 
 ```sh
 hamster status --data-dir /var/lib/hamster
 ```
 
-A flag can be written with two dashes or with one. Each flag of `serve`, `quickstart`, `init` and `join` has a variable, such as
-`HAMSTER_TLS_CERT` for `--tls-cert`. The other commands take only `HAMSTER_DATA_DIR`.
+A flag can be written with two dashes or with one. Each flag of `serve`, `quickstart`, `init` and `join` has a
+variable, such as `HAMSTER_TLS_CERT` for `--tls-cert`. The other commands take only `HAMSTER_DATA_DIR`.
 [Configuration](configuration.md) describes the variables, sizes, durations and exit codes.
 ";
 

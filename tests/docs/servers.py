@@ -26,7 +26,8 @@ HOSTS = "127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for name, addres
 DEBIAN_PACKAGES = ("openssh-server", "nginx", "caddy", "prometheus")
 PREPARE = """
 mkdir -p /etc/systemd/system /etc/apt/apt.conf.d /var/cache/apt/archives/partial /usr/local/bin
-echo 'APT::Get::Assume-Yes "true"; APT::Install-Recommends "false"; Dpkg::Use-Pty "false";' >/etc/apt/apt.conf.d/unattended
+echo 'APT::Get::Assume-Yes "true"; APT::Install-Recommends "false"; Dpkg::Use-Pty "false";' \
+    >/etc/apt/apt.conf.d/unattended
 echo force-unsafe-io >>/etc/dpkg/dpkg.cfg
 rm -f /var/lib/man-db/auto-update
 find /packages/debian -maxdepth 1 -name '*.deb' -exec ln -sf -t /var/cache/apt/archives {} +

@@ -96,7 +96,8 @@ def back_up_with_restic(desk, page):
     terminal.run("restic backup documents")
     pruner = desk.administrator(page).run("hamster key create pruner --read backups --write backups")
     terminal.run(
-        f"AWS_ACCESS_KEY_ID={field(pruner, 'access key id')} AWS_SECRET_ACCESS_KEY={field(pruner, 'secret access key')} "
+        f"AWS_ACCESS_KEY_ID={field(pruner, 'access key id')} "
+        f"AWS_SECRET_ACCESS_KEY={field(pruner, 'secret access key')} "
         "restic forget --keep-last 1 --prune"
     )
     assert snapshot not in keys_in("backups")

@@ -87,7 +87,8 @@ def operations(terminals, credentials, read, shells):
     def join(number, flags=""):
         ports = f"-listen 127.0.0.1:79{number + 3}6 -s3 127.0.0.1:900{number - 1} -admin 127.0.0.1:910{number - 1}"
         shells[number] = terminals.start(
-            f'{credentials}hamster serve -data-dir n{number} -node n{number} {ports} -token "$(hamster token -data-dir n1)" {flags}'
+            f"{credentials}hamster serve -data-dir n{number} -node n{number} {ports} "
+            f'-token "$(hamster token -data-dir n1)" {flags}'
         )
         terminals.wait_member(f"n{number}")
 

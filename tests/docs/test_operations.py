@@ -373,7 +373,10 @@ def test_objects_are_encrypted_and_outlive_the_first_master_key(site):
 def test_the_root_credentials_and_the_ca_change_while_keys_keep_working(site):
     client = site["workstation"]
     key = json.loads(site["node-1"].run("hamster key create reader --read trial --json"))
-    as_key = f"AWS_PROFILE=hamster AWS_ACCESS_KEY_ID={key['access_key_id']} AWS_SECRET_ACCESS_KEY={key['secret_access_key']} "
+    as_key = (
+        f"AWS_PROFILE=hamster AWS_ACCESS_KEY_ID={key['access_key_id']} "
+        f"AWS_SECRET_ACCESS_KEY={key['secret_access_key']} "
+    )
     old_url = client.run(AWS + "s3 presign s3://trial/hello.txt")
     with Page("how-to/credentials.md") as page:
         run_section(site, page, "1. Keep the old credentials")

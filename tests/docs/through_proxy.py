@@ -19,7 +19,10 @@ def check_multipart_and_trailing_checksums(client):
     client.run(
         CLIENT + "aws s3 cp - s3://proxied/streamed <large.bin; aws s3 cp s3://proxied/streamed - | cmp - large.bin"
     )
-    put = "aws --debug s3api put-object --bucket proxied --key trailer --body large.bin --checksum-algorithm SHA256 2>debug"
+    put = (
+        "aws --debug s3api put-object --bucket proxied --key trailer --body large.bin "
+        "--checksum-algorithm SHA256 2>debug"
+    )
     stored = json.loads(client.run(CLIENT + put))
     assert stored["ChecksumSHA256"] == client.run("openssl dgst -sha256 -binary large.bin | base64")
     client.run("grep -q STREAMING-UNSIGNED-PAYLOAD-TRAILER debug; grep -q \"Transfer-Encoding': b'chunked\" debug")

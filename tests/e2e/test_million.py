@@ -85,6 +85,7 @@ def test_a_million_objects_are_listed_and_survive_restarts():
     memory = server.memory_bytes() / (1 << 20)
     assert server.stop() == 0
     print(
-        f"million: start {after_stop:.2f} s after SIGTERM, {after_kill:.2f} s after kill -9; {max(rates):,.0f} keys listed per CPU-second; "
+        f"million: start {after_stop:.2f} s after SIGTERM, {after_kill:.2f} s after kill -9; "
+        f"{max(rates):,.0f} keys listed per CPU-second; "
         f"idle {idle:.2%} of a core; {memory:.0f} MiB resident"
     )

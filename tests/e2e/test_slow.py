@@ -255,7 +255,8 @@ def report(title, table, faults, memory, disk, kernel, cuts):
         for (size, method), (p50, p99, count) in sorted(table.items())
     )
     print(
-        f"{title:>9}: {cells}  {memory / MIB:5.0f} MiB, disk {disk / MIB:5.0f} MiB, kernel {kernel / MIB:4.0f} MiB, {len(faults)} failed, {cuts} cut off",
+        f"{title:>9}: {cells}  {memory / MIB:5.0f} MiB, disk {disk / MIB:5.0f} MiB, kernel {kernel / MIB:4.0f} MiB, "
+        f"{len(faults)} failed, {cuts} cut off",
         flush=True,
     )
     for fault in faults[:5]:

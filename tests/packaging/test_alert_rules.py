@@ -21,9 +21,9 @@ FIRING = 'ALERTS{alertstate="firing"}'
 # Findings that the rules do not select by name, because they have alerts that use other metrics, or follow from one.
 ALERTED_OTHERWISE = set(
     """
-    no_quorum no_node_ready metadata_inconsistent critical unavailable lost node_down node_not_ready node_detached node_silent
-    partition link_faulty drive_fault drive_corrupting drive_unstable drive_slow drive_full drive_almost_full history_full
-    job_failing target_failing target_behind notification_refused replication_failed
+    no_quorum no_node_ready metadata_inconsistent critical unavailable lost node_down node_not_ready node_detached
+    node_silent partition link_faulty drive_fault drive_corrupting drive_unstable drive_slow drive_full
+    drive_almost_full history_full job_failing target_failing target_behind notification_refused replication_failed
     """.split()
 )
 # Each of these raises its alert by itself: the metric, its labels, and its value, or for a counter its rate per minute.

@@ -331,7 +331,9 @@ def test_ignored_settings_are_named_without_their_values(minio):
         (
             {"MINIO_CONFIG_ENV_FILE": "/run/secrets/env"},
             {
-                "env": '# A comment\nexport MINIO_ROOT_USER="ann@example.com"\nMINIO_ROOT_PASSWORD=\'a "quoted" \\secret\''
+                "env": (
+                    '# A comment\nexport MINIO_ROOT_USER="ann@example.com"\nMINIO_ROOT_PASSWORD=\'a "quoted" \\secret\''
+                )
             },
         ),
     ],

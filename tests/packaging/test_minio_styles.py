@@ -229,7 +229,10 @@ def test_lobechat_creates_its_bucket_beside_the_server_and_uploads_from_a_browse
 
 def test_spark_reaches_its_public_bucket_by_host_name(up):
     node = up("spark-iceberg")
-    script = f"mc alias set hosted http://minio:9000 {' '.join(node.key)} --path off && echo rows | mc --debug pipe hosted/tables/data"
+    script = (
+        f"mc alias set hosted http://minio:9000 {' '.join(node.key)} --path off && "
+        "echo rows | mc --debug pipe hosted/tables/data"
+    )
     done = node.execute("sh", "-c", script)
     assert done.returncode == 0 and "Host: tables.minio:9000" in done.stdout + done.stderr, done.stderr
     assert node.execute("curl", "-fs", "http://tables.minio:9000/data").stdout == "rows\n"

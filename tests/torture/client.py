@@ -97,7 +97,8 @@ class Connections:
                 return reply
             if time.monotonic() > deadline:
                 raise Violation(
-                    f"{method} {path} {query} has failed for {PATIENCE_SECONDS} s, last at {node.name}: {outcome}, {reply}"
+                    f"{method} {path} {query} has failed for {PATIENCE_SECONDS} s, "
+                    f"last at {node.name}: {outcome}, {reply}"
                 )
             time.sleep(0.2)
 

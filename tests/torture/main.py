@@ -310,7 +310,8 @@ class Torture:
         if differing:
             name = differing[0]
             raise Violation(
-                f"the replica differs in {len(differing)} versions. {name} is {originals.get(name)} here, {copies.get(name)} there"
+                f"the replica differs in {len(differing)} versions. "
+                f"{name} is {originals.get(name)} here, {copies.get(name)} there"
             )
         connections = Connections(replica)
         for ledger in self.ledgers:

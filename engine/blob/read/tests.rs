@@ -35,7 +35,9 @@ proptest! {
                 let start = start.index(len + 1);
                 let end = (start + count).min(len);
                 let range = start as u64..(start + count) as u64;
-                let back = read_to_vec(&shards, &[shards.clone().into()], blob, None, range, LIMIT).await.expect("read");
+                let back = read_to_vec(&shards, &[shards.clone().into()], blob, None, range, LIMIT)
+                    .await
+                    .expect("read");
                 assert!(back == payload[start..end], "{start}..{end} of {len}");
             }
             assert_eq!(shards.budget_free(), BODY_BUDGET_BYTES);

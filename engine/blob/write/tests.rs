@@ -554,7 +554,9 @@ proptest::proptest! {
             let (finished, digests) = writer.finish().await.expect("finished");
             assert_eq!(digests.md5, Some(<::md5::Md5 as ::md5::Digest>::digest(&payload).into()));
             let blob = keep(finished).await;
-            let back = read_to_vec(&shards, &[shards.clone().into()], blob, None, 0..u64::MAX, LIMIT).await.expect("read");
+            let back = read_to_vec(&shards, &[shards.clone().into()], blob, None, 0..u64::MAX, LIMIT)
+                .await
+                .expect("read");
             assert!(back == payload, "{len} bytes differ");
             assert_eq!(shards.budget_free(), BODY_BUDGET_BYTES);
         });

@@ -501,8 +501,11 @@ proptest! {
                 let is_optimal = layout.is_nested && profile.m <= 4;
                 let is_as_usual = layout
                     .usual_placement(partition, wanted)
-                    .is_some_and(|(usual_profile, usual)| layout.is_as_safe((profile, &drives), (usual_profile, &usual)));
-                prop_assert!(layout.is_as_safe((profile, &drives), (profile, &best_drives)) || (!is_optimal && is_as_usual));
+                    .is_some_and(|(usual_profile, usual)| {
+                        layout.is_as_safe((profile, &drives), (usual_profile, &usual))
+                    });
+                let is_as_safe_as_best = layout.is_as_safe((profile, &drives), (profile, &best_drives));
+                prop_assert!(is_as_safe_as_best || (!is_optimal && is_as_usual));
             }
             (placed, best) => prop_assert_eq!(placed, best),
         }

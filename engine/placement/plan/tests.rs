@@ -137,7 +137,10 @@ fn follow(topology: &Topology, mut group: Group) -> Group {
             }
         };
         for target in targets {
-            let is_in_place = matches!(step.action, Action::Move { shard, to } if group.is_damaged(shard) && group.drives[shard] == to);
+            let is_in_place = matches!(
+                step.action,
+                Action::Move { shard, to } if group.is_damaged(shard) && group.drives[shard] == to
+            );
             match topology.condition(*target) {
                 Condition::AlmostFull => assert!(step.reason <= Reason::Drain, "{step:?}"),
                 Condition::Corrupting => assert!(is_in_place, "{step:?}"),
@@ -177,7 +180,9 @@ proptest! {
         let is_readable = group.margin(|drive| topology.is_available(drive)) >= 0;
         let end = follow(&topology, group);
         let layout = &topology.layout;
-        let own = layout.for_group(&end).choose(end.partition, end.profile, |at| layout.drives()[at].role == Role::Active);
+        let own = layout
+            .for_group(&end)
+            .choose(end.partition, end.profile, |at| layout.drives()[at].role == Role::Active);
         let wanted = layout.wanted_profile(&end);
         if is_readable && own.len() == end.profile.shards() {
             prop_assert_eq!(end.damaged, 0);
@@ -189,7 +194,9 @@ proptest! {
         }
         if is_readable && layout.drives().iter().all(|drive| drive.role != Role::Out) && !own.is_empty() {
             prop_assert_eq!(topology.assess(&topology, &end).state, State::Healthy);
-            prop_assert!(end.profile.m >= layout.required_parity() && (end.profile == wanted || !layout.is_optimizing()));
+            prop_assert!(
+                end.profile.m >= layout.required_parity() && (end.profile == wanted || !layout.is_optimizing())
+            );
         }
     }
 

@@ -166,7 +166,9 @@ fn a_missing_file_offers_no_space() {
 proptest! {
     /// No two ranges ever overlap, and every page is either taken or free.
     #[test]
-    fn ranges_never_overlap(steps in proptest::collection::vec((0..7u8, 1..5u64, any::<prop::sample::Index>()), 1..200)) {
+    fn ranges_never_overlap(
+        steps in proptest::collection::vec((0..7u8, 1..5u64, any::<prop::sample::Index>()), 1..200),
+    ) {
         let mut extents = grown(32);
         let mut reserved: Vec<Reservation> = Vec::new();
         let mut published: Vec<Reservation> = Vec::new();

@@ -171,7 +171,9 @@ proptest! {
 
     /// However a batch is damaged, every record replayed from it is one that was written.
     #[test]
-    fn no_damage_yields_a_wrong_record(places in proptest::collection::vec((any::<prop::sample::Index>(), 1..=255u8), 1..5)) {
+    fn no_damage_yields_a_wrong_record(
+        places in proptest::collection::vec((any::<prop::sample::Index>(), 1..=255u8), 1..5),
+    ) {
         let mut bytes = batch_of(1, &[1, 2, 3, 4], 900);
         let clean = match read_batch(&bytes, 0, SALT) {
             Ok(ParsedBatch::Whole { entries, .. }) => entries,
@@ -181,7 +183,8 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
         }
-        if let Ok(ParsedBatch::Whole { entries, .. } | ParsedBatch::Partial { entries, .. }) = read_batch(&bytes, 0, SALT) {
+        let parsed = read_batch(&bytes, 0, SALT);
+        if let Ok(ParsedBatch::Whole { entries, .. } | ParsedBatch::Partial { entries, .. }) = parsed {
             prop_assert!(entries.iter().all(|entry| clean.contains(entry)), "{entries:?}");
         }
     }

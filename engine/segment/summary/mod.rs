@@ -252,7 +252,11 @@ impl Summariser {
             Err(error @ Error::DiskStalled) => Err(error),
             Err(error) => {
                 if !self.shared.is_dead((Class::Log, id)) {
-                    tracing::warn!(path = %path.display(), %error, "cannot summarise a log segment; the next startup reads it");
+                    tracing::warn!(
+                        path = %path.display(),
+                        %error,
+                        "cannot summarise a log segment; the next startup reads it"
+                    );
                 }
                 self.forget(id);
                 Ok(None)

@@ -407,7 +407,11 @@ impl LocalDrive {
             let probe = match result {
                 Ok(()) => Probe::Passed,
                 Err(error) => {
-                    tracing::warn!(drive = %self.id(), %error, "the drive failed a test write and will be tested again");
+                    tracing::warn!(
+                        drive = %self.id(),
+                        %error,
+                        "the drive failed a test write and will be tested again"
+                    );
                     Probe::Failed
                 }
             };

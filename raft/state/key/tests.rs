@@ -123,7 +123,10 @@ fn a_range_ends_after_all_keys_with_its_prefix() {
 proptest! {
     #[test]
     fn rows_sort_in_the_order_of_s3_listings(
-        names in prop::collection::vec(("[ab]{1,2}", "[\u{1}/aü\u{10ffff}]{1,4}", any::<[u8; 16]>(), any::<u16>()), 2..20),
+        names in prop::collection::vec(
+            ("[ab]{1,2}", "[\u{1}/aü\u{10ffff}]{1,4}", any::<[u8; 16]>(), any::<u16>()),
+            2..20,
+        ),
     ) {
         let mut names = names;
         names.sort();
@@ -141,7 +144,10 @@ proptest! {
     }
 
     #[test]
-    fn a_prefix_range_holds_exactly_the_keys_with_that_prefix(prefix in prop::collection::vec(any::<u8>(), 0..4), other in prop::collection::vec(any::<u8>(), 0..6)) {
+    fn a_prefix_range_holds_exactly_the_keys_with_that_prefix(
+        prefix in prop::collection::vec(any::<u8>(), 0..4),
+        other in prop::collection::vec(any::<u8>(), 0..6),
+    ) {
         let prefix = [b"v", prefix.as_slice()].concat();
         let other = [b"v", other.as_slice()].concat();
         let inside = other >= prefix && other < prefix_end(&prefix);

@@ -642,7 +642,9 @@ proptest! {
         prop_assert_eq!(BucketRecord::from_row(&bucket.to_row()).unwrap(), bucket);
         let upload = UploadRecord { upload_id, bucket: name, key, created_ms, ..UploadRecord::default() };
         prop_assert_eq!(UploadRecord::from_row(&upload.to_row()).unwrap(), upload);
-        let reclaim = ReclaimRecord { blobs: vec![ReleasedBlob::new(blob.data_id, blob.partition, &[DriveId(number)])] };
+        let reclaim = ReclaimRecord {
+            blobs: vec![ReleasedBlob::new(blob.data_id, blob.partition, &[DriveId(number)])],
+        };
         prop_assert_eq!(ReclaimRecord::from_row(&reclaim.to_row()).unwrap(), reclaim);
         let part = PartRecord { number, size: blob.size, blob, md5, modified_ms: created_ms, checksum: vec![1] };
         prop_assert_eq!(PartRecord::from_row(&part.to_row()).unwrap(), part);

@@ -272,7 +272,9 @@ fn an_empty_checksum_of_a_completed_part_is_ignored() {
 
 proptest! {
     #[test]
-    fn any_key_that_xml_allows_survives_our_writer_and_our_reader(key in "[\t\n\r -\u{fffd}\u{10000}-\u{10ffff}]{1,40}") {
+    fn any_key_that_xml_allows_survives_our_writer_and_our_reader(
+        key in "[\t\n\r -\u{fffd}\u{10000}-\u{10ffff}]{1,40}",
+    ) {
         let mut out = b"<Delete><Object>".to_vec();
         out.extend_from_slice(b"<Key>");
         crate::xml::write::escape(&key, &mut out);
@@ -281,7 +283,10 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[<>/&;!a-c\\[\\]\"= ?-]{0,60}") {
+    fn no_bytes_make_it_panic(
+        bytes in proptest::collection::vec(any::<u8>(), 0..200),
+        text in "[<>/&;!a-c\\[\\]\"= ?-]{0,60}",
+    ) {
         let _ = delete(&bytes);
         let _ = delete(format!("<Delete>{text}</Delete>").as_bytes());
         let _ = complete(&bytes);

@@ -166,7 +166,13 @@ struct Settings {
     oidc_subject: Vec<String>,
     /// Claim that a token must have, such as groups=admins, with * and ? as wildcards; repeatable. If a name is
     /// repeated, one of its patterns must match
-    #[arg(long, value_name = "NAME=PATTERN", value_parser = parse_claim, requires = "oidc_issuer", help_heading = "Web identity")]
+    #[arg(
+        long,
+        value_name = "NAME=PATTERN",
+        value_parser = parse_claim,
+        requires = "oidc_issuer",
+        help_heading = "Web identity"
+    )]
     oidc_claim: Vec<ClaimRule>,
     /// CA certificates (PEM) for the issuer's HTTPS [default: the system's]
     #[arg(

@@ -303,7 +303,9 @@ mod tests {
         #[test]
         fn the_parts_never_exceed_the_budget(mib in 90_u64..100_000, cores in 1_u16..200) {
             if let Ok(plan) = MemoryPlan::new(Some(mib * MIB), cores, None) {
-                let parts = u64::from(cores) * plan.core.total() as u64 + (plan.replies + plan.row_cache) as u64 + plan.store.total();
+                let parts = u64::from(cores) * plan.core.total() as u64
+                    + (plan.replies + plan.row_cache) as u64
+                    + plan.store.total();
                 prop_assert!(OVERHEAD_BYTES + parts <= mib * MIB, "{plan:?}");
             }
         }

@@ -420,8 +420,8 @@ const REFERENCE_INTRODUCTION: &str = "\
 # Metrics
 
 Each node serves its metrics at `/metrics` on the admin port, and on the `--metrics` port if it has one.
-[Monitor a cluster](../how-to/monitoring.md) shows how to collect them. For example, this query gives the number of nodes that
-can still fail:
+[Monitor a cluster](../how-to/monitoring.md) shows how to collect them. For example, this query gives the number of
+nodes that can still fail:
 
 ```promql
 min(hamster_tolerated_failures{domain=\"node\"})
@@ -430,11 +430,13 @@ min(hamster_tolerated_failures{domain=\"node\"})
 Counters start at zero with the process. Times are in seconds, and sizes are in bytes.
 
 - A *blob* is the data of one object, or of one part of a multipart object.
-- Every node reports the blobs and the sizes of the buckets of the whole cluster, so do not add those metrics up over the nodes.
-- The counters `hamster_bucket_*_total` and `hamster_key_*_total` are the [traffic](health.md#traffic-by-bucket-and-by-key) that
-  one node has served, so do add those up. Each has at most 1,000 series, and one more for the rest, `(other)`.
-- The label `state` of a blob is `healthy`, or one of the states in [Health checks](health.md). The label `reason` is `repair`,
-  `drain`, `spread`, `optimize` or `rebalance`.
+- Every node reports the blobs and the sizes of the buckets of the whole cluster, so do not add those metrics up
+  over the nodes.
+- The counters `hamster_bucket_*_total` and `hamster_key_*_total` are the
+  [traffic](health.md#traffic-by-bucket-and-by-key) that one node has served, so do add those up. Each has at most
+  1,000 series, and one more for the rest, `(other)`.
+- The label `state` of a blob is `healthy`, or one of the states in [Health checks](health.md). The label `reason`
+  is `repair`, `drain`, `spread`, `optimize` or `rebalance`.
 - The label `drive` is the drive's number on its node, and 0 is the data directory.
 - `hamster_node_info` has the node's name. Join it to another metric with `* on (instance) group_left (node_name)`.
 - The label `name` is a job that `hamster jobs --all` lists.

@@ -123,7 +123,12 @@ fn fate(operator: &str, name: &str, values: &[String], caller: Caller<'_>) -> Op
 
     // Use Hamster's own policy engine to find out whether it supports the condition, and to evaluate it for a given
     // value.
-    let statement = json!({"Effect": "Allow", "Action": "s3:*", "Resource": "*", "Condition": {operator: {name: values}}});
+    let statement = json!({
+        "Effect": "Allow",
+        "Action": "s3:*",
+        "Resource": "*",
+        "Condition": {operator: {name: values}},
+    });
     let text = json!({"Version": "2012-10-17", "Statement": statement}).to_string();
     let policy = Policy::parse(&text, Holder::Key).ok()?;
     let holds_for = |value: Option<&str>| {

@@ -139,10 +139,13 @@ pub(super) fn delete(
     let is_marker = version.is_marker && version.id != NULL;
     match replica.delete((key, &version), is_marker.then_some((REPLICA_HEADER, "marker"))) {
         Ok(()) => Ok(true),
-        Err(failure) if failure.status() == Some(403) && version.is_marker && version.id == NULL => Err(Failure::Invalid(
-            "a delete marker with the id null was removed, which replication may not do: remove it \
-             at the replica too".to_owned(),
-        )),
+        Err(failure) if failure.status() == Some(403) && version.is_marker && version.id == NULL => {
+            Err(Failure::Invalid(
+                "a delete marker with the id null was removed, which replication may not do: remove it \
+                 at the replica too"
+                    .to_owned(),
+            ))
+        }
         Err(failure) => Err(failure),
     }
 }

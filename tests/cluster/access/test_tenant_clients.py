@@ -18,7 +18,11 @@ PAGE = """<script type="module">
 const [form, url, other] = %s, results = [], body = new FormData(), file = new Blob([new Uint8Array(3 << 20).fill(7)]);
 Object.entries(form.fields).forEach(field => body.append(...field));
 body.append("file", file, "photo.png");
-for (const [to, options] of [[form.url, {method: "POST", body}], [url, {method: "PUT", body: file}], [other, {method: "PUT", body: file}]])
+for (const [to, options] of [
+    [form.url, {method: "POST", body}],
+    [url, {method: "PUT", body: file}],
+    [other, {method: "PUT", body: file}],
+])
     results.push(await fetch(to, options).then(reply => [reply.status, reply.headers.get("ETag")], () => "blocked"));
 await fetch("/", {method: "POST", body: JSON.stringify(results)});
 </script>"""
@@ -174,7 +178,10 @@ def test_chromium_uploads_across_origins_by_form_and_by_presigned_put(node, tmp_
         }
         s3.put_bucket_cors(Bucket="uploads", CORSConfiguration={"CORSRules": [rule]})
         threading.Thread(target=site.serve_forever).start()
-        flags = "--headless --disable-gpu --no-first-run --disable-background-networking --disable-component-update --disable-sync"
+        flags = (
+            "--headless --disable-gpu --no-first-run --disable-background-networking "
+            "--disable-component-update --disable-sync"
+        )
         browser = subprocess.Popen(
             ["chromium", *flags.split(), *["--no-sandbox"] * (os.geteuid() == 0), f"--user-data-dir={tmp_path}", origin]
         )

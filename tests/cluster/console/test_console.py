@@ -103,7 +103,8 @@ def test_a_late_refusal_of_an_earlier_session_does_not_end_the_next(fresh):
     held = []
     page.route(re.compile("late-request"), lambda route: held.append(route))
     page.evaluate(
-        "async () => { window.late = (await import('./assets/lib/api.js')).admin('late-request').catch((error) => error.status); }"
+        "async () => { window.late = (await import('./assets/lib/api.js')).admin('late-request')"
+        ".catch((error) => error.status); }"
     )
     until(lambda: page.wait_for_timeout(50) or held)
     fresh.button("Sign out").click()

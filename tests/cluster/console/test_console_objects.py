@@ -442,7 +442,10 @@ PDF = (
     b"3 0 obj<</Type/Page/Parent 2 0 R/MediaBox[0 0 200 100]/Contents 4 0 R>>endobj\n"
     b"4 0 obj<</Length 26>>stream\n1 0 0 rg 20 20 160 60 re f\nendstream endobj\ntrailer<</Root 1 0 R>>\n%%EOF"
 )
-THEFT = b'<svg xmlns="http://www.w3.org/2000/svg" width="50" height="50"><script>alert(localStorage.token)</script><circle cx="25" cy="25" r="20"/></svg>'
+THEFT = (
+    b'<svg xmlns="http://www.w3.org/2000/svg" width="50" height="50">'
+    b'<script>alert(localStorage.token)</script><circle cx="25" cy="25" r="20"/></svg>'
+)
 
 
 def test_previews(console, bucket):

@@ -31,10 +31,8 @@ def request(caller, operation, key, body=b""):
         f"{operation}_object", {"Bucket": BUCKET, "Key": key}
     )
     url = urllib.parse.urlsplit(url)
-    return (
-        f"{operation.upper()} {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: {len(body)}\r\n\r\n".encode()
-        + body
-    )
+    head = f"{operation.upper()} {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\n"
+    return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
 @contextlib.contextmanager

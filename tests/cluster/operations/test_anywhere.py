@@ -289,7 +289,8 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
     assert len(cpus) > 1
     # A private tmpfs shows the quota of one CPU in the files of both cgroup versions.
     limit = """mount -t tmpfs none /sys/fs/cgroup && cd /sys/fs/cgroup &&
-        v1=cpu$(sed -n 's/^[0-9]*:cpu\\(,cpuacct\\)\\?://p' /proc/self/cgroup) v2=.$(sed -n 's/^0:://p' /proc/self/cgroup) &&
+        v1=cpu$(sed -n 's/^[0-9]*:cpu\\(,cpuacct\\)\\?://p' /proc/self/cgroup) &&
+        v2=.$(sed -n 's/^0:://p' /proc/self/cgroup) &&
         mkdir -p $v1 $v2 && echo 100000 | tee $v1/cpu.cfs_quota_us >$v1/cpu.cfs_period_us &&
         echo 100000 100000 >$v2/cpu.max && touch $v2/cgroup.controllers && exec "$@" """
     # A node with fewer cores would get --cpus.

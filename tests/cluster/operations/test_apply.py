@@ -181,7 +181,11 @@ BAD_FILES = [
     (KEY + 'expires = "90d"', 5, "give a date"),
 ]  # fmt: skip
 CONFLICTS = [
-    ('[buckets.b12]\nnotification.QueueConfiguration = { Queue = "arn:aws:sqs:::x", Event = "s3:ObjectCreated:*" }', 2, "[targets.x]"),
+    (
+        '[buckets.b12]\nnotification.QueueConfiguration = { Queue = "arn:aws:sqs:::x", Event = "s3:ObjectCreated:*" }',
+        2,
+        "[targets.x]",
+    ),
     ("[buckets.b12]\nencryption = true", 2, "does not encrypt"),
     ("[buckets.locked]\nobject-lock = false", 2, "cannot be turned off"),
     ("[buckets.locked]\nversioning = false", 2, "needs versioning"),

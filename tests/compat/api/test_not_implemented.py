@@ -117,7 +117,10 @@ def test_a_preflight_is_refused_as_without_cors(raw, bucket):
     assert raw.plain("OPTIONS", f"/{bucket}", {"origin": "https://example.com"}).code == "AccessForbidden"
 
 
-FORM = b'--b\r\ncontent-disposition: form-data; name="key"\r\n\r\nk\r\n--b\r\ncontent-disposition: form-data; name="file"\r\n\r\nx\r\n--b--\r\n'
+FORM = (
+    b'--b\r\ncontent-disposition: form-data; name="key"\r\n\r\nk\r\n'
+    b'--b\r\ncontent-disposition: form-data; name="file"\r\n\r\nx\r\n--b--\r\n'
+)
 
 
 def test_a_form_without_credentials_in_its_fields_is_anonymous(s3, raw, bucket):
@@ -127,8 +130,8 @@ def test_a_form_without_credentials_in_its_fields_is_anonymous(s3, raw, bucket):
     with raw.connect() as wire:
         for _ in range(2):
             wire.send(
-                b"POST /%s HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=b\r\ncontent-length: %d\r\n\r\n%s"
-                % (bucket.encode(), len(FORM), FORM)
+                b"POST /%s HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=b\r\n"
+                b"content-length: %d\r\n\r\n%s" % (bucket.encode(), len(FORM), FORM)
             )
             assert wire.final().status == 403, "the connection goes on"
     reply = raw.plain("POST", f"/{bucket}", {}, b"x")

@@ -229,19 +229,51 @@ class HostileTenant:
             ("PutBucketCors", 200, large["cors"]),
             ("PutBucketWebsite", 200, large["website"]),
             ("PutBucketTagging", 204, large["tagging"]),
-            ("TagResource", 204, large["tagging"].replace("Tagging>", "TagResourceRequest>").replace("TagSet>", "Tags>")),
+            (
+                "TagResource",
+                204,
+                large["tagging"].replace("Tagging>", "TagResourceRequest>").replace("TagSet>", "Tags>"),
+            ),
             ("PutBucketAbac", 200, element("AbacStatus", "<Status>Disabled</Status>", padding)),
-            ("PutBucketAccelerateConfiguration", 200, element("AccelerateConfiguration", "<Status>Suspended</Status>", padding)),
+            (
+                "PutBucketAccelerateConfiguration",
+                200,
+                element("AccelerateConfiguration", "<Status>Suspended</Status>", padding),
+            ),
             ("PutBucketLogging", 200, element("BucketLoggingStatus", padding)),
-            ("PutBucketRequestPayment", 200, element("RequestPaymentConfiguration", "<Payer>BucketOwner</Payer>", padding)),
+            (
+                "PutBucketRequestPayment",
+                200,
+                element("RequestPaymentConfiguration", "<Payer>BucketOwner</Payer>", padding),
+            ),
             ("PutBucketVersioning", 200, element("VersioningConfiguration", "<Status>Enabled</Status>", padding)),
-            ("PutObjectLockConfiguration", 200, element("ObjectLockConfiguration", "<ObjectLockEnabled>Enabled</ObjectLockEnabled>", padding)),
-            ("PutPublicAccessBlock", 200, element("PublicAccessBlockConfiguration", "<BlockPublicAcls>true</BlockPublicAcls>", padding)),
-            ("PutBucketOwnershipControls", 200, element("OwnershipControls", "<Rule><ObjectOwnership>ObjectWriter</ObjectOwnership></Rule>", padding)),
-            ("PutBucketDefaultStorageClass", 200, element("DefaultStorageClassConfiguration", element("DefaultStorageClass", "STANDARD"), padding)),
+            (
+                "PutObjectLockConfiguration",
+                200,
+                element("ObjectLockConfiguration", "<ObjectLockEnabled>Enabled</ObjectLockEnabled>", padding),
+            ),
+            (
+                "PutPublicAccessBlock",
+                200,
+                element("PublicAccessBlockConfiguration", "<BlockPublicAcls>true</BlockPublicAcls>", padding),
+            ),
+            (
+                "PutBucketOwnershipControls",
+                200,
+                element("OwnershipControls", "<Rule><ObjectOwnership>ObjectWriter</ObjectOwnership></Rule>", padding),
+            ),
+            (
+                "PutBucketDefaultStorageClass",
+                200,
+                element("DefaultStorageClassConfiguration", element("DefaultStorageClass", "STANDARD"), padding),
+            ),
             ("PutBucketNotificationConfiguration", 400, element("NotificationConfiguration", queue * 100)),
             ("PutBucketReplication", 403, element("ReplicationConfiguration", "<Role/>", replication_rule * 100)),
-            ("PutBucketEncryption", 501, element("ServerSideEncryptionConfiguration", element("Rule", algorithm), padding)),
+            (
+                "PutBucketEncryption",
+                501,
+                element("ServerSideEncryptionConfiguration", element("Rule", algorithm), padding),
+            ),
         ]  # fmt: skip
         forms = [self.form(operation, status, SETTINGS, body=body) for operation, status, body in changes]
         forms.append(self.form("PutBucketAcl", 200, SETTINGS, headers={"x-amz-acl": "private"}))

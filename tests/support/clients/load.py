@@ -235,7 +235,8 @@ def check(session, bucket, key, possible):
     wanted = next((c for c in possible if c), None)
     at = first_difference(content_bytes(wanted), reply.body) if wanted else 0
     raise Lost(
-        f"{key} holds {describe(reply.body)}, which is none of {possible}; first difference from the acknowledged at byte {at}"
+        f"{key} holds {describe(reply.body)}, which is none of {possible}; "
+        f"first difference from the acknowledged at byte {at}"
     )
 
 
@@ -263,6 +264,7 @@ def verify_all(server, bucket, workers, others=()):
         got = [entry for entry in Session(server).list_sizes(bucket) if entry[0] not in others]
         if got != want:
             failures.append(
-                f"the list differs: missing {sorted(set(want) - set(got))[:5]}, extra {sorted(set(got) - set(want))[:5]}"
+                f"the list differs: missing {sorted(set(want) - set(got))[:5]}, "
+                f"extra {sorted(set(got) - set(want))[:5]}"
             )
     return failures

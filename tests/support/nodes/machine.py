@@ -38,7 +38,8 @@ for name in usr etc var; do
     mount -t overlay overlay -o "lowerdir=/$name,upperdir=$PWD/$name,workdir=$PWD/$name.overlay" "tree/$name"
 done
 cp --no-dereference /bin /sbin /lib /lib64 tree/ 2>/dev/null || true
-(cd tree && rm -rf etc/systemd/system etc/fstab etc/hostname etc/dpkg/dpkg.cfg.d etc/apt/apt.conf.d usr/sbin/policy-rc.d)
+(cd tree &&
+    rm -rf etc/systemd/system etc/fstab etc/hostname etc/dpkg/dpkg.cfg.d etc/apt/apt.conf.d usr/sbin/policy-rc.d)
 exec systemd-nspawn --quiet --directory tree --private-network --register no --link-journal no --console pipe "$@" \
     --boot -- systemd.unit=sysinit.target systemd.mask=systemd-tmpfiles-setup.service
 """

@@ -19,7 +19,8 @@ pub struct Next {}
 """
 ROW = """
 /// New.
-Next(Next) = 999, since (crate::limits::GENERATION), Cluster, Internal, known, no_blob, undescribed => Ok(Outcome::Done);
+Next(Next) = 999, since (crate::limits::GENERATION), Cluster, Internal, known, no_blob, undescribed \
+=> Ok(Outcome::Done);
 """
 # Each edit has a file, a pattern that must match once, and its replacement.
 EDITS = [
@@ -34,7 +35,10 @@ EDITS = [
     (
         "src/node/jobs/topology.rs",
         r"(let members = metadata.members\(\);)",
-        rf'if metadata.commit(CommandKind::Next(Default::default())).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1',
+        (
+            "if metadata.commit(CommandKind::Next(Default::default())).await.is_ok() "
+            rf'{{ tracing::info!("{EXECUTED}"); }} \1'
+        ),
     ),
 ]
 

@@ -95,7 +95,8 @@ fn any_op() -> impl Strategy<Value = Op> {
         2 => (upload.clone(), 0..16u8).prop_map(|(upload, parts)| Op::Complete { upload, parts }),
         1 => upload.prop_map(|upload| Op::Abort { upload }),
         1 => (1..=3u16).prop_map(|node| Op::Reclaim { node }),
-        8 => (0..6u8, prop::sample::select(vec![0, 0, 0, 1, 3]), how).prop_map(|(nth, age, how)| Op::Change { nth, age, how }),
+        8 => (0..6u8, prop::sample::select(vec![0, 0, 0, 1, 3]), how)
+            .prop_map(|(nth, age, how)| Op::Change { nth, age, how }),
         1 => (0..12u8).prop_map(|nth| if nth < 3 { Op::RemoveDrive(nth) } else { Op::Restart }),
     ]
 }

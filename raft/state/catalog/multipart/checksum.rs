@@ -83,7 +83,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_combined_crc_is_that_of_all_bytes(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..6)) {
+        fn a_combined_crc_is_that_of_all_bytes(
+            parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..6),
+        ) {
             for algorithm in [Crc32, Crc32c, Crc64Nvme] {
                 let values: Vec<_> = parts.iter().map(|p| hash::Checksum::of(algorithm, p)).collect();
                 let sums: Vec<_> = values.iter().zip(&parts).map(|(v, p)| (v.as_bytes(), p.len() as u64)).collect();
@@ -93,7 +95,9 @@ mod tests {
         }
 
         #[test]
-        fn a_composite_is_that_of_the_values(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..6)) {
+        fn a_composite_is_that_of_the_values(
+            parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..6),
+        ) {
             for algorithm in [Crc32, Crc32c, Sha1, Sha256] {
                 let values: Vec<_> = parts.iter().map(|p| hash::Checksum::of(algorithm, p)).collect();
                 let sums: Vec<_> = values.iter().map(|v| (v.as_bytes(), 1)).collect();

@@ -298,7 +298,11 @@ pub(super) async fn test(
         }
 
         // The test message of AWS's "Event message structure".
-        let document = serde_json::json!({"Service": "Hamster", "Event": "s3:TestEvent", "Time": iso8601_string(unix_ms())});
+        let document = serde_json::json!({
+            "Service": "Hamster",
+            "Event": "s3:TestEvent",
+            "Time": iso8601_string(unix_ms()),
+        });
         connector
             .sink(target)
             .deliver_test(document.to_string())

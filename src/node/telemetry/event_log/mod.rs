@@ -459,7 +459,10 @@ impl EventLog {
 fn finish_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len() + 1);
     for character in text.chars() {
-        let changes_layout = matches!(character, '\u{061c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        let changes_layout = matches!(
+            character,
+            '\u{061c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+        );
         if changes_layout || character.is_control() {
             // Writing to a String can't fail.
             let _ = write!(line, "\\u{:04x}", u32::from(character));

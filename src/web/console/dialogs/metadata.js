@@ -75,7 +75,8 @@ export async function metadataDialog(object) {
     h("fieldset", h("legend", "User metadata"), editor.element),
     h(
       "small",
-      "The object is copied onto itself, and gets a new modification time or version. It keeps its tags, and the retention and the ACL that you may read.",
+      "The object is copied onto itself, and gets a new modification time or version. " +
+        "It keeps its tags, and the retention and the ACL that you may read.",
     ),
   ];
 

@@ -106,7 +106,8 @@ function start(bucket, plan) {
 export async function restoreDialog(bucket, entries, at, view) {
   const isSuspended = (await keepsVersions(bucket)) === "Suspended";
   const effect = at
-    ? `Objects that have been deleted or changed since ${exactTime(at * 1000)} are copied back. Objects that were created later stay.`
+    ? `Objects that have been deleted or changed since ${exactTime(at * 1000)} are copied back. ` +
+      "Objects that were created later stay."
     : "The newest version of each deleted object is copied back. Other objects stay as they are.";
   const content = [
     nameList(entries.map((entry) => `${bucket}/${entry.key}`)),

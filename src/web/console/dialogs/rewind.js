@@ -116,7 +116,8 @@ function describePreview(preview) {
     skipped.count > 0 &&
       notice(
         "warn",
-        `Clients are changing objects right now, so the rewind would skip ${counted(skipped.count, "key")}. Stop them first.`,
+        "Clients are changing objects right now, " +
+          `so the rewind would skip ${counted(skipped.count, "key")}. Stop them first.`,
         skippedList(skipped),
       ),
     // A warning can quote a rule's name, in which a backtick must not pass for a command.

@@ -100,8 +100,11 @@ async function change(verb, label, request) {
   if (!report) return;
 
   if (!report.applied) {
-    const command = `hamster ${verb.toLowerCase()} --node ${report.target.node}${request.drive ? ` --drive ${request.drive}` : ""}`;
-    const nextStep = `Nothing was changed. The console cannot confirm this change: run \`${command}\` on a node's machine.`;
+    const driveFlag = request.drive ? ` --drive ${request.drive}` : "";
+    const command = `hamster ${verb.toLowerCase()} --node ${report.target.node}${driveFlag}`;
+    const nextStep =
+      "Nothing was changed. The console cannot confirm this change: " +
+      `run \`${command}\` on a node's machine.`;
     return dialog(`${title}: not started`, [list(report), notice("warn", prose(nextStep))]);
   }
 

@@ -35,7 +35,8 @@ export async function history({ bucket }, reload) {
     field(
       "Size limit in GiB",
       amount("gib", report.limit_bytes && report.limit_bytes / GIB),
-      "At the limit, objects cannot be replaced or deleted. Empty for no limit. Only an operator on a node can raise or remove it.",
+      "At the limit, objects cannot be replaced or deleted. Empty for no limit. " +
+        "Only an operator on a node can raise or remove it.",
     ),
   ];
 
@@ -54,7 +55,8 @@ export async function history({ bucket }, reload) {
       // Replace the node's message, which refers to command-line flags.
       const message =
         "Nothing was saved. The console cannot raise or remove the limit, because a thief with a key " +
-        `could then fill the cluster. Run \`hamster history ${bucket} --limit ${limitBytes || "none"}\` on a node's machine.`;
+        "could then fill the cluster. " +
+        `Run \`hamster history ${bucket} --limit ${limitBytes || "none"}\` on a node's machine.`;
       throw new Error(message, { cause: error });
     }
   };

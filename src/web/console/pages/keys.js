@@ -152,7 +152,8 @@ async function change(listed, reload) {
 
 async function revoke(key, reload) {
   const effect =
-    "The key stops working immediately on every node, and so do its shared links, its sessions and the service accounts that it has or created. This cannot be undone.";
+    "The key stops working immediately on every node, and so do its shared links, its sessions " +
+    "and the service accounts that it has or created. This cannot be undone.";
   const submit = () => admin("revoke-key", { name: key.name, allows_iam_user: Boolean(key.iam) });
   const report = await dialog(`Revoke ${key.name}?`, h("p", effect), {
     action: "Revoke",

@@ -128,7 +128,8 @@ async function share({ bucket, key, versionId }) {
 async function remove(object) {
   const effect = object.versionId
     ? "This version will be permanently deleted, unless the bucket's history keeps it."
-    : "If the bucket keeps versions or a history, the object can be restored. Otherwise it will be permanently deleted.";
+    : "If the bucket keeps versions or a history, the object can be restored. " +
+      "Otherwise it will be permanently deleted.";
   const submit = () => s3("DELETE", object);
   const title = object.versionId ? "Delete the version?" : "Delete the object?";
   const isDeleted = await dialog(
@@ -148,7 +149,8 @@ async function restore({ bucket, key, versionId }) {
   const submit = async () =>
     copyObject(source, (await s3("HEAD", source)).headers, { bucket, key });
   const effect =
-    "A copy of this version becomes the current one, without its ACL and its retention. If versioning is suspended, the copy replaces the version with the ID null.";
+    "A copy of this version becomes the current one, without its ACL and its retention. " +
+    "If versioning is suspended, the copy replaces the version with the ID null.";
   if (!(await dialog("Restore the version?", h("p", effect), { action: "Restore", submit })))
     return;
 

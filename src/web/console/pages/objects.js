@@ -83,7 +83,8 @@ async function downloadZip(bucket, folder, entries) {
   const total = await measure(bucket, entries, false, ARCHIVE_OBJECTS_MAX);
   if (!total.isComplete || total.keyBytes > ARCHIVE_KEY_BYTES_MAX)
     throw new Error(
-      `A zip file holds up to ${number(ARCHIVE_OBJECTS_MAX)} objects, and fewer with long names. Use a tool such as rclone.`,
+      `A zip file holds up to ${number(ARCHIVE_OBJECTS_MAX)} objects, and fewer with long names. ` +
+        "Use a tool such as rclone.",
     );
 
   const keysOf = (isFolder) =>

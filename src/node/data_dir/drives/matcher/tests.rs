@@ -42,7 +42,9 @@ fn step() -> impl Strategy<Value = Step> {
         1 => place().prop_map(Step::Delete),
         1 => place().prop_map(Step::Spoil),
         1 => (0..6_u32).prop_map(Step::Remove),
-        6 => flags.prop_map(|(given, replaces, names_data_dir, crashes)| Step::Start { given, replaces, names_data_dir, crashes }),
+        6 => flags.prop_map(|(given, replaces, names_data_dir, crashes)| {
+            Step::Start { given, replaces, names_data_dir, crashes }
+        }),
     ]
 }
 
