@@ -4,6 +4,7 @@
 
 mod oneof;
 mod structure;
+mod width;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
