@@ -1,4 +1,4 @@
-//! The metadata store: buckets, objects and cluster members, replicated by one Raft group.
+//! The metadata: buckets, objects and cluster members, replicated by one Raft group.
 //!
 //! [`consensus`] replicates a log of commands. [`state`] is the state machine that applies them to the rows of a
 //! key-value store, which is its only I/O. [`metadata`] is the interface through which each core reads rows and commits

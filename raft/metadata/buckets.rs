@@ -1,5 +1,5 @@
-//! Reads buckets and their usage, and provides the scans for jobs that work bucket by bucket. These scans run on the
-//! reader thread for background jobs, and do not pass the read barrier.
+//! Reads buckets and their usage, and provides the scans for jobs that work bucket by bucket. Most of these scans run
+//! on the reader threads for background jobs, and none passes the read barrier.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

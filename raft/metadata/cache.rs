@@ -52,7 +52,7 @@ pub struct Cache<V> {
     entries: LruCache<CacheEntry<V>>,
     in_flight: HashMap<Rc<[u8]>, InFlightRead<V>, FixedState>,
     weigh: fn(&V) -> usize,
-    /// The number of Raft snapshots that have been installed.
+    /// The number of Raft snapshots that have been installed. It is unrelated to the cluster's epoch.
     epoch: u64,
     /// Log index of the last installed snapshot. Older values are not cached, because no update would correct them.
     epoch_index: u64,

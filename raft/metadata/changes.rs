@@ -1,5 +1,6 @@
-//! Reads targets, change logs and consumers. Unless stated otherwise, these reads do not pass the read barrier. A
-//! node's rows hold only committed changes, so a node that lags behind merely sees the changes later.
+//! Reads targets, change logs and consumers, which [`crate::state::changes`] defines. In this file, a *log* is a
+//! bucket's change log, not the Raft log. Unless stated otherwise, these reads do not pass the read barrier. A node's
+//! rows hold only committed changes, so a node that lags behind merely sees the changes later.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -106,7 +107,7 @@ impl ConsumerState {
 pub struct EventPage {
     /// The log; `None` if the bucket has none.
     pub log: Option<ChangeLog>,
-    /// The cluster's epoch.
+    /// The cluster's epoch, which each recovery raises.
     pub epoch: u32,
     /// The events, with their sequence numbers. If events were trimmed, the list begins later than requested.
     pub events: Vec<(u64, EventRecord)>,
@@ -295,7 +296,7 @@ impl Metadata {
     /// Returns the result of `summarise` for each version of a key, oldest first.
     ///
     /// # Errors
-    /// The bucket name or key is invalid, or the store can't be read.
+    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
     pub async fn key_versions<T: Send + 'static>(
         &self,
         bucket: &str,

@@ -1,9 +1,9 @@
 //! Implements DeleteBucket. The emptiness check runs outside apply, because an emptied bucket may hold millions of
 //! tombstones.
 //!
-//! The proposer commits a fence in the bucket's record, scans the bucket, and includes the fence in
-//! its delete command. Any new version or upload clears the fence, and apply then refuses the
-//! delete. A fence blocks nothing, so a proposer that crashes leaves nothing to clean up.
+//! The proposer commits a *fence*, a unique id, in the bucket's record. It then scans the bucket, and includes the
+//! fence in its delete command. Any new version or upload clears the fence, and apply then refuses the delete. A fence
+//! blocks nothing, so a proposer that crashes leaves nothing to clean up.
 
 use engine::io::{now, sleep};
 
@@ -126,8 +126,8 @@ impl Metadata {
             }
 
             for upload in uploads {
-                // The request passed the throttle only once, but each abort may delete 10,000 parts. So check the
-                // access key's debt before every abort.
+                // The request passed the throttle only once, but each abort may delete 10,000 parts. So before every
+                // abort, wait if the access key has caused too much work in apply (see `Debts`).
                 if let Some(key) = authority.keys.first()
                     && let Some(delay) = self.debts().delay(Debtor::named(Some(&key.name)), now())
                 {

@@ -1,7 +1,9 @@
 //! Reads a bucket's history, which provides point-in-time recovery, and scans it for the background jobs.
 //!
 //! A *view* shows the bucket at one second within its *window*. A second is *sealed* once the history's clock has
-//! reached it, after which its view no longer changes. Times are seconds since 1970.
+//! reached it, after which its view no longer changes. Times are seconds since 1970. See
+//! [`crate::state::catalog::history`] for undo records, retained blobs and rewinds. The type `View` in this file is
+//! unrelated: it gives a reader thread access to the store's rows.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
@@ -104,7 +106,7 @@ pub struct ChangeFilter {
     pub seconds: RangeInclusive<u64>,
 }
 
-/// A batch of keys of `h/` and `x/` rows, and the row at which the scan continues.
+/// A batch of keys of undo records (`h/` rows) and retained blobs (`x/` rows), and the row at which the scan continues.
 pub type HistoryRows = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 impl Metadata {
@@ -224,7 +226,8 @@ impl Metadata {
     /// Returns a key's object in a view, after a read barrier.
     ///
     /// # Errors
-    /// Returns [`crate::Error::NoView`] if the second has no view. Also fails if the key is invalid.
+    /// Returns [`crate::Error::NoView`] if the second has no view. Also fails if the key is invalid, if no leader
+    /// responds, or if the store cannot be read.
     pub async fn resolve_in_view(
         &self,
         bucket: &str,
@@ -307,7 +310,7 @@ impl Metadata {
     /// empty `start` means the first row. Also returns the next `start`, or `None` if the scan is complete.
     ///
     /// # Errors
-    /// Fails if the bucket's name is invalid.
+    /// Fails if the bucket's name is invalid, or if the store cannot be read.
     pub async fn changes_in_history(
         &self,
         filter: ChangeFilter,

@@ -43,8 +43,8 @@ impl Metadata {
             .await
     }
 
-    /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core. The caller must already have
-    /// entered `writers`.
+    /// Proposes a command whose home is this core, and waits for as long as the command may still be executed. The
+    /// caller must already have entered `writers`.
     pub(super) async fn propose_until_resolved_here(
         &self,
         kind: CommandKind,
@@ -84,7 +84,8 @@ impl Metadata {
             "commands are committed on their home core"
         );
 
-        // The caller's core may have seen the new generation before this core has.
+        // Use the later of this core's generation and the node's, because the caller's core may have seen a new
+        // generation before this core has.
         if kind.generation() > self.generation().max(self.0.progress.generation()) {
             engine::reach!("command-awaits-the-upgrade");
             return Err(Error::UpgradeIncomplete(kind.generation()));

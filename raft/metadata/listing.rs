@@ -87,7 +87,7 @@ impl Metadata {
     /// Lists an upload's parts after number `after`; `None` if there is no such upload. See [`list::parts`].
     ///
     /// # Errors
-    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
+    /// Fails if the bucket name or the key is invalid, if no leader responds, or if the store cannot be read.
     pub async fn list_parts(
         &self,
         bucket: &str,

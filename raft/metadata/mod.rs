@@ -1,6 +1,7 @@
 //! The per-core interface to the replicated metadata: commits commands through Raft and serves linearizable reads.
 //!
-//! Each key has a home core: the core that owns its partition, proposes its commands and caches its current object.
+//! Each key has a *home core*: the core that owns its partition, proposes its commands and caches its current object. A
+//! method whose name ends in `_here` runs on the calling core, and does not forward the work to the home core.
 //!
 //! Guarantees:
 //! - Every read sees all writes that were acknowledged before the read began.
@@ -10,8 +11,23 @@
 //!   Aborting").
 //!
 //! Where possible, a key's current object is served from the home core's cache. The *change feed*, a channel from the
-//! apply thread to each core, keeps that cache current. Reader threads read everything else from the store. In a
-//! single-node group, every acknowledgement has passed through this node, so reads need no read index.
+//! apply thread to each core, keeps that cache current. It has nothing to do with a bucket's change log. Reader threads
+//! read everything else from the store.
+//!
+//! A linearizable read first passes the [*read barrier*](Metadata::read_barrier): it waits until this node has applied
+//! every write that was acknowledged before the read began. In a single-node group, every acknowledgement has passed
+//! through this node, so the barrier normally needs no message. A method whose name begins with `local_` skips the
+//! barrier.
+//!
+//! The general methods for reading the store differ as follows:
+//!
+//! | method | read barrier | then waits for all cores | threads |
+//! |---|---|---|---|
+//! | `read_latest`, `read_store` | yes | yes | point reads |
+//! | `scan_store` | yes | yes | clients' scans |
+//! | `read_local` | no | yes | point reads |
+//! | `read_applied` | no | no | point reads |
+//! | `read_in_background`, `scan_for_job` | no | no | background jobs |
 //!
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
@@ -86,7 +102,7 @@ const FEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory for the buckets that each core caches, bytes.
 const BUCKET_CACHE_BYTES: usize = 16 << 20;
 
-/// A request from one core to another.
+/// A request from one core to another. A [`Lifetime`] is the time during which a command may still enter the log.
 pub(crate) enum CoreRequest {
     Commit(Box<(Option<Box<Actor>>, CommandKind, Lifetime)>),
     ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
@@ -163,7 +179,7 @@ struct CoreMetadata {
 
 type MembersWatcher = Box<dyn Fn(&[Member], &SettingsRecord)>;
 
-/// One core's view of the metadata. Cloning shares it; it stays on its core.
+/// One core's handle to the metadata. Cloning shares it; it stays on its core.
 #[derive(Clone)]
 pub struct Metadata(Rc<CoreMetadata>);
 
@@ -176,7 +192,7 @@ pub struct MetadataStats {
     pub buckets: CacheStats,
     /// Commands that wait for their outcome.
     pub pending: usize,
-    /// Blobs that wait for reclaim.
+    /// Unreferenced blobs whose shards are waiting to be deleted.
     pub reclaim_queue: usize,
     /// The last log index that this core has seen.
     pub seen_index: u64,
@@ -205,7 +221,8 @@ impl MetadataInit {
             seen_index: Cell::new(0),
             incarnation: init.incarnation,
             next_command: Cell::new(0),
-            // A random start keeps ids distinct even if a restored data directory repeats an incarnation number.
+            // A random start keeps ids distinct even if a restored data directory repeats an incarnation number. The
+            // start has 61 bits, which leaves room to count within the 62 bits that an id has for its number.
             next_blob: Cell::new(engine::io::random_u64() >> 3),
             reclaim: reclaim::Queue::default(),
             members: RefCell::default(),
@@ -370,7 +387,9 @@ impl Metadata {
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if the command will never be executed. After [`Error::OutcomeUnknown`], the
-    /// command either takes effect before every later command and read, or never takes effect.
+    /// command either takes effect before every later command and read, or never takes effect. [`Error::OutcomeLost`]
+    /// means that the command was executed or cancelled, but this node missed the outcome. After
+    /// [`Error::UpgradeIncomplete`] or [`Error::MetadataFull`], the command was not proposed.
     pub async fn commit(&self, kind: CommandKind) -> Result<Outcome> {
         self.commit_cancellable(kind, CancellationToken::NEVER)
             .await
@@ -435,8 +454,8 @@ impl Metadata {
         lifetime: Lifetime,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
-        // Batches wait for registered writers. A repair does not register, so that a client's write does not wait for
-        // the next batch of repairs.
+        // The proposer delays a batch of commands until the writers that are registered in `writers` have submitted
+        // theirs. A repair does not register, so that a client's write does not wait for the next batch of repairs.
         let is_repair = matches!(kind, CommandKind::ChangeBlob(_));
         let _writer = (!is_repair).then(|| self.0.writers.enter());
 
@@ -455,13 +474,13 @@ impl Metadata {
         }
     }
 
-    /// Returns this core's view of the cluster's members, including removed members.
+    /// Returns the cluster's members as far as this core knows them, including removed members.
     pub fn members(&self) -> Arc<Vec<Member>> {
         self.0.members.borrow().clone()
     }
 
-    /// Returns this core's view of the cluster's encryption settings; `None` if encryption is off. Apply refuses new
-    /// blobs that do not match the settings.
+    /// Returns the cluster's encryption settings as far as this core knows them; `None` if encryption is off. Apply
+    /// refuses new blobs that do not match the settings.
     pub fn encryption(&self) -> Option<EncryptionRecord> {
         self.0.encryption.get()
     }
@@ -511,17 +530,18 @@ impl Metadata {
         Ok(outcome)
     }
 
-    /// Returns the debts that access keys have incurred with expensive commands.
+    /// Returns the [`Debts`] of the access keys. A key's *debt* measures the work that its expensive commands have
+    /// caused in apply. If the debt is too high, the key's later writes must wait.
     pub fn debts(&self) -> &Arc<Debts> {
         &self.0.progress.debts
     }
 
-    /// Returns this core's view of the access keys.
+    /// Returns this core's copy of the access keys.
     pub fn keys(&self) -> &KeyTable {
         &self.0.keys
     }
 
-    /// Returns this core's view of the cluster's settings.
+    /// Returns this core's copy of the cluster's settings.
     pub fn settings(&self) -> Rc<SettingsRecord> {
         self.0.settings.borrow().clone()
     }
@@ -549,7 +569,7 @@ impl Metadata {
     /// Returns the selected version, possibly a delete marker. [`Selector::Current`] selects the newest version.
     ///
     /// # Errors
-    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
+    /// Fails if the bucket name or the key is invalid, if no leader responds, or if the store cannot be read.
     pub async fn resolve(
         &self,
         bucket: &str,
@@ -560,10 +580,10 @@ impl Metadata {
         self.resolve_local(bucket, key, selector).await
     }
 
-    /// Like [`Metadata::resolve`], for a caller that has passed the read barrier.
+    /// Returns the selected version from the key's home core. The caller must already have passed the read barrier.
     ///
     /// # Errors
-    /// Fails as [`Metadata::resolve`] does.
+    /// Fails if the bucket name or the key is invalid, if the home core is too busy, or if the store cannot be read.
     pub async fn resolve_local(
         &self,
         bucket: &str,
@@ -598,8 +618,8 @@ impl Metadata {
         Ok(output)
     }
 
-    /// Like [`Metadata::read_latest`], but without the read barrier. It needs no quorum, and `read` sees only the
-    /// entries that this node has applied.
+    /// Runs `read` on a reader thread without a read barrier. It needs no quorum, and `read` sees only the entries that
+    /// this node has applied.
     pub async fn read_applied<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
@@ -608,7 +628,7 @@ impl Metadata {
         Ok(output)
     }
 
-    /// Like [`Metadata::read_applied`], but on the threads for background jobs, so that no client waits for `read`.
+    /// Runs `read` on the threads for background jobs, so that no client waits for it, and without a read barrier.
     /// `read` may scan as many rows as one [`crate::state::kv::ScanBudget`] allows.
     pub async fn read_in_background<T: Send + 'static>(
         &self,
@@ -626,7 +646,8 @@ impl Metadata {
         self.read_local(read).await
     }
 
-    /// Like [`Metadata::read_store`] for a scan; see [`Readers::scan`].
+    /// Runs a scan in chunks after a read barrier (see [`Readers::scan`]), and then waits until every core has caught
+    /// up.
     async fn scan_store<T: Send + 'static>(
         &self,
         chunk: impl FnMut(&reader_pool::View<'_>) -> Result<Option<T>> + Send + 'static,
@@ -653,7 +674,7 @@ impl Metadata {
         Ok(output)
     }
 
-    /// Waits until every core has processed all updates announced so far.
+    /// Waits until every core has processed all updates that apply has sent to the change feeds so far.
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if a core does not catch up in time.
@@ -669,10 +690,10 @@ impl Metadata {
         })
     }
 
-    /// Returns an upload in progress.
+    /// Returns an upload in progress, after a read barrier.
     ///
     /// # Errors
-    /// Fails if the bucket name or the key is invalid, or if the store cannot be read.
+    /// Fails if the bucket name or the key is invalid, if no leader responds, or if the store cannot be read.
     pub async fn upload(
         &self,
         bucket: &str,

@@ -49,7 +49,8 @@ pub(super) struct ReadIndexQueue {
     answered: Event,
     /// How long the last request took.
     round_trip: Cell<Duration>,
-    /// The number of unknown outcomes that had been reported when the latest completed barrier began.
+    /// The number of unknown outcomes that had been reported when the latest completed barrier began. If more have been
+    /// reported since, the next barrier must request a read index.
     settled: Cell<u64>,
     /// The connection to the leader. Set only on the Raft core, once the group has started.
     raft: OnceCell<RaftHandle>,
@@ -116,7 +117,8 @@ impl Metadata {
     ) -> Result<(Option<Arc<VersionRecord>>, Option<T>)> {
         let index = self.read_index();
 
-        // Note how far both cores have got before resolving, so that the presumed version reflects at least that index.
+        // Note up to which log index the home core and this core are current, before resolving. The version that is
+        // resolved next then reflects at least that index.
         let progress = &self.0.progress;
         let home = self.home_of(bucket, key);
         let visible = progress

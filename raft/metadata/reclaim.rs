@@ -88,8 +88,8 @@ impl Metadata {
         spawn(self.clone().reclaim_loop(reclaimer));
     }
 
-    /// Whether the rows have passed their last consistency check. Only then may shards that no row refers to be
-    /// deleted.
+    /// Whether the rows have passed their last consistency check. Only then may
+    /// shards that no row refers to be deleted.
     pub fn is_trusted(&self) -> bool {
         self.0.progress.durability.lock().trust == Trust::Sound
     }
@@ -105,8 +105,8 @@ impl Metadata {
         self.0.progress.durability.lock().failed_checks
     }
 
-    /// Waits until the metadata mirrors have every change that any read has seen so far. Call it before deleting a
-    /// shard.
+    /// Waits until the mirrors (the copies of the metadata on the drives) have every change that any read has seen so
+    /// far. Call it before deleting a shard, so that no mirror still refers to the shard.
     ///
     /// # Errors
     /// Fails if the mirrors do not catch up in time, or if the rows are not [trusted](Metadata::is_trusted).

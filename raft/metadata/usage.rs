@@ -93,7 +93,8 @@ impl Metadata {
         };
         let (sum, (tracked, generation)) = self.sum_rows(starts.to_vec(), read_tracked).await?;
 
-        // In earlier generations apply does not track the size of metadata, so a count of it would become wrong.
+        // Before `QUOTA_GENERATION`, apply does not track the size of metadata, so a count of that size would become
+        // wrong with the next write.
         let has_metadata = generation >= QUOTA_GENERATION;
         let mut initial = sum - tracked;
         if !has_metadata {

@@ -1,9 +1,10 @@
 //! Checks the metadata rows for consistency, and writes the checkpoints. One pass over the rows does both.
 //!
-//! A *check* recounts and hashes the rows. It is due when the log has outgrown the last checkpoint, when that
-//! checkpoint is too old, when a scrub is requested, and when a mirror is renewed. The node then asks all members to
-//! check their rows at the same log entry, and compares the hashes. Without a quorum, the node checks only its own
-//! rows.
+//! A *check* [recounts](crate::state::cluster::recount) and hashes the rows. It is due when the log has outgrown the
+//! last checkpoint, when that checkpoint is too old, when a scrub is requested, and when a mirror must be rewritten to
+//! erase old data (a *renewal*). The node then asks all members to check their rows at the same log entry, and compares
+//! the hashes. When apply reaches that entry, it *pins* the rows: it keeps a snapshot of the store for the check.
+//! Without a quorum, the node checks only its own rows.
 //!
 //! A check is [paced](super::pace) unless it is urgent.
 //!
@@ -57,8 +58,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// rollback.
 const ROLLBACK_SEGMENTS: usize = 32;
 /// A checkpoint is due once the entries after the last checkpoint are as large as that checkpoint's uncompressed rows.
-/// It is also due once the log on disk is this many times as large as those rows. A single write takes a whole page of
-/// the log, and so causes less than 1 KiB of compressed checkpoint to be written.
+/// It is also due once the log on disk, with its padding, is this many times as large as those rows. A write that
+/// shares its batch with no other takes a whole page of the log. With this factor, each such write causes less than 1
+/// KiB of compressed checkpoint to be written.
 const LOG_BYTES_PER_ROW_BYTE: u64 = 2;
 /// A check becomes urgent once the log has grown to this multiple of the length at which the check was due.
 const URGENT_GROWTH: f64 = 1.5;
@@ -166,7 +168,12 @@ impl Checker {
         }
     }
 
-    /// Returns the index up to which the log may be purged.
+    /// Returns the index up to which the log may be purged. The first case that applies decides:
+    /// 1. If the disk is full or the log is damaged, purge up to the newest checkpoint, or further if none can be
+    ///    written.
+    /// 2. If an upgrade may still be rolled back, keep the log until it has more than [`ROLLBACK_SEGMENTS`] segments.
+    /// 3. If the disk is nearly full, purge up to the newest checkpoint.
+    /// 4. Normally, purge up to the older of two checkpoints.
     pub fn purge_limit(&self) -> u64 {
         let log = self.raft.wal.stats();
         let may_roll_back = self.signals().lock().settings.generation() < CHECK_GENERATION;
@@ -506,8 +513,9 @@ impl Checker {
 
     /// Asks all members to check their rows, and returns this node's rows at the entry that begins the check.
     async fn begin_on_all_members(&self) -> Option<Snapshot> {
-        // On a full disk, every new entry makes a check due, so the check itself must not write an entry. Rows that
-        // have failed a check are an exception, because only a comparison with the other members can clear them.
+        // On a full disk, every new entry makes a check due, so a check that wrote an entry would cause the next check.
+        // Rows that have failed a check are an exception, because only a comparison with the other members can clear
+        // them.
         let must_not_write = self.raft.wal.stats().disk_full && !self.signals().has_failed_check();
         if must_not_write || !self.can_compare() || !self.propose(None).await {
             return None;
@@ -708,8 +716,8 @@ impl Checker {
                 .iter()
                 .all(|record| record.is_some_and(|record| record.index >= index));
 
-            // Stop waiting early if the log must be purged. If the other members stay silent, the result is the same
-            // anyway.
+            // Stop waiting early if the log must be purged, because the purge needs this checkpoint. If the other
+            // members stay silent, waiting until the deadline would give the same result.
             let gives_up_early = agreement == Agreement::Unopposed
                 && began.elapsed() >= 2 * COMMAND_TIMEOUT
                 && self.must_purge_log()

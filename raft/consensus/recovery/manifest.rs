@@ -1,4 +1,5 @@
-//! The mirror manifest: a file on every working drive that says which drives hold current mirrors of the metadata.
+//! The mirror manifest: a file on every working drive that says which drives hold current [mirrors](super::mirrors) of
+//! the metadata. On disk, the file is called `roster`.
 //!
 //! A mirror cannot detect by itself that it fell behind while its drive was hanging or missing. The manifests on the
 //! other drives show this, and the [newest] manifest is authoritative.
@@ -79,7 +80,8 @@ impl MirrorManifest {
         self.copies.contains(&drive) || self.trailing.contains(&drive)
     }
 
-    /// Returns a tip that the node's log had reached when the manifest was written. The log may have gone further.
+    /// Returns a [`LogTip`] that the node's log had reached when the manifest was written. The log may have gone
+    /// further.
     pub fn tip(&self) -> LogTip {
         let history = self.history.clone();
         let history = history.unwrap_or_else(|| TimelineHistory::of_timeline(self.timeline));
@@ -91,7 +93,8 @@ impl MirrorManifest {
 }
 
 /// Returns the newest manifest, which is the one with the highest applied index among those that no operator has
-/// abandoned. The manifest's number only breaks ties, because it is derived from the wall clock.
+/// abandoned by choosing another timeline. The manifest's number is derived from the wall clock, which may be wrong, so
+/// the number only breaks ties.
 pub fn newest<'a>(
     manifests: impl Iterator<Item = &'a MirrorManifest> + Clone,
 ) -> Option<&'a MirrorManifest> {

@@ -13,7 +13,7 @@
 //! founds the group again. The `recovery` module of the node crate decides which step to take when, and has a table of
 //! all the mechanisms that detect stale metadata.
 //!
-//! Terms:
+//! Definitions:
 //! - The *rows* are the key-value pairs in the metadata store.
 //! - The *only voter* is a node that is a quorum on its own, such as a single server.
 //! - The *tip* of a log is its last entry, together with the timeline history that led to that entry.

@@ -1,8 +1,9 @@
 //! Builds the latest possible metadata from the data that is left on the disks of a stopped node, for a recovery.
 //!
-//! Any intact store, checkpoint or backup can be the *base*. The intact parts of all logs are then applied to the base,
-//! so one log can bridge a bad sector in another. One of the logs must [contain](super::timeline::LogTip::contains) all
-//! the others, because only then do equal entry ids mean equal entries.
+//! Any intact store, checkpoint or backup can be the *base*. The intact parts of all logs, their [runs](Run), are then
+//! applied to the base, so one log can bridge a bad sector in another. One of the logs must
+//! [contain](super::timeline::LogTip::contains) all the others, because only then do equal entry ids mean equal
+//! entries.
 //!
 //! An encrypted mirror is taken into account even if its master key is not given. If the result would be worse without
 //! that mirror, the salvage fails and reports which key is missing. It never falls back to older metadata.
@@ -211,8 +212,9 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     Ok(findings)
 }
 
-/// Returns the epochs of the intact, non-empty stores, and of the intact checkpoints among `files`. A store that ends
-/// before the start of the logs is ignored, because it says nothing about the epoch of those logs.
+/// Returns the epochs of the intact, non-empty stores, and of the intact checkpoints among `files`. Each recovery
+/// raises the epoch. A store that ends before the start of the logs is ignored, because it says nothing about the epoch
+/// of those logs.
 async fn epochs(
     stores: &[Snapshot],
     logs: &[SalvagedLog],

@@ -1,5 +1,6 @@
 //! The Raft write-ahead log: one ordered stream of entries, votes, and commit, truncate and purge markers, stored in
-//! segment files.
+//! segment files. These segments are unrelated to the segments that hold shards. To *purge* is to drop the oldest
+//! entries, and to *truncate* is to drop the newest.
 //!
 //! Writes use group commit. [`Wal::append`] only buffers its entries. One task writes and syncs all pending records as
 //! a *batch* and then notifies all waiters, so the number of syncs does not grow with the number of writers.
@@ -206,6 +207,7 @@ struct OpenLog {
     lost_file: OnceCell<String>,
     /// The disk had no space for the next segment.
     disk_full: Cell<bool>,
+    /// See [`Wal::expect_purges`].
     expects_purges: Cell<bool>,
     /// The total size of all outstanding [claims](Wal::claim_room).
     claimed_bytes: Cell<u64>,

@@ -1,4 +1,5 @@
-//! Crash recovery of the Raft log: replays its segments at startup, and discards a torn last write.
+//! Crash recovery of the Raft log: replays its segments at startup, and discards a torn last write. The recovery of a
+//! cluster is a different matter, and is in `consensus/recovery/`.
 //!
 //! The states that recovery may find, and its action for each:
 //!
@@ -27,8 +28,8 @@
 //! | L21 | fewer batches than the sync marker names        | an acknowledged end was damaged or cut off        | refuse                                    |
 //! | L22 | no sync marker, or an unreadable one            | a crash before its first write, or during a write | go by the segments alone                  |
 //!
-//! A sealed segment that has a [summary](super::summary) is not read, so damage inside that segment (L16, L17) is found
-//! only later.
+//! A segment that is no longer written and has a [summary](super::summary) is not read, so damage inside that segment
+//! (L16, L17) is found only later.
 //!
 //! L21 takes precedence over the rows that discard a torn write. Without a sync marker, a missing end of the log is
 //! detected only by comparing the log with the store's applied state (`reconcile/mod.rs`).
@@ -143,6 +144,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     let files = open_segments(directory).await?;
     let marker = Marker::read(directory).await;
 
+    // Whether the last file that was examined has remains of a write after its last complete batch.
     let mut is_dirty = false;
     for (position, found) in files.iter().enumerate() {
         let SegmentFile { id, len, .. } = *found;
@@ -498,7 +500,8 @@ async fn finish_recovery(
     if let Some(active) = recovered.segments.last() {
         let from = recovered.position;
         let to = active.bytes.min(from + MAX_BATCH_BYTES);
-        // If blank segments follow, `is_dirty` does not describe the active segment, so assume that it is dirty.
+        // Zero the end if it is dirty. If blank segments follow, `is_dirty` describes the last of them and not the
+        // active segment, so assume that the active segment is dirty.
         engine::reach!("wal-tail-zeroed", is_dirty);
         if from < to && (is_dirty || !recovered.blanks.is_empty()) {
             segment::zero(&active.file, from, to).await?;

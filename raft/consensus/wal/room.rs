@@ -63,7 +63,8 @@ impl Wal {
         let state = self.0.state.borrow();
         let claimed_bytes = self.0.claimed_bytes.get();
         let room = match (&state.next, state.segments.back()) {
-            // The next segment is ready and nothing is claimed, so no purge could make more room.
+            // The next segment is ready and nothing is claimed. No purge could make more room than that, so waiting
+            // would be useless.
             (Some(_), _) if claimed_bytes == 0 => return true,
             (Some(next), _) => next.bytes,
             (None, Some(active)) => active.bytes.saturating_sub(state.position),

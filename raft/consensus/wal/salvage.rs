@@ -2,8 +2,8 @@
 //! is in.
 //!
 //! The result is a list of *runs* of consecutive entries. A run ends wherever the log is damaged, because the lost
-//! batch may have replaced the entries before it. A run can therefore be applied to a set of rows only if the run
-//! itself contains the last entry of those rows.
+//! batch may have replaced the entries before it. A run can therefore be applied to the rows of a store or a checkpoint
+//! only if the run itself contains the last entry that was applied to those rows.
 
 use std::collections::BTreeMap;
 use std::io;

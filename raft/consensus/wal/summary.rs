@@ -1,4 +1,5 @@
-//! Summaries of sealed segments, which allow startup to skip reading those segments.
+//! Summaries of the Raft log's sealed segments, which allow startup to skip reading those segments. They are unrelated
+//! to the summaries of the shards' segments in the `engine` crate.
 //!
 //! A segment is *sealed* once a later segment has a batch, and never changes after that. A background task reads each
 //! sealed segment back, and writes its summary to a file next to the segment. After startup, the same task slowly
@@ -9,8 +10,8 @@
 //! summaries.
 //!
 //! The file is one batch of [records](super::record) with the salt of the segment. It contains the segment's records in
-//! their original order, except that entries have no payload, and only the last commit marker is kept. Numbers are
-//! little-endian:
+//! their original order, with two exceptions: entries have no payload, and only the last commit marker is kept, at the
+//! end. Numbers are little-endian:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -202,7 +203,11 @@ impl Wal {
         self.verify_next_in(Verification::Due).await
     }
 
-    /// Like [`Wal::summarise_next`], but verifies one of the segments that startup skipped.
+    /// Reads back one of the sealed segments of which startup read only the summary. Returns false if there is no such
+    /// segment.
+    ///
+    /// # Errors
+    /// Fails as [`Wal::summarise_next`] does.
     pub async fn verify_next(&self) -> io::Result<bool> {
         self.verify_next_in(Verification::Skipped).await
     }

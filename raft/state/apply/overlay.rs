@@ -10,7 +10,8 @@ use crate::Result;
 use crate::limits::ROW_WORK_BYTES;
 use crate::state::kv::{Batch, Reader, Slice, Visit, scan_with_changes};
 
-/// The rows that the state machine adds to each batch: the applied state and the digest.
+/// The number of rows that the state machine adds to each batch: the applied state, and the
+/// [digest](crate::consensus::recovery::freshness::digest), a running hash of the applied log entries.
 const BOOKKEEPING_ROWS: usize = 2;
 
 /// The rows of `base` with buffered changes on top.
@@ -45,7 +46,8 @@ impl<'a, R: Reader> Overlay<'a, R> {
 
     /// Returns the work so far: the size of all rows that were read or written, plus [`ROW_WORK_BYTES`] for each row.
     ///
-    /// Tombstones count too, so the result differs from node to node. No outcome or row may depend on it.
+    /// Scanned tombstones count too, and each node's store drops them at different times, so the result differs between
+    /// nodes. No outcome or row may depend on it.
     pub fn work_bytes(&self) -> u64 {
         self.work_bytes.get()
     }

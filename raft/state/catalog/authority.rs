@@ -45,6 +45,7 @@ impl Authorised {
         self.kind.as_ref()?.describe()
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         self.kind
             .as_ref()

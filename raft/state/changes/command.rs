@@ -36,6 +36,7 @@ impl ChangeTarget {
         Some(format!("{action} the target {}", self.name))
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         self.new.as_ref().is_none_or(|new| new.server.is_some())
     }
@@ -156,6 +157,7 @@ impl SteerConsumer {
         Some(action.to_owned())
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         Steering::try_from(self.steering).is_ok()
     }

@@ -67,6 +67,7 @@ impl ConsumerRecord {
     /// Whether the consumer has ended, and has nothing left to clean up or to report. `epoch` is the cluster's current
     /// epoch.
     pub fn is_removable(&self, epoch: u32) -> bool {
+        // A consumer of notifications (one without a `rule`) that may have missed events is kept, to report that.
         let has_gap = self.progress.missed > 0 || self.epoch != epoch;
         let has_rows = self.waiting > 0 || self.failed > 0;
         self.has_ended() && !has_rows && (self.rule.is_some() || !has_gap)

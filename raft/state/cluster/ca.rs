@@ -102,6 +102,7 @@ impl ChangeCa {
         }
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         self.step.is_some()
     }

@@ -73,6 +73,7 @@ impl ChangeDriveClasses {
         (!self.is_detected).then(|| format!("change the class of drives of member {}", self.node))
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         let mut classes = self.classes.values();
         classes.all(|class| StoredDriveClass::is_valid(*class))

@@ -68,12 +68,13 @@ impl Record for BackupRecord {
 /// them, so reusing a number could repeat an id.
 const INCARNATION_GAP: u32 = 1 << 16;
 
-/// The conditions under which a recovery is made.
+/// The facts about a recovery that the caller supplies, because the rows do not show them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Terms {
     /// Whether the rows are known to have every acknowledged write, so that nobody needs to confirm the recovery.
     pub is_lossless: bool,
-    /// The epoch that is recorded on the node's drives. The recovery chooses a higher epoch.
+    /// The highest [epoch](SettingsRecord::epoch) that is recorded on the node's drives. The recovery chooses a higher
+    /// epoch.
     pub epoch_of_drives: u32,
     /// See [`SettingsRecord::keeps_orphans_until_ms`].
     pub keeps_orphans_until_ms: u64,
@@ -83,8 +84,9 @@ pub struct Terms {
 /// record, which gets this `nonce`. `end` is the term and the index of the last log entry that the rows include, and
 /// `now_ms` is the current time.
 ///
-/// The other members become detached. They are also set to draining, so that the survivor can accept writes on its own.
-/// Their shards count again once they are readmitted.
+/// The other members become *detached*: they are left out until they are readmitted. They are also set to draining, so
+/// that the survivor can accept writes on its own. Their shards count again once they are readmitted. Members that were
+/// joining or leaving are removed.
 pub fn refound(
     rows: &impl Reader,
     survivor: &Member,

@@ -3,8 +3,8 @@
 //!
 //! When an upgraded cluster reaches [`STRETCHED_ROOT_GENERATION`](crate::state::generation::STRETCHED_ROOT_GENERATION),
 //! apply sets [`SettingsRecord::is_converting_secrets`]. Each member then converts its fingerprint, and the secrets of
-//! access keys and targets are encrypted again. Finally, [`EraseOldSecrets`] makes every node renew the mirrors on its
-//! drives, whose logs and checkpoints still hold the old values.
+//! access keys and targets are encrypted again. Finally, [`EraseOldSecrets`] makes every node rewrite the mirrors on
+//! its drives, whose logs and checkpoints still hold the old values.
 
 use std::sync::Arc;
 

@@ -237,6 +237,7 @@ impl ChangeTopology {
         })
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         TopologyChange::try_from(self.change).is_ok()
     }

@@ -1,9 +1,9 @@
 //! Remembers long runs of tombstones, so that scans seek past them.
 //!
-//! The store drops a tombstone only when compaction moves it to the last level, which may never happen for a prefix
-//! that was filled and then emptied. A scan that encounters a long run reports where the run begins. Another thread
-//! then measures the run and records it as a *gap*. A later write into a gap splits the gap. Gaps are kept in memory
-//! only, and forgetting a gap only makes scans slower.
+//! The store drops a tombstone only when a merge moves it to the last level, which may never happen for a prefix that
+//! was filled and then emptied. A scan that encounters a long run reports where the run begins. Another thread then
+//! measures the run and records it as a *gap*. A later write into a gap splits the gap. Gaps are kept in memory only,
+//! and forgetting a gap only makes scans slower.
 
 use std::ops::ControlFlow;
 

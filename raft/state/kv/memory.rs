@@ -36,7 +36,7 @@ impl MemoryKv {
         Self::default()
     }
 
-    /// Makes writes fail until the rows are replaced, as after a compaction has hit a bad sector.
+    /// Makes writes fail until the rows are replaced, as after a merge of the on-disk store has hit a bad sector.
     pub fn damage(&self) {
         self.state().is_damaged = true;
     }
@@ -137,7 +137,7 @@ impl Kv for MemoryKv {
 
     fn persist(&self) -> Result<()> {
         let mut state = self.state();
-        // Stands in for compaction.
+        // Drop the tombstones, as a merge of the on-disk store would.
         Arc::make_mut(&mut state.rows).retain(|_, value| !value.is_empty());
         state.persisted = state.rows.clone();
         state.pending.clear();

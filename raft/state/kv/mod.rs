@@ -1,11 +1,13 @@
 //! The interface to the key-value store that holds the metadata: an ordered map from bytes to bytes.
 //!
 //! A [`Batch`] is atomic, both in visibility and across crashes. A crash loses only a suffix of the batches written
-//! since the last [`Kv::persist`]. Rows are consistent with each other only when read through one snapshot. A damaged
-//! store returns errors, never wrong rows, until [`Kv::replace`] replaces its rows.
+//! since the last [`Kv::persist`]. A *snapshot* shows the rows at one point in time, and is not a Raft snapshot. Rows
+//! are consistent with each other only when read through one snapshot. A damaged store returns errors, never wrong
+//! rows, until [`Kv::replace`] replaces its rows.
 //!
-//! A deleted row leaves a tombstone until compaction drops it, and scans step over tombstones. A tombstone is stored as
-//! an empty value, which no real row has, so that a [`ScanBudget`] can count tombstones and pause a scan among them.
+//! A deleted row leaves a tombstone until the store's background merges drop it, and scans step over tombstones. A
+//! tombstone is stored as an empty value, which no real row has, so that a [`ScanBudget`] can count tombstones and
+//! pause a scan among them.
 //!
 //! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
 
@@ -52,8 +54,8 @@ pub trait Reader {
         })
     }
 
-    /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Members differ in their tombstones, so
-    /// apply must not use this method.
+    /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Each member's store drops its tombstones
+    /// at different times, so apply must not use this method.
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
 }
 

@@ -110,7 +110,7 @@ struct Staged {
     /// Why the store is closed, if it is. Snapshots share this cell, and reopening replaces it, so snapshots from
     /// before a rebuild stay closed.
     damage: Arc<OnceLock<Error>>,
-    /// The known runs of tombstones. Snapshots share them too.
+    /// The known [gaps](super::gaps), which are long runs of tombstones. Snapshots share them too.
     gaps: Arc<Gaps>,
     measurement: Measurement,
 }

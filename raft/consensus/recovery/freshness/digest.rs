@@ -1,8 +1,9 @@
 //! Detects a member whose applied entries have diverged from the leader's.
 //!
-//! Every member keeps a running hash, its *digest*, of the stamped entries that it applies. The leader puts its latest
-//! digest into each entry's stamp, and apply compares that digest with its own before it executes the entry. Every
-//! startup commits an entry, so a member that has diverged stops again at every startup.
+//! Every member keeps a running hash, its *digest*, of the entries that it applies and that have a *stamp* (the fields
+//! that the leader adds to an entry). The leader puts its latest digest into each entry's stamp, and apply compares
+//! that digest with its own before it executes the entry. Every startup commits an entry, so a member that has diverged
+//! stops again at every startup.
 
 use std::collections::VecDeque;
 

@@ -25,7 +25,10 @@
 //! | F16 | start committed | apply rejected the start: the previous incarnation is not recorded | stale       |
 //! | F17 | start committed | apply accepted the start                                           | fresh       |
 //!
-//! An *incarnation* is one run of the node. Each incarnation commits a *start* entry through Raft.
+//! An *incarnation* is one run of the node. Each incarnation commits a *start* entry through Raft, and records it in
+//! the data directory's [*incarnation log*](incarnations). The *founder* is the node on which `hamster init` ran. A
+//! node is *resynchronising* if it has discarded a damaged log or store, and is fetching the metadata from the cluster
+//! again.
 //!
 //! [`reconcile`](super::reconcile) checks that the log and the store belong together. The `recovery` module of the node
 //! crate lists the other detectors.

@@ -1,8 +1,8 @@
 //! Finds the files of stopped mirrors that do not have the [`Protection`] that the cluster requires.
 //!
-//! A mirror stops when its drive fills up or fails, which can also happen in the middle of a renewal. Its files then
-//! remain until enough other mirrors are in place. Those files may contain unencrypted object names, and restoring from
-//! them may need the earlier master key.
+//! A mirror stops when its drive fills up or fails, which can also happen in the middle of a [renewal](super::renewal).
+//! Its files then remain until enough other mirrors are in place. Those files may contain unencrypted object names, and
+//! restoring from them may need the earlier master key.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -54,7 +54,8 @@ pub struct Mirror {
     pub is_stopped: Cell<bool>,
     /// Whether the mirror's task has finished, and no longer uses any file.
     pub has_ended: Cell<bool>,
-    /// The last round of catching up that the mirror has begun.
+    /// The last round of catching up that the mirror has begun. The manager begins a round whenever trailing mirrors
+    /// should catch up.
     pub round: Cell<u64>,
     log: RefCell<Option<Wal>>,
     /// `None` until the mirror is open.
@@ -117,7 +118,7 @@ impl Mirror {
         durable.map_or(0, |id| id.index)
     }
 
-    /// Whether all files of the mirror are known to have this protection.
+    /// Whether all files of the mirror are known to have this [`Protection`].
     pub fn has_protection(&self, protection: Protection) -> bool {
         let renewal = self.renewal.get();
         renewal.is_some_and(|renewal| renewal.has_reached(protection))

@@ -1,5 +1,6 @@
 //! Keeps mirrors of the checkpoint and the log on the drives, so that a node can be restored from its drives alone. The
-//! documentation and `status` call the mirrors "copies of the metadata".
+//! documentation and `status` call the mirrors "copies of the metadata". The *manifest* on each drive
+//! lists them.
 //!
 //! A node that is the only voter writes its *current* (or *synchronous*) mirrors in parallel with its own log, and
 //! applies an entry only when all of them have it. Its other mirrors are *trailing*: they catch up every
@@ -96,7 +97,8 @@ struct Wakeups {
     work: WaitQueue,
     /// Woken when a mirror has advanced, or is no longer required.
     advanced: WaitQueue,
-    /// Notified when a mirror has become fit or has failed, in which case the manifest may have to change.
+    /// Notified when a mirror has become [fit](Mirror::is_fit) or has failed, in which case the manifest may have to
+    /// change.
     manager: Event,
 }
 
@@ -392,8 +394,8 @@ impl Mirrors {
         }
     }
 
-    /// Starts mirrors on the best drives. Stops the mirrors on other drives once the new mirrors are fit, or
-    /// immediately if they are not fit themselves.
+    /// Starts mirrors on the best drives. Stops each mirror on another drive once the new mirrors are
+    /// [fit](Mirror::is_fit), or immediately if that mirror is not fit itself.
     fn assign(self: &Rc<Self>, topology: &mut Topology) {
         topology.refresh(&self.source.progress);
         self.stop_failed_mirrors();

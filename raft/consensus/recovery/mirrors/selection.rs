@@ -58,7 +58,13 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Returns a sort key that is lower for a better drive, given the drives that are already `chosen`.
+    /// Returns a sort key that is lower for a better drive, given the drives that are already `chosen`. In order of
+    /// importance, a better drive:
+    /// 1. fails independently of the data directory and the chosen drives,
+    /// 2. has room, is not being drained, and is healthy,
+    /// 3. is not a hard drive,
+    /// 4. already has a mirror, and
+    /// 5. has not failed as a mirror, or failed longer ago.
     fn rank(&self, chosen: &[Candidate]) -> impl Ord + use<> {
         let shares_with = |other: &Candidate| self.disk_sharers.contains(&other.number);
         let shares_a_disk = self.shares_system_disk || chosen.iter().any(shares_with);

@@ -93,7 +93,7 @@ impl Source {
         }
     }
 
-    /// Records in the data directory that the entries of this process form a new branch.
+    /// Records in the data directory that the entries of this process form a new branch of the [`TimelineHistory`].
     pub async fn begin_branch(&self, nonce: u64, absent_drives: u32) {
         let directory = &self.log.config().directory;
         let mut history = self.history.borrow().clone();
@@ -102,7 +102,7 @@ impl Source {
         if let Err(error) = history.write(directory).await {
             tracing::warn!(%error, "cannot record this startup in {}", directory.display());
             // The drives must not refer to a branch that the data directory may not have recorded, so fall back to
-            // nonce 0.
+            // nonce 0, which stands for a branch without an identity.
             history = self.history.borrow().clone();
             history.begin_branch(0, self.index_at_startup.get(), absent_drives);
         }

@@ -1,10 +1,10 @@
 //! Checks at startup that the Raft log and the metadata store are consistent, and decides how to recover. The decision
 //! does no I/O.
 //!
-//! The store is only a cache, and is rebuilt if it is damaged or too old. But it is also a witness to what the log once
-//! contained, because a single node applies an entry only when the entry is durable in the log. If the log does not
-//! have the store's last applied entry (A in the table), then the log and the store come from different times or nodes,
-//! and starting would lose acknowledged writes.
+//! The store is only a cache, and is rebuilt if it is damaged or too old. But it is also a *witness*: it shows what the
+//! log once contained, because a single node applies an entry only when the entry is durable in the log. If the log
+//! does not have the store's last applied entry (A in the table), then the log and the store come from different times
+//! or nodes, and starting would lose acknowledged writes.
 //!
 //! |     | log                            | store             | meaning                                             | action                                  |
 //! |-----|--------------------------------|-------------------|-----------------------------------------------------|-----------------------------------------|

@@ -12,7 +12,7 @@
 //!
 //! Each node has its own branches, so only logs on the disks of the same node can be compared. Version 0.4 wrote no
 //! nonces, so its branches have nonce 0. In case of doubt, two logs count as diverged, which leaves the decision to an
-//! operator and deletes nothing.
+//! operator and deletes nothing. The branches that the operator does not choose are *abandoned*.
 //!
 //! Invariant: a new branch is recorded in the timeline history of a log directory before any other disk receives an
 //! entry of that branch.

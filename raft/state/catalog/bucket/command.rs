@@ -98,6 +98,7 @@ impl ChangeBucket {
         Some(format!("change the {setting} of the bucket {}", self.name))
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         if let Some(Setting::Plain(stored)) = &self.setting {
             return stored.setting.is_some();

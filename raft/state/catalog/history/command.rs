@@ -159,6 +159,7 @@ impl SaveRewind {
         Some(format!("{action} the bucket {}", self.bucket))
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         RewindState::is_valid(self.rewind.state)
     }

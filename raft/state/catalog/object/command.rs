@@ -5,6 +5,8 @@ use crate::state::generation::{FAILOVER_GENERATION, OLDEST_GENERATION};
 use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, VersionRecord};
 
 /// The conditions that a version must meet for a command to be executed. ETags have no quotes.
+///
+/// The last two fields are not conditions. They describe the new version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Precondition {
     /// `If-Match: *`: the key must have an object.
@@ -19,12 +21,12 @@ pub struct Precondition {
     /// `If-None-Match`: the object's ETag must be none of these.
     #[prost(string, repeated, tag = "4")]
     pub if_none_match: Vec<String>,
-    /// The write id of the key's object when the request or its upload began; all zeros if there was no object. If
-    /// set, the key's current object must be unchanged.
+    /// The [write id](VersionRecord::write_id), not the version id, of the key's object when the request or its upload
+    /// began; all zeros if there was no object. If set, the key's current object must be unchanged.
     #[prost(message, optional, tag = "5")]
     pub base_version: Option<Bytes16>,
     /// Whether the client already knows the id of the new version. If so, a [`PutVersion`] keeps that id as the
-    /// version's alias.
+    /// version's [alias](VersionRecord::alias).
     #[prost(bool, tag = "6")]
     pub keeps_version_id: bool,
     /// Set if the new version is imported or replicated from another server.
@@ -133,6 +135,7 @@ impl DeleteVersion {
         Some(format!("delete {}/{}", self.bucket, self.key))
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         self.selector.is_some()
     }
@@ -151,7 +154,8 @@ pub struct ChangeVersion {
     pub selector: Option<Selector>,
     #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9, 11")]
     pub change: Option<VersionChange>,
-    /// The write id that the selected version must have, because the permission or the change depended on its state.
+    /// The [write id](VersionRecord::write_id) that the selected version must have, because the permission or the
+    /// change depended on the version's state.
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
     /// Set if replication changes the tags or the legal hold: a time at which the source version had the new value,
@@ -184,6 +188,7 @@ impl ChangeVersion {
         ))
     }
 
+    /// Whether this release knows every value in the command, and can therefore execute it.
     pub(crate) fn is_known(&self) -> bool {
         self.selector.is_some() && self.change.is_some()
     }

@@ -1,4 +1,5 @@
-//! The part of a write's precondition that makes it an import. Field numbers are frozen.
+//! The part of a write's precondition that makes it an *import*: a version that comes from another server. Field
+//! numbers are frozen.
 
 use crate::state::command::Selector;
 use crate::state::record::Bytes16;

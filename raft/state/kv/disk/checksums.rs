@@ -1,7 +1,8 @@
 //! Verifies checksums that `lsm-tree` 3.1 writes, but does not check before it trusts the bytes.
 //!
-//! If the file `current` were missing, `lsm-tree` would create an empty tree. A flipped bit in the manifest would hide
-//! tables, and a flipped bit in a table's list of sections would make `lsm-tree` allocate many gigabytes.
+//! The file `current` refers to the tree's *manifest*, which lists its tables. If `current` were missing, `lsm-tree`
+//! would create an empty tree. A flipped bit in the manifest would hide tables, and a flipped bit in a table's list of
+//! sections would make `lsm-tree` allocate many gigabytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -1,9 +1,10 @@
-//! Decides which levels of the tree to merge. It does no I/O.
+//! Decides which levels of the tree to merge. A *merge* is what `lsm-tree` calls a compaction. This module does no I/O.
 //!
-//! Level 0 collects the flushed write buffers. Each other level holds one sorted run, and a deeper run has older rows.
-//! A merge always takes two whole levels that have no run between them, and leaves its result in the deeper level. This
-//! strategy writes about half as much as the leveled strategy of `lsm-tree`, which also needs time quadratic in the
-//! number of tables to choose a merge. The price is that a merge needs as much free space as both of its levels occupy.
+//! Level 0 collects the flushed write buffers. Each other level holds one *run* (tables that are sorted and do not
+//! overlap), and a deeper run has older rows. A merge always takes two whole levels that have no run between them, and
+//! leaves its result in the deeper level. This strategy writes about half as much as the leveled strategy of
+//! `lsm-tree`, which also needs time quadratic in the number of tables to choose a merge. The price is that a merge
+//! needs as much free space as both of its levels occupy.
 //!
 //! Invariants:
 //! - The level ranges of running jobs do not overlap, so the jobs cannot change the order of the runs.
@@ -38,7 +39,7 @@ pub struct Level {
 pub struct Job {
     pub from: usize,
     pub to: usize,
-    /// Whether the job changes only the manifest.
+    /// Whether the job only assigns the tables to another level, without rewriting them.
     pub is_move: bool,
     /// The maximum space that the job's new tables can take, in bytes.
     pub size_bytes: u64,
@@ -122,7 +123,11 @@ impl Planner {
             .any(|job| job.from <= to && from <= job.to)
     }
 
-    /// Returns the jobs that are due, the most urgent first.
+    /// Returns the jobs that are due, the most urgent first:
+    /// 1. Empty level 0.
+    /// 2. Move runs down into empty levels.
+    /// 3. Merge neighbouring runs that have comparable sizes, or that a full merge has reached.
+    /// 4. Rewrite the last level, if a full merge has reached it without dropping the tombstones.
     fn wanted_jobs(&self, levels: &[Level; LEVELS]) -> Vec<Job> {
         let is_used = |level: &usize| levels[*level].runs > 0 || self.is_busy(*level, *level);
         let used: Vec<usize> = (1..LEVELS).filter(is_used).collect();
@@ -162,7 +167,7 @@ impl Planner {
             }
         }
 
-        // Close the gaps that merges leave, so that the empty levels are at the top.
+        // Move runs down into the empty levels that merges leave, so that the empty levels are at the top.
         for (position, &level) in used.iter().enumerate() {
             let next_used = used.get(position + 1).copied().unwrap_or(LEVELS);
             if level + 1 < next_used {

@@ -54,7 +54,7 @@ pub struct StoreMemory {
 }
 
 impl StoreMemory {
-    /// Divides `bytes` between the write buffers and the block cache.
+    /// Divides `bytes` between the write buffers, which get up to a third, and the block cache.
     pub fn within(bytes: u64) -> StoreMemory {
         let write_buffer = (bytes / 3 / WRITE_BUFFERS).min(WRITE_BUFFER_BYTES);
         StoreMemory {
@@ -159,7 +159,8 @@ impl DiskKv {
         let length = (row.len() as u32).to_le_bytes();
         let bytes = [&crc32c(row).to_le_bytes(), &length, row].concat();
         match self.applied.write_all_at(&bytes, 0).map_err(io_error) {
-            // The file is only a lower bound, so it may fall behind. Deletions must continue on a full disk.
+            // The file only has to give a lower bound on what was applied, so it may fall behind. Ignore a full disk,
+            // because deletions must continue then.
             Err(Error::StoreFull) => Ok(()),
             result => result,
         }

@@ -24,7 +24,7 @@ const IDLE_TOMBSTONES_MIN: u64 = 1000;
 const SCANNED_PER_VALUE: u64 = 2;
 const SCANNED_MIN: u64 = 1_000_000;
 
-/// What is known about the tombstones of a tree.
+/// The counts of a tree's tombstones, from which the flushing thread decides when to drop them.
 #[derive(Clone, Copy, Debug)]
 pub struct Garbage {
     /// The number of stored values, including the tombstones.

@@ -3,8 +3,12 @@
 //! The writer switches to a new write buffer only between two batches, and a flush adds all its tables atomically, so
 //! the files always hold whole batches. On a full disk the buffers stay in memory, and the threads keep retrying.
 //!
-//! Neither readers nor the writer take a lock of `lsm-tree`: they use the latest [`Version`], which the threads
-//! replace.
+//! A [`Version`] is a fixed set of write buffers and tables, as in LevelDB, and has nothing to do with an object's
+//! versions. A *snapshot* is a reader's hold on one `Version`. Neither readers nor the writer take a lock of
+//! `lsm-tree`: they use the latest `Version`, which the threads replace.
+//!
+//! A *merge* is what `lsm-tree` calls a compaction. A *full merge* is a series of merges that moves all rows to the
+//! last level, and thereby drops the tombstones. See [`super::compaction`].
 //!
 //! Index and filter blocks stay in memory only for level 0. In the other levels, which hold nearly all rows, these
 //! blocks are partitioned and share the block cache.
@@ -95,7 +99,8 @@ struct State {
     tombstones: AtomicU64,
     /// See [`Kv::wanted_room_bytes`](crate::state::kv::Kv::wanted_room_bytes).
     wanted_room_bytes: AtomicU64,
-    /// Whether the flushing thread's last attempt to flush failed.
+    /// Whether the flushing thread's last round failed. The cause is then a lack of space, because any other error
+    /// counts as damage and stops the thread.
     is_out_of_space: AtomicBool,
     filter: MergeFilter,
     is_stopping: AtomicBool,
@@ -106,7 +111,7 @@ struct State {
 struct Activity {
     measured_at: engine::io::Instant,
     changes: u64,
-    /// The number of tombstones that the running sweep drops.
+    /// The number of tombstones that the running full merge drops; `None` if no full merge is running.
     swept_tombstones: Option<u64>,
     saved_tombstones: u64,
 }
@@ -226,6 +231,7 @@ impl Tree {
         let seqno = state.seqno.next();
         let mut tombstones = 0;
         for (key, value) in batch.changes {
+            // A delete is written as an ordinary, empty value: see the module `tombstones`.
             let value = value.unwrap_or_else(Slice::empty);
             tombstones += u64::from(value.is_empty());
             let kind = lsm_tree::ValueType::Value;
@@ -312,7 +318,8 @@ impl Drop for Tree {
     }
 }
 
-/// Writes the oldest sealed buffer to tables of level 0. Unlike the flush of `lsm-tree`, it yields its CPU.
+/// Writes the oldest sealed buffer (one that no longer receives rows) to tables of level 0. Unlike the flush of
+/// `lsm-tree`, this function yields its CPU.
 fn flush_buffer(tree: &AnyTree, buffer: &Memtable) -> lsm_tree::Result<()> {
     let mut yielder = Yielder::default();
     let mut last_key = None;
@@ -424,7 +431,7 @@ impl State {
         Ok(())
     }
 
-    /// The loop of the flushing thread, which also begins the sweeps and frees old versions.
+    /// The loop of the flushing thread, which also begins the full merges and frees old versions.
     fn keep_flushing(&self) {
         let mut activity = Activity {
             measured_at: engine::io::now(),
@@ -598,11 +605,15 @@ impl State {
     fn remove_unfinished_tables(&self) -> Result<()> {
         let is_cancelled = &self.filter.is_cancelled;
         let _exclusive = loop {
+            // Set the flag on every attempt, because another thread in this function may have cleared it.
             is_cancelled.store(true, Ordering::SeqCst);
             if let Some(guard) = self.writing_tables.try_write_for(RETRY_PAUSE) {
                 break guard;
             }
         };
+
+        // Clear the flag, and then set it again if the tree is stopping, so that the cancellation by a concurrent
+        // `Tree::drop` is not lost.
         is_cancelled.store(false, Ordering::SeqCst);
         is_cancelled.fetch_or(self.is_stopping.load(Ordering::SeqCst), Ordering::SeqCst);
 

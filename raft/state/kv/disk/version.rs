@@ -82,7 +82,7 @@ impl Files {
 /// Visits the rows and tombstones of a range, as of a sequence number.
 type Scan = dyn Fn(&[u8], &[u8], SeqNo, &mut Visit<'_>) -> Result<()> + Send + Sync;
 
-/// The write buffers and tables of a tree between two of its flushes and merges.
+/// The write buffers and tables of a tree between two of its flushes and merges. It is not a version of an object.
 pub struct Version {
     /// Newest first. The first is the active buffer, which still receives rows.
     pub buffers: Vec<Arc<Memtable>>,
@@ -191,7 +191,7 @@ impl Version {
     }
 }
 
-/// The rows of a version whose sequence numbers are below `seqno`.
+/// The rows of a [`Version`] whose sequence numbers are below `seqno`. It is not a view of a bucket's history.
 #[derive(Clone)]
 pub struct View {
     pub version: Arc<Version>,
