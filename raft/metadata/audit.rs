@@ -143,7 +143,7 @@ impl Metadata {
     pub async fn audit_records(&self, from_id: u64) -> Result<AuditRecords> {
         let start = key::audit_record(from_id);
         let end = key::audit_record(u64::MAX);
-        self.scan_store(move |rows| {
+        self.scan_latest(move |rows| {
             let mut page = AuditRecords {
                 totals: read::record(rows, key::AUDIT_TOTALS)?.unwrap_or_default(),
                 ..AuditRecords::default()

@@ -76,7 +76,7 @@ impl Metadata {
                 _ => Ok(Some(found)),
             }
         };
-        self.scan_store(chunk).await
+        self.scan_latest(chunk).await
     }
 
     /// Returns a bucket if it is in this core's cache. Never reads the store.
@@ -96,7 +96,7 @@ impl Metadata {
         let pending = PendingRead::begin(&self.0.buckets, name.as_bytes());
         let owned_name = name.to_owned();
         let (index, record) = self
-            .read_local(move |view| read::bucket(view, &owned_name))
+            .read_and_await_cores(move |view| read::bucket(view, &owned_name))
             .await?;
         Ok(pending.finish(index, record.map(Arc::new)))
     }
@@ -117,7 +117,7 @@ impl Metadata {
         while let Some(start) = next {
             let end = end.clone();
             let (_, (rows, resume)) = self
-                .read_local(move |view| scan_uncounted_quotas(view, &start, &end))
+                .read_and_await_cores(move |view| scan_uncounted_quotas(view, &start, &end))
                 .await?;
             quotas.extend(rows);
             next = if quotas.len() < max { resume } else { None };
@@ -178,7 +178,7 @@ impl Metadata {
                 Ok((Some(states?), position))
             };
 
-            let (_, output) = self.read_local(chunk).await?;
+            let (_, output) = self.read_and_await_cores(chunk).await?;
             match output {
                 (Some(page), _) => return Ok(page),
                 (None, next_position) => position = next_position,

@@ -213,7 +213,7 @@ impl Metadata {
             Some(log) => log_state(view, bucket, log).map(Some),
             None => Ok(None),
         };
-        let (_, state) = self.read_store(read).await?;
+        let (_, state) = self.read_latest_with_index(read).await?;
         Ok(state)
     }
 

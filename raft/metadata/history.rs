@@ -114,7 +114,7 @@ impl Metadata {
     pub async fn local_history(&self, bucket: &str) -> Result<HistoryState> {
         let bucket = bucket.to_owned();
         let (_, state) = self
-            .read_local(move |rows| {
+            .read_and_await_cores(move |rows| {
                 let Some(record) = read::bucket(rows, &bucket)? else {
                     return Ok(HistoryState::default());
                 };
@@ -237,7 +237,9 @@ impl Metadata {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
         let (_, object) = self
-            .read_store(move |rows| BucketView::open(rows, &bucket, second)?.object(&key))
+            .read_latest_with_index(move |rows| {
+                BucketView::open(rows, &bucket, second)?.object(&key)
+            })
             .await?;
         Ok(object.map(Arc::new))
     }
@@ -254,7 +256,7 @@ impl Metadata {
         has_records: bool,
     ) -> Result<Page<ListedObject, String>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |rows| {
+        self.scan_latest(move |rows| {
             let view = BucketView::open(rows, &query.bucket, second)?;
             if has_records {
                 list::objects_with_records(&view, &query.bucket, query.borrowed(), &mut cursor)

@@ -208,7 +208,9 @@ impl Metadata {
         let key = key.to_owned();
         let selector = selector.clone();
         let (_, version) = self
-            .read_local(move |view| read::version(view, Name::new(&bucket, &key)?, &selector))
+            .read_and_await_cores(move |view| {
+                read::version(view, Name::new(&bucket, &key)?, &selector)
+            })
             .await?;
         Ok(version.map(Arc::new))
     }
@@ -331,7 +333,7 @@ impl Metadata {
         let incarnation = loop {
             // Once this read returns, the outcomes of all commands that this node executed itself have been delivered.
             match self
-                .read_store(move |view| read::incarnation(view, node))
+                .read_latest_with_index(move |view| read::incarnation(view, node))
                 .await
             {
                 Ok((_, latest)) => break latest.unwrap_or_default(),

@@ -105,7 +105,7 @@ impl Metadata {
     pub async fn last_uses(&self, names: &[String]) -> Result<Vec<Option<u64>>> {
         let rows: Vec<Vec<u8>> = names.iter().map(|name| key::key_use(name)).collect();
         let (_, uses) = self
-            .read_store(move |view| {
+            .read_latest_with_index(move |view| {
                 let mut uses = Vec::new();
                 for row in &rows {
                     let record: Option<KeyUseRecord> = read::record(view, row)?;

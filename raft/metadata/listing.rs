@@ -40,7 +40,7 @@ impl Metadata {
     /// Lists current objects; see [`list::objects`].
     pub async fn list_objects(&self, query: ListQuery) -> Result<Page<ListedObject, String>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             list::objects(view, &query.bucket, query.borrowed(), &mut cursor)
         })
         .await
@@ -52,7 +52,7 @@ impl Metadata {
         query: ListQuery,
     ) -> Result<Page<ListedObject, String>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             list::objects_with_records(view, &query.bucket, query.borrowed(), &mut cursor)
         })
         .await
@@ -65,7 +65,7 @@ impl Metadata {
         version: Option<VersionMarker>,
     ) -> Result<Page<ListedVersion, (String, Option<VersionMarker>)>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             list::versions(view, &query.bucket, query.borrowed(), version, &mut cursor)
         })
         .await
@@ -78,7 +78,7 @@ impl Metadata {
         upload: Option<Bytes16>,
     ) -> Result<Page<UploadRecord, (String, Option<Bytes16>)>> {
         let mut cursor = Cursor::default();
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             list::uploads(view, &query.bucket, query.borrowed(), upload, &mut cursor)
         })
         .await
@@ -98,7 +98,7 @@ impl Metadata {
     ) -> Result<Option<PartsPage>> {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             list::parts(view, Name::new(&bucket, &key)?, upload_id, after, max).map(Some)
         })
         .await
@@ -118,7 +118,7 @@ impl Metadata {
         let policy_text = policy_text.map(str::to_owned);
         let mut cursor = Cursor::default();
 
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             let decode = |value: &[u8]| ListedBucket::decode(value, policy_text.as_deref());
             list::buckets(view, &prefix, &marker, max, &mut cursor, decode)
         })

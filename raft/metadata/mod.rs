@@ -23,9 +23,9 @@
 //!
 //! | method | read barrier | then waits for all cores | threads |
 //! |---|---|---|---|
-//! | `read_latest`, `read_store` | yes | yes | point reads |
-//! | `scan_store` | yes | yes | clients' scans |
-//! | `read_local` | no | yes | point reads |
+//! | `read_latest`, `read_latest_with_index` | yes | yes | point reads |
+//! | `scan_latest` | yes | yes | clients' scans |
+//! | `read_and_await_cores` | no | yes | point reads |
 //! | `read_applied` | no | no | point reads |
 //! | `read_in_background`, `scan_for_job` | no | no | background jobs |
 //!
@@ -74,7 +74,7 @@ pub use history::{ChangeFilter, HistoryState, ViewRefusal, Window};
 pub use index::IndexCursor;
 pub use keys::KeyTable;
 pub use listing::ListQuery;
-pub use reclaim::Reclaimer;
+pub use reclaim::BlobReclaimer;
 pub use usage::KeyQuota;
 
 use crate::consensus::debts::Debts;
@@ -510,7 +510,7 @@ impl Metadata {
     /// missing from the result, will ever be executed.
     pub async fn incarnations(&self) -> Result<BTreeMap<u16, u32>> {
         let (mut incarnations, members) = self
-            .scan_store(|view| Ok(Some((read::incarnations(view)?, read::members(view)?))))
+            .scan_latest(|view| Ok(Some((read::incarnations(view)?, read::members(view)?))))
             .await?;
 
         for member in &members {
@@ -525,7 +525,9 @@ impl Metadata {
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
         let command = Command::new([0; 16], CommandKind::Join(Box::new(join)));
         let (_, outcome) = self
-            .read_store(move |view| Applier::new().begin(view).apply(command, &mut Vec::new()))
+            .read_latest_with_index(move |view| {
+                Applier::new().begin(view).apply(command, &mut Vec::new())
+            })
             .await?;
         Ok(outcome)
     }
@@ -577,14 +579,14 @@ impl Metadata {
         selector: Selector,
     ) -> Result<Option<Arc<VersionRecord>>> {
         self.read_barrier().await?;
-        self.resolve_local(bucket, key, selector).await
+        self.resolve_after_barrier(bucket, key, selector).await
     }
 
     /// Returns the selected version from the key's home core. The caller must already have passed the read barrier.
     ///
     /// # Errors
     /// Fails if the bucket name or the key is invalid, if the home core is too busy, or if the store cannot be read.
-    pub async fn resolve_local(
+    pub async fn resolve_after_barrier(
         &self,
         bucket: &str,
         key: &str,
@@ -614,7 +616,7 @@ impl Metadata {
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (_, output) = self.read_store(read).await?;
+        let (_, output) = self.read_latest_with_index(read).await?;
         Ok(output)
     }
 
@@ -638,17 +640,17 @@ impl Metadata {
     }
 
     /// Like [`Metadata::read_latest`], but also returns the last log index that was applied to the rows.
-    pub(crate) async fn read_store<T: Send + 'static>(
+    pub(crate) async fn read_latest_with_index<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
         self.read_barrier().await?;
-        self.read_local(read).await
+        self.read_and_await_cores(read).await
     }
 
     /// Runs a scan in chunks after a read barrier (see [`Readers::scan`]), and then waits until every core has caught
     /// up.
-    async fn scan_store<T: Send + 'static>(
+    async fn scan_latest<T: Send + 'static>(
         &self,
         chunk: impl FnMut(&reader_pool::View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
@@ -660,7 +662,7 @@ impl Metadata {
     /// Reads this node's applied state without a read barrier, then waits until every core has caught up with that
     /// state. Without that wait, a version returned here could be missing from the client's next response, if that
     /// response came from a core that lags behind the change feed.
-    async fn read_local<T: Send + 'static>(
+    async fn read_and_await_cores<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
@@ -703,7 +705,7 @@ impl Metadata {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
         let (_, upload) = self
-            .read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id))
+            .read_latest_with_index(move |view| read::upload(view, Name::new(&bucket, &key)?, id))
             .await?;
         Ok(upload.map(Arc::new))
     }

@@ -138,7 +138,7 @@ impl Metadata {
                 progress.wait_for_core(self.0.core).await;
             };
             within_feed_timeout(caught_up).await?;
-            self.resolve_local(bucket, key, selector).await
+            self.resolve_after_barrier(bucket, key, selector).await
         };
 
         let mut fetching = pin!(fetch(resolved));

@@ -1,5 +1,5 @@
-//! Reclaims the space of unreferenced blobs: a [`Reclaimer`] deletes their shards, then a command removes them from the
-//! reclaim queue in the metadata store.
+//! Reclaims the space of unreferenced blobs: a [`BlobReclaimer`] deletes their shards, then a command removes them from
+//! the reclaim queue in the metadata store.
 //!
 //! A blob stays in that queue until its deletion is committed, so reclaim resumes after a crash.
 
@@ -30,7 +30,8 @@ const MAX_QUEUED: usize = if cfg!(any(sim, test)) { 8 } else { 100_000 };
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Deletes this node's shards of blobs, and returns the ids of the blobs that it deleted.
-pub type Reclaimer = Box<dyn Fn(Vec<ReleasedBlob>) -> Pin<Box<dyn Future<Output = Vec<Bytes16>>>>>;
+pub type BlobReclaimer =
+    Box<dyn Fn(Vec<ReleasedBlob>) -> Pin<Box<dyn Future<Output = Vec<Bytes16>>>>>;
 
 /// One core's in-memory reclaim queue.
 #[derive(Default)]
@@ -84,7 +85,7 @@ impl Queue {
 impl Metadata {
     /// Starts deleting this core's unreferenced blobs, beginning with the backlog of earlier
     /// incarnations.
-    pub fn start_reclaim(&self, reclaimer: Reclaimer) {
+    pub fn start_reclaim(&self, reclaimer: BlobReclaimer) {
         spawn(self.clone().reclaim_loop(reclaimer));
     }
 
@@ -128,7 +129,7 @@ impl Metadata {
         Ok(())
     }
 
-    async fn reclaim_loop(self, reclaimer: Reclaimer) {
+    async fn reclaim_loop(self, reclaimer: BlobReclaimer) {
         self.0.reclaim.more_in_store.set(true);
         loop {
             while !self.is_trusted() {
@@ -172,7 +173,7 @@ impl Metadata {
     }
 
     /// Reclaims all of this core's blobs in the store's queue.
-    async fn reclaim_backlog(&self, reclaimer: &Reclaimer) -> Result<()> {
+    async fn reclaim_backlog(&self, reclaimer: &BlobReclaimer) -> Result<()> {
         let mut after = None;
         loop {
             let (entries, next) = self.queued_in_store(after).await?;
@@ -192,7 +193,7 @@ impl Metadata {
 
     /// Deletes a batch of blobs and removes them from the store's queue. Waits for all cores first, because a core that
     /// lags behind the change feed may still resolve a version that references these blobs.
-    async fn reclaim(&self, batch: Vec<ReclaimEntry>, reclaimer: &Reclaimer) -> Result<()> {
+    async fn reclaim(&self, batch: Vec<ReclaimEntry>, reclaimer: &BlobReclaimer) -> Result<()> {
         // Until a recovery is confirmed, the operator may switch to another copy of the metadata, which may still refer
         // to these shards.
         while self.settings().is_recovering {

@@ -37,7 +37,7 @@ impl Metadata {
         let mut start = name.newest();
         let mut newer = None;
 
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             if view.get(&own_row)?.is_some() {
                 return Ok(Some(None));
             }
@@ -83,7 +83,7 @@ impl Metadata {
         let key = key.to_owned();
         let mut versions_left = VERSIONS_SEARCHED_MAX;
 
-        self.scan_store(move |view| {
+        self.scan_latest(move |view| {
             let mut completed = None;
             let resume = ScanBudget::default().scan(view, &start, &end, &mut |_, value| {
                 let version = VersionRecord::from_row(value)?;

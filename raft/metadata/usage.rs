@@ -44,7 +44,7 @@ impl Metadata {
             })?;
             Ok(page)
         };
-        let (_, page) = self.read_local(read_page).await?;
+        let (_, page) = self.read_and_await_cores(read_page).await?;
         Ok(page)
     }
 

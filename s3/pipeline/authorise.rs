@@ -429,7 +429,7 @@ impl Exchange<'_, '_> {
             let metadata = &self.service.metadata;
             let permit = self.admit_lookup(&selector).await?;
             let resolved_version = metadata
-                .resolve_local(self.bucket()?, self.key()?, selector)
+                .resolve_after_barrier(self.bucket()?, self.key()?, selector)
                 .await?;
             drop(permit);
 

@@ -176,7 +176,7 @@ pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> 
     let version = ex
         .service
         .metadata
-        .resolve_local(ex.bucket()?, ex.key()?, selector.clone())
+        .resolve_after_barrier(ex.bucket()?, ex.key()?, selector.clone())
         .await?;
     match (selector, version) {
         (Selector::Id(_), Some(version)) if version.is_delete_marker() => Ok(()),
@@ -244,7 +244,7 @@ pub(crate) async fn find_place(
     let id = import.replica_id.unwrap_or_default();
 
     // Most replicas become the newest version, and need no search.
-    let newest = metadata.resolve_local(bucket, key, Selector::Current(true));
+    let newest = metadata.resolve_after_barrier(bucket, key, Selector::Current(true));
     if newest.await?.is_none_or(|newest| newest.version_id <= id) {
         return Ok(());
     }

@@ -57,7 +57,9 @@ pub(crate) async fn find(
     let resolved = match lookup {
         Lookup::RecordAndLocation => metadata.resolve_located(bucket, key, selector).await?,
         Lookup::Record => Resolved {
-            version: metadata.resolve_local(bucket, key, selector).await?,
+            version: metadata
+                .resolve_after_barrier(bucket, key, selector)
+                .await?,
             located: None,
         },
     };

@@ -157,7 +157,7 @@ async fn is_exact_key_stored(ex: &Exchange<'_, '_>) -> S3Result<bool> {
 /// Whether a key has a version or a delete marker. Call it after a read barrier.
 async fn has_version(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> S3Result<bool> {
     let metadata = &ex.service.metadata;
-    let newest = metadata.resolve_local(bucket, key, Selector::Current(true));
+    let newest = metadata.resolve_after_barrier(bucket, key, Selector::Current(true));
     Ok(newest.await?.is_some())
 }
 

@@ -15,7 +15,9 @@ use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, spawn, timeout};
 use engine::limits::DISK_TIMEOUT;
 use hamster_node::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
-use raft::offline::{self, DriveMetadata, DriveSurvey, LogTip, Sources, Terms, TimelineHistory};
+use raft::offline::{
+    self, Circumstances, DriveMetadata, DriveSurvey, LogTip, Sources, TimelineHistory,
+};
 use raft::state::key;
 use raft::state::kv::{Batch, Kv, MemoryKv};
 
@@ -253,19 +255,19 @@ pub async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<St
     let mut identity = machine.identity();
     identity.record.timeline = timeline;
     machine.set_identity(identity);
-    let terms = Terms {
+    let circumstances = Circumstances {
         is_lossless: true,
         epoch_of_drives,
         keeps_orphans_until_ms: 0,
     };
-    refound(machine, terms, history).await?;
+    refound(machine, circumstances, history).await?;
     Ok(None)
 }
 
 /// Makes a stopped node without a log the only voter.
 pub async fn refound(
     machine: &Machine,
-    terms: Terms,
+    circumstances: Circumstances,
     history: TimelineHistory,
 ) -> Result<(), String> {
     let config = machine.group().wal;
@@ -275,7 +277,7 @@ pub async fn refound(
         .find(|member| member.number == machine.number)
         .ok_or("the survivor is no member")?;
     offline_step(machine, async move {
-        offline::refound(&config, &*kv, &own, terms, &history).await
+        offline::refound(&config, &*kv, &own, circumstances, &history).await
     })
     .await
 }

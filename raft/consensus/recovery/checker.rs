@@ -317,7 +317,7 @@ impl Checker {
             let began = now();
             let mut result = wal.summarise_next().await;
             if matches!(result, Ok(false)) && began >= rested_at {
-                result = wal.verify_next().await;
+                result = wal.verify_next_skipped().await;
                 rested_at = now() + began.elapsed() * VERIFICATION_PAUSE_FACTOR;
             }
 

@@ -20,7 +20,7 @@ use crate::consensus::applied_state::AppliedState;
 use crate::consensus::types::{Membership, StoredMembership, Vote, log_id};
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::state::cluster::recovery;
-pub use crate::state::cluster::recovery::Terms;
+pub use crate::state::cluster::recovery::Circumstances;
 use crate::state::key;
 use crate::state::kv::Kv;
 use crate::state::record::Member;
@@ -112,7 +112,7 @@ pub async fn refound<K: Kv>(
     config: &WalConfig,
     kv: &K,
     survivor: &Member,
-    terms: Terms,
+    circumstances: Circumstances,
     history: &TimelineHistory,
 ) -> Result<()> {
     let rows = kv.snapshot();
@@ -126,7 +126,7 @@ pub async fn refound<K: Kv>(
         random_u64().max(1),
         (term, index),
         engine::io::unix_ms(),
-        terms,
+        circumstances,
     )?;
 
     // Make the store look as if it had applied one more entry, in a new term, that leaves a single voter.

@@ -149,13 +149,13 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     for (position, found) in files.iter().enumerate() {
         let SegmentFile { id, len, .. } = *found;
         let bytes = align_up(len).max(config.min_segment_bytes());
-        let mut window = Window::new(found.file.clone(), len);
+        let mut reader = SegmentReader::new(found.file.clone(), len);
 
         let Some(header) = found.header else {
             engine::reach!("wal-blank-found");
             // The segment has no header. The header and the first batch are one write, so that write may have been
             // torn, but no later batch may exist.
-            is_dirty = check_no_later_batch(found, &recovered, marker, &mut window, 0).await?;
+            is_dirty = check_no_later_batch(found, &recovered, marker, &mut reader, 0).await?;
             engine::reach!("wal-blank-was-used-before", is_dirty);
             if len < bytes {
                 segment::zero(&found.file, len - len % HEADER_PAGE, bytes).await?;
@@ -202,12 +202,12 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             &found.path,
             salt,
             &mut used_segment,
-            &mut window,
+            &mut reader,
             &mut recovered,
         )
         .await?;
         is_dirty =
-            check_no_later_batch(found, &recovered, marker, &mut window, end).await? || end > len;
+            check_no_later_batch(found, &recovered, marker, &mut reader, end).await? || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
         debug_assert_eq!(end, align_up(end), "the next batch starts on a new page");
         recovered.position = end;
@@ -278,7 +278,7 @@ fn note_sync_marker(directory: &Path, marker: Option<Marker>, recovered: &mut Re
 }
 
 /// Reads a segment from front to back, and keeps only a few batches of it in memory.
-pub(super) struct Window {
+pub(super) struct SegmentReader {
     file: Rc<File>,
     len: u64,
     /// The offset of `bytes` in the file.
@@ -287,9 +287,9 @@ pub(super) struct Window {
     skips_bad_sectors: bool,
 }
 
-impl Window {
-    pub(super) fn new(file: Rc<File>, len: u64) -> Window {
-        Window {
+impl SegmentReader {
+    pub(super) fn new(file: Rc<File>, len: u64) -> SegmentReader {
+        SegmentReader {
             file,
             len,
             start: 0,
@@ -299,8 +299,8 @@ impl Window {
     }
 
     /// Makes pages that cannot be read appear as zeros.
-    pub(super) fn skipping_bad_sectors(self) -> Window {
-        Window {
+    pub(super) fn skipping_bad_sectors(self) -> SegmentReader {
+        SegmentReader {
             skips_bad_sectors: true,
             ..self
         }
@@ -359,7 +359,7 @@ async fn replay(
     path: &Path,
     salt: u64,
     used_segment: &mut Segment,
-    window: &mut Window,
+    reader: &mut SegmentReader,
     recovered: &mut Recovered,
 ) -> io::Result<u64> {
     let mut position = usize::try_from(HEADER_PAGE).unwrap_or(ALIGNMENT);
@@ -368,7 +368,7 @@ async fn replay(
         used_segment.id,
         salt,
         recovered.sequence,
-        window.at(position).await?,
+        reader.at(position).await?,
         position,
     )? {
         replay_records(path, records, used_segment, recovered)?;
@@ -456,21 +456,21 @@ async fn check_no_later_batch(
     SegmentFile { id, path, .. }: &SegmentFile,
     recovered: &Recovered,
     marker: Option<Marker>,
-    window: &mut Window,
+    reader: &mut SegmentReader,
     end: u64,
 ) -> io::Result<bool> {
     let is_marked = marker.is_some_and(|marker| {
         Some(marker.log_salt) == recovered.salt && marker.next_sequence == recovered.sequence
     });
     let search_end = if is_marked {
-        window.len.min(end + MARKED_SEARCH_BYTES)
+        reader.len.min(end + MARKED_SEARCH_BYTES)
     } else {
-        window.len
+        reader.len
     };
 
     let mut is_dirty = false;
     for page_start in (end as usize..search_end as usize).step_by(ALIGNMENT) {
-        let bytes = window.at(page_start).await?;
+        let bytes = reader.at(page_start).await?;
         is_dirty = is_dirty || !is_zero(&bytes[..bytes.len().min(ALIGNMENT)]);
         let is_later = match recovered.salt {
             Some(salt) => frame(segment::salt(salt, *id), bytes)

@@ -15,7 +15,7 @@ use engine::io::{ALIGNMENT, File};
 
 use super::marker::Marker;
 use super::record::{LogRecord, frame};
-use super::recovery::{Window, decode_batch};
+use super::recovery::{SegmentReader, decode_batch};
 use super::segment::{self, HEADER_PAGE};
 use super::{RecordLocation, read_records};
 use crate::consensus::recovery::encryption::master_key_of;
@@ -151,12 +151,12 @@ impl SalvagedLog {
         let path = segment::path(&self.directory, id);
         let salt = segment::salt(self.salt, id);
         let len = file.len().await?;
-        let mut window = Window::new(file, len).skipping_bad_sectors();
+        let mut reader = SegmentReader::new(file, len).skipping_bad_sectors();
 
         // Every batch starts on a new page, so after damage, try each following page.
         let mut position = HEADER_PAGE as usize;
         while (position as u64) < len {
-            let bytes = window.at(position).await?;
+            let bytes = reader.at(position).await?;
             if let Some((sequence, _)) = frame(salt, bytes)
                 && let Some((records, end)) =
                     decode_batch(&path, id, salt, sequence, bytes, position)?

@@ -32,7 +32,7 @@ use engine::io::{ALIGNMENT, File, remove_file, sync_dir, timeout, yield_if_neede
 use engine::limits::DISK_TIMEOUT;
 
 use super::record::{Cursor, LogRecord};
-use super::recovery::{Window, decode_batch};
+use super::recovery::{SegmentReader, decode_batch};
 use super::segment::{self, HEADER_PAGE, Header, Verification};
 use super::{RecordLocation, Wal};
 use crate::consensus::recovery::is_unreadable;
@@ -157,8 +157,8 @@ impl Sealed {
         };
 
         let len = file.len().await?;
-        let mut window = Window::new(file, len);
-        if segment::parse_header(self.id, window.at(0).await?) != Ok(Some(self.header)) {
+        let mut reader = SegmentReader::new(file, len);
+        if segment::parse_header(self.id, reader.at(0).await?) != Ok(Some(self.header)) {
             return Err(damaged(0));
         }
 
@@ -166,7 +166,7 @@ impl Sealed {
         let mut records = Vec::new();
         let mut committed = None;
         for sequence in self.header.first_sequence..self.next_sequence {
-            let bytes = window.at(position).await?;
+            let bytes = reader.at(position).await?;
             let batch = decode_batch(&path, self.id, self.salt(), sequence, bytes, position)?;
             let (decoded, end) = batch.ok_or_else(|| damaged(position))?;
             position = end;
@@ -200,7 +200,7 @@ impl Wal {
     /// # Errors
     /// Fails on a disk error. Damage is not returned as an error: see [`Wal::last_damaged_index`].
     pub async fn summarise_next(&self) -> io::Result<bool> {
-        self.verify_next_in(Verification::Due).await
+        self.read_back_next(Verification::Due).await
     }
 
     /// Reads back one of the sealed segments of which startup read only the summary. Returns false if there is no such
@@ -208,8 +208,8 @@ impl Wal {
     ///
     /// # Errors
     /// Fails as [`Wal::summarise_next`] does.
-    pub async fn verify_next(&self) -> io::Result<bool> {
-        self.verify_next_in(Verification::Skipped).await
+    pub async fn verify_next_skipped(&self) -> io::Result<bool> {
+        self.read_back_next(Verification::Skipped).await
     }
 
     /// Returns the highest entry index in any segment that was found damaged and is still in use.
@@ -259,8 +259,9 @@ impl Wal {
         }
     }
 
-    async fn verify_next_in(&self, state: Verification) -> io::Result<bool> {
-        let Some((sealed, file)) = self.first_sealed_in(state) else {
+    /// Reads back the oldest sealed segment that is in the state `verification`. Returns false if there is none.
+    async fn read_back_next(&self, verification: Verification) -> io::Result<bool> {
+        let Some((sealed, file)) = self.first_sealed_in(verification) else {
             return Ok(false);
         };
 
@@ -276,7 +277,7 @@ impl Wal {
 
         let is_needed = self.set_verification(sealed.id, Verification::Passed);
         if is_needed
-            && state == Verification::Due
+            && verification == Verification::Due
             && !self.0.disk_full.get()
             && let Err(error) = sealed.write_summary(directory, &summary).await
         {

@@ -231,7 +231,10 @@ async fn overwrite_concurrently(core: usize, metadata: &Metadata) {
         let name = key.clone();
         let stored =
             move |view: &reader_pool::View<'_>| read::current(view, Name::new("b", &name)?);
-        let (_, stored) = metadata.read_store(stored).await.expect("reads");
+        let (_, stored) = metadata
+            .read_latest_with_index(stored)
+            .await
+            .expect("reads");
         assert_eq!(Some(&*known), stored.as_ref());
     }
 }

@@ -70,7 +70,7 @@ const INCARNATION_GAP: u32 = 1 << 16;
 
 /// The facts about a recovery that the caller supplies, because the rows do not show them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Terms {
+pub struct Circumstances {
     /// Whether the rows are known to have every acknowledged write, so that nobody needs to confirm the recovery.
     pub is_lossless: bool,
     /// The highest [epoch](SettingsRecord::epoch) that is recorded on the node's drives. The recovery chooses a higher
@@ -93,7 +93,7 @@ pub fn refound(
     nonce: u64,
     end: (u64, u64),
     now_ms: u64,
-    terms: Terms,
+    circumstances: Circumstances,
 ) -> Result<(Batch, IncarnationRecord)> {
     let mut batch = Batch::default();
     let mut ca = read::ca(rows)?;
@@ -135,11 +135,11 @@ pub fn refound(
     batch.put(
         key::SETTINGS,
         SettingsRecord {
-            is_recovering: old.is_recovering || !terms.is_lossless,
+            is_recovering: old.is_recovering || !circumstances.is_lossless,
             recovered_term,
             recovered_index,
-            keeps_orphans_until_ms: terms.keeps_orphans_until_ms,
-            epoch: next_epoch(&old, now_ms).max(terms.epoch_of_drives.saturating_add(1)),
+            keeps_orphans_until_ms: circumstances.keeps_orphans_until_ms,
+            epoch: next_epoch(&old, now_ms).max(circumstances.epoch_of_drives.saturating_add(1)),
             ..old.clone()
         }
         .to_row(),
@@ -151,7 +151,7 @@ pub fn refound(
         term,
         index,
         nonce,
-        is_automatic: terms.is_lossless,
+        is_automatic: circumstances.is_lossless,
     });
     let excess = recoveries
         .len()

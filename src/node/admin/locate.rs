@@ -98,7 +98,11 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
 
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
-    let version = match admin.metadata.resolve_local(&bucket, &key, selector).await {
+    let version = match admin
+        .metadata
+        .resolve_after_barrier(&bucket, &key, selector)
+        .await
+    {
         Err(raft::Error::InvalidName(_)) => None,
         resolved => resolved?,
     };

@@ -16,7 +16,7 @@ use engine::crypto::KeyRing;
 use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
-use raft::offline::{self, DriveSurvey, Findings, LogTip, PossibleLoss, Terms};
+use raft::offline::{self, Circumstances, DriveSurvey, Findings, LogTip, PossibleLoss};
 use raft::state::cluster::census::Census;
 use raft::state::generation::require_recent;
 use raft::state::kv::{DiskKv, Kv, Reader};
@@ -526,7 +526,7 @@ impl<'a> Recovery<'a> {
 
         // Create the Raft group again, with a new log.
         let manifests = self.survey.drives.iter().flat_map(|drive| &drive.manifest);
-        let terms = Terms {
+        let circumstances = Circumstances {
             is_lossless,
             epoch_of_drives: manifests.map(|manifest| manifest.epoch).max().unwrap_or(0),
             keeps_orphans_until_ms: if is_lossless {
@@ -537,7 +537,13 @@ impl<'a> Recovery<'a> {
         };
         let log = log_at(&data.path().join(LOG_DIR));
         let history = self.tip.history_after_recovery(timeline, &self.seen);
-        offline_work(offline::refound(&log, &kv, &survivor, terms, &history))?;
+        offline_work(offline::refound(
+            &log,
+            &kv,
+            &survivor,
+            circumstances,
+            &history,
+        ))?;
 
         data.end_recovery()?;
         Summary::of(&kv.snapshot())

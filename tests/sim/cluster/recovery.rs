@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
 use hamster_node::admin::api::{ConfirmRecovery, ConfirmRequest};
-use raft::offline::{self, DriveMetadata, Sources, Terms, TimelineHistory};
+use raft::offline::{self, Circumstances, DriveMetadata, Sources, TimelineHistory};
 use raft::state::command::Join;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::Member;
@@ -139,11 +139,11 @@ async fn refound(node: &Rc<Node>, mirror: Option<&Listed>) -> Result<(), String>
     node.set_kv(kv.fork());
     node.delete_log(IncarnationLogFate::Deleted);
     let history = history_after_choice(node).await?;
-    let terms = Terms {
+    let circumstances = Circumstances {
         epoch_of_drives: mirror.map_or(0, |mirror| mirror.epoch),
-        ..Terms::default()
+        ..Circumstances::default()
     };
-    metadata::refound(node, terms, history).await
+    metadata::refound(node, circumstances, history).await
 }
 
 /// Returns the history that an operator's command gives a stopped node's new log. It abandons the timelines on the

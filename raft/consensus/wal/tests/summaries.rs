@@ -21,7 +21,7 @@ fn a_startup_skips_summarised_segments_and_their_damage_is_found_later() {
         overwrite(&first_segment(directory).await, 8192, &[0x55; 100]).await;
         let wal = reopen(directory).await;
         assert_eq!(wal.last_damaged_index(), None);
-        while wal.verify_next().await.unwrap() {}
+        while wal.verify_next_skipped().await.unwrap() {}
         assert!(wal.last_damaged_index().is_some());
         wal.close().await.unwrap();
 

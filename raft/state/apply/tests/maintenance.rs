@@ -176,7 +176,7 @@ fn a_recovery_detaches_the_other_members_and_skips_their_incarnations_until_they
                 9,
                 (1, 1),
                 0,
-                recovery::Terms::default(),
+                recovery::Circumstances::default(),
             )
             .unwrap()
             .0,

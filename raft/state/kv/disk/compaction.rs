@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - The level ranges of running jobs do not overlap, so the jobs cannot change the order of the runs.
-//! - Tombstones are dropped only by a merge into the last level. A *sweep* moves all rows to that level, one merge
+//! - Tombstones are dropped only by a merge into the last level. A *full merge* moves all rows to that level, one merge
 //!   after another.
 
 /// The number of levels in a tree of `lsm-tree`.
@@ -43,7 +43,7 @@ pub struct Job {
     pub is_move: bool,
     /// The maximum space that the job's new tables can take, in bytes.
     pub size_bytes: u64,
-    is_part_of_sweep: bool,
+    is_part_of_full_merge: bool,
 }
 
 impl Job {
@@ -53,37 +53,37 @@ impl Job {
     }
 }
 
-/// The running jobs, and the progress of a sweep.
+/// The running jobs, and the progress of a full merge.
 #[derive(Default)]
 pub struct Planner {
     running: Vec<Job>,
-    /// During a sweep, no level above this one has rows from before the sweep.
-    sweep_level: Option<usize>,
+    /// During a full merge, no level above this one has rows from before the full merge.
+    full_merge_level: Option<usize>,
     /// A job that is due, but does not fit on the disk.
     postponed: Option<Job>,
     is_postponement_known: bool,
 }
 
 impl Planner {
-    /// Begins a sweep, which moves all flushed rows to the last level.
-    pub fn begin_sweep(&mut self) {
-        assert!(!self.is_sweeping(), "sweeps follow each other");
-        self.sweep_level = Some(0);
+    /// Begins a full merge, which moves all flushed rows to the last level.
+    pub fn begin_full_merge(&mut self) {
+        assert!(!self.is_in_full_merge(), "full merges follow each other");
+        self.full_merge_level = Some(0);
     }
 
-    pub fn is_sweeping(&self) -> bool {
-        self.sweep_level.is_some()
+    pub fn is_in_full_merge(&self) -> bool {
+        self.full_merge_level.is_some()
     }
 
     /// Chooses the next job that can run beside the others and fits into `free_bytes`. The caller must
     /// [finish](Self::finish) it.
     pub fn start(&mut self, levels: &[Level; LEVELS], free_bytes: u64) -> Option<Job> {
-        // A sweep has nothing to take from an empty level, unless a job is still filling that level.
-        while let Some(level) = self.sweep_level
+        // A full merge has nothing to take from an empty level, unless a job is still filling that level.
+        while let Some(level) = self.full_merge_level
             && levels[level].runs == 0
             && !self.is_busy(level, level)
         {
-            self.sweep_level = (level < LAST_LEVEL).then_some(level + 1);
+            self.full_merge_level = (level < LAST_LEVEL).then_some(level + 1);
         }
 
         let claimed_bytes: u64 = self.running.iter().map(|job| job.size_bytes).sum();
@@ -111,9 +111,9 @@ impl Planner {
     pub fn finish(&mut self, job: Job, has_succeeded: bool) {
         self.running.retain(|running| *running != job);
 
-        if has_succeeded && job.is_part_of_sweep {
+        if has_succeeded && job.is_part_of_full_merge {
             let has_dropped_tombstones = job.to == LAST_LEVEL && !job.is_move;
-            self.sweep_level = (!has_dropped_tombstones).then_some(job.to);
+            self.full_merge_level = (!has_dropped_tombstones).then_some(job.to);
         }
     }
 
@@ -146,14 +146,14 @@ impl Planner {
                 } else {
                     levels[from].size_bytes + levels[to].size_bytes
                 },
-                is_part_of_sweep: self.sweep_level == Some(from),
+                is_part_of_full_merge: self.full_merge_level == Some(from),
             }
         };
         let mut jobs = Vec::new();
 
         // Writes stall if level 0 grows, so level 0 comes first. It is merged into the newest run if that run is of
         // comparable size or no level is free. Otherwise, or if that merge cannot start, level 0 becomes a new run.
-        if levels[0].runs >= FLUSHES_PER_MERGE || self.sweep_level == Some(0) {
+        if levels[0].runs >= FLUSHES_PER_MERGE || self.full_merge_level == Some(0) {
             match used.first() {
                 None => jobs.push(job(0, LAST_LEVEL)),
                 Some(&newest) => {
@@ -176,11 +176,11 @@ impl Planner {
         }
 
         for pair in used.windows(2) {
-            if is_comparable(pair[0], pair[1]) || self.sweep_level == Some(pair[0]) {
+            if is_comparable(pair[0], pair[1]) || self.full_merge_level == Some(pair[0]) {
                 jobs.push(job(pair[0], pair[1]));
             }
         }
-        if self.sweep_level == Some(LAST_LEVEL) {
+        if self.full_merge_level == Some(LAST_LEVEL) {
             jobs.push(job(LAST_LEVEL, LAST_LEVEL));
         }
         jobs
@@ -203,7 +203,7 @@ mod tests {
         running: Vec<(Job, usize)>,
         written_bytes: u64,
         /// The flushes up to this one have been through a merge into the last level.
-        swept: u64,
+        fully_merged: u64,
     }
 
     impl Model {
@@ -239,7 +239,7 @@ mod tests {
             self.levels[job.to].splice(..0, taken);
             self.written_bytes += job.size_bytes;
             if job.to == LAST_LEVEL && !job.is_move {
-                self.swept = self.levels[LAST_LEVEL][0];
+                self.fully_merged = self.levels[LAST_LEVEL][0];
             }
         }
 
@@ -286,11 +286,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn jobs_keep_the_order_of_the_rows_and_a_sweep_reaches_all_earlier_ones(
+        fn jobs_keep_the_order_of_the_rows_and_a_full_merge_reaches_all_earlier_ones(
             steps in prop::collection::vec((0..20_u8, any::<u8>()), 0..600),
         ) {
             let mut model = Model::default();
-            let mut sweep_goal = 0;
+            let mut full_merge_goal = 0;
             for (kind, number) in steps {
                 match kind {
                     0..8 => model.flush(),
@@ -298,20 +298,20 @@ mod tests {
                     14..19 if !model.running.is_empty() => {
                         model.finish(usize::from(number) % model.running.len(), kind != 14);
                     }
-                    19 if !model.planner.is_sweeping() => {
-                        model.planner.begin_sweep();
-                        sweep_goal = model.flushes;
+                    19 if !model.planner.is_in_full_merge() => {
+                        model.planner.begin_full_merge();
+                        full_merge_goal = model.flushes;
                     }
                     _ => {}
                 }
 
                 prop_assert!(model.levels.concat().into_iter().eq((1..=model.flushes).rev()));
                 prop_assert!(model.running.len() <= JOBS_MAX + 1);
-                prop_assert!(model.planner.is_sweeping() || model.swept >= sweep_goal);
+                prop_assert!(model.planner.is_in_full_merge() || model.fully_merged >= full_merge_goal);
             }
 
             model.settle();
-            prop_assert!(!model.planner.is_sweeping() && model.swept >= sweep_goal);
+            prop_assert!(!model.planner.is_in_full_merge() && model.fully_merged >= full_merge_goal);
         }
     }
 }

@@ -206,14 +206,14 @@ fn an_idle_store_drops_the_tombstones_of_a_mass_delete() {
     }
     kv.write(deletes).unwrap();
 
-    // A scan would begin a sweep by itself in the end, so wait for the files instead.
+    // A scan would begin a full merge by itself in the end, so wait for the files instead.
     let tables = directory.path().join("rows-2/tables");
     wait_until(|| !tables.join("0").exists());
     assert_eq!(count_tombstones(&kv), 0);
     assert_eq!(all(&kv.snapshot()).unwrap().len(), 30);
 }
 
-/// Regression: new objects could take the space that a sweep of tombstones needs, so deleting them freed no metadata.
+/// Regression: new objects could take the space that a full merge needs, so deleting them freed no metadata.
 #[test]
 fn the_store_wants_room_to_write_all_its_tables_again() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Decides when a tree has enough tombstones to justify a sweep, and drops tombstones in the last level.
+//! Decides when a tree has enough tombstones to justify a full merge, and drops tombstones in the last level.
 //!
 //! A tombstone is stored as an empty value. The native tombstones of `lsm-tree` are not used, because its iterators
 //! skip any number of them in a single step, so the duration of a scan would have no bound.
@@ -14,13 +14,13 @@ use crate::state::kv::Yielder;
 /// The file in a tree's directory that keeps the number of tombstones across restarts, as a decimal number. It is only
 /// a hint.
 const COUNT_FILE: &str = "tombstones";
-/// A sweep is due once one in this many stored values is a tombstone.
+/// A full merge is due once one in this many stored values is a tombstone.
 const VALUES_PER_TOMBSTONE: u64 = 4;
-/// A busy tree waits for at least this many tombstones, because a sweep also flushes the write buffer early.
+/// A busy tree waits for at least this many tombstones, because a full merge also flushes the write buffer early.
 const BUSY_TOMBSTONES_MIN: u64 = 250_000;
 const IDLE_TOMBSTONES_MIN: u64 = 1000;
-/// A sweep is also due once scans have stepped over this many tombstones for each stored value. By then the scans have
-/// wasted about half of the time that a sweep takes.
+/// A full merge is also due once scans have stepped over this many tombstones for each stored value. By then the scans
+/// have wasted about half of the time that a full merge takes.
 const SCANNED_PER_VALUE: u64 = 2;
 const SCANNED_MIN: u64 = 1_000_000;
 
@@ -29,14 +29,14 @@ const SCANNED_MIN: u64 = 1_000_000;
 pub struct Garbage {
     /// The number of stored values, including the tombstones.
     pub values: u64,
-    /// The number of tombstones that were written since the last sweep began.
+    /// The number of tombstones that were written since the last full merge began.
     pub written: u64,
-    /// How often scans have stepped over a tombstone since the last sweep ended.
+    /// How often scans have stepped over a tombstone since the last full merge ended.
     pub scanned: u64,
 }
 
 impl Garbage {
-    pub fn is_worth_a_sweep(self, is_idle: bool) -> bool {
+    pub fn is_worth_a_full_merge(self, is_idle: bool) -> bool {
         let written_min = if is_idle {
             IDLE_TOMBSTONES_MIN
         } else {
@@ -48,7 +48,7 @@ impl Garbage {
 }
 
 /// Returns the number that [`save_count`] saved, or 0 if it was lost. In that case, scans that step over the tombstones
-/// still trigger a sweep.
+/// still trigger a full merge.
 pub fn load_count(directory: &Path) -> u64 {
     let text = std::fs::read_to_string(directory.join(COUNT_FILE)).unwrap_or_default();
     text.parse().map_or(0, |count: u64| count.min(u64::MAX / 2))

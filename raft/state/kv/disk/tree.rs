@@ -112,7 +112,7 @@ struct Activity {
     measured_at: engine::io::Instant,
     changes: u64,
     /// The number of tombstones that the running full merge drops; `None` if no full merge is running.
-    swept_tombstones: Option<u64>,
+    merging_tombstones: Option<u64>,
     saved_tombstones: u64,
 }
 
@@ -436,7 +436,7 @@ impl State {
         let mut activity = Activity {
             measured_at: engine::io::now(),
             changes: 0,
-            swept_tombstones: None,
+            merging_tombstones: None,
             saved_tombstones: self.tombstones.load(Ordering::Relaxed),
         };
 
@@ -489,10 +489,10 @@ impl State {
         let buffer_bytes = self.buffer_bytes_max.min(room_bytes);
         self.buffer_bytes.store(buffer_bytes, Ordering::Relaxed);
 
-        if !self.planner.lock().is_sweeping()
-            && let Some(swept) = activity.swept_tombstones.take()
+        if !self.planner.lock().is_in_full_merge()
+            && let Some(fully_merged) = activity.merging_tombstones.take()
         {
-            self.tombstones.fetch_sub(swept, Ordering::Relaxed);
+            self.tombstones.fetch_sub(fully_merged, Ordering::Relaxed);
             self.files.scanned_tombstones.store(0, Ordering::Relaxed);
         }
 
@@ -505,20 +505,21 @@ impl State {
         };
         drop(version);
 
-        let begins_sweep = activity.swept_tombstones.is_none() && garbage.is_worth_a_sweep(is_idle);
-        let is_flush_due = begins_sweep
+        let begins_full_merge =
+            activity.merging_tombstones.is_none() && garbage.is_worth_a_full_merge(is_idle);
+        let is_flush_due = begins_full_merge
             || buffered_bytes > buffer_bytes
             || (is_idle && buffered_bytes >= IDLE_FLUSH_BYTES);
         if is_flush_due {
             self.flush()?;
         }
-        if begins_sweep {
-            activity.swept_tombstones = Some(garbage.written);
-            self.planner.lock().begin_sweep();
+        if begins_full_merge {
+            activity.merging_tombstones = Some(garbage.written);
+            self.planner.lock().begin_full_merge();
         }
 
         // After a restart, the unflushed tombstones are written again and so are counted twice. That only makes the
-        // next sweep earlier.
+        // next full merge earlier.
         if garbage.written.abs_diff(activity.saved_tombstones) > garbage.written / 16 {
             activity.saved_tombstones = garbage.written;
             tombstones::save_count(self.files.path(), garbage.written);

@@ -18,7 +18,7 @@ use crate::{Error, Result};
 /// The part of a tree that stays alive as long as any snapshot does, even after the tree is dropped.
 pub struct Files {
     pub tree: AnyTree,
-    /// The number of tombstones that scans have stepped over since the last sweep.
+    /// The number of tombstones that scans have stepped over since the last full merge.
     pub scanned_tombstones: AtomicU64,
     /// The first error, after which nothing is written.
     damage: OnceLock<Error>,

@@ -170,7 +170,7 @@ pub(in crate::admin) async fn check(
         Some(key) if record.is_some() => {
             admin
                 .metadata
-                .resolve_local(name, key, Selector::Current(true))
+                .resolve_after_barrier(name, key, Selector::Current(true))
                 .await?
         }
         _ => None,
