@@ -36,6 +36,7 @@ const SMALL_CLUSTER_NODES: usize = 5;
 /// In such a large cluster, the minimum time between a request that serves at least [`MANY_READS`] reads and the next
 /// request, even if the first was answered sooner.
 const BUSY_REQUEST_SPACING: Duration = Duration::from_micros(250);
+/// See [`BUSY_REQUEST_SPACING`].
 const MANY_READS: usize = 4;
 
 /// One core's reads that are waiting for a read index.

@@ -169,8 +169,8 @@ impl Checker {
     }
 
     /// Returns the index up to which the log may be purged. The first case that applies decides:
-    /// 1. If the disk is full or the log is damaged, purge up to the newest checkpoint, or further if none can be
-    ///    written.
+    /// 1. If the disk is full or the log is damaged, purge up to the newest checkpoint, or further if the disk has no
+    ///    room for a checkpoint.
     /// 2. If an upgrade may still be rolled back, keep the log until it has more than [`ROLLBACK_SEGMENTS`] segments.
     /// 3. If the disk is nearly full, purge up to the newest checkpoint.
     /// 4. Normally, purge up to the older of two checkpoints.

@@ -28,6 +28,8 @@ pub const FILE_NAME: &str = "processes";
 /// The first bytes of the file; the last digit is the version of the format.
 const MAGIC: &[u8; 8] = b"HAMPROC2";
 const MAGIC_1: &[u8; 8] = b"HAMPROC1";
+/// The length of the page after its magic (8 bytes) and its checksum (4 bytes).
+const CHECKSUMMED_BYTES: usize = ALIGNMENT - 12;
 /// Maximum number of recorded incarnations.
 const MAX_STARTS: usize = 128;
 
@@ -150,10 +152,10 @@ impl IncarnationLog {
 fn encode_page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
     let mut rest = [&(length as u32).to_le_bytes(), body].concat();
     assert!(
-        rest.len() <= ALIGNMENT - 12,
+        rest.len() <= CHECKSUMMED_BYTES,
         "the incarnation log must fit in one page"
     );
-    rest.resize(ALIGNMENT - 12, 0);
+    rest.resize(CHECKSUMMED_BYTES, 0);
     [&magic[..], &crc32c(&rest).to_le_bytes(), &rest].concat()
 }
 

@@ -413,7 +413,8 @@ impl Mirrors {
         }
 
         for mirror in self.mirrors.borrow().iter() {
-            if !selection.drives.contains(&mirror.drive) && (are_ready || !mirror.is_fit()) {
+            let is_dispensable = are_ready || !mirror.is_fit();
+            if !selection.drives.contains(&mirror.drive) && is_dispensable {
                 mirror.stop();
             }
         }
@@ -595,7 +596,8 @@ impl Mirrors {
             if !mirror.is_required.get() || !mirror.is_fit() {
                 continue;
             }
-            if !is_only_voter || (mirror.is_synchronous.get() && copies.len() < synchronous) {
+            let holds_up_commits = mirror.is_synchronous.get() && copies.len() < synchronous;
+            if !is_only_voter || holds_up_commits {
                 copies.push(mirror.drive.into());
             } else {
                 trailing.push(mirror.drive.into());

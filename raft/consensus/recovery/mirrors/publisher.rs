@@ -12,6 +12,9 @@ use super::{RETRY_DELAY, unless_faulty, working_drives};
 use crate::consensus::recovery::manifest::{self, MirrorManifest};
 use crate::limits::MIRROR_STALL_TIMEOUT;
 
+/// Once most drives have a manifest, each further drive is awaited for [`MIRROR_STALL_TIMEOUT`] divided by this number.
+const MINORITY_WAIT_DIVISOR: u32 = 20;
+
 /// The node's manifest, and which drives have it.
 pub struct Publisher {
     drives: Arc<NodeDrives>,
@@ -120,7 +123,7 @@ impl Publisher {
         loop {
             let has_majority = 2 * self.informed.borrow().len() > manifest.drives.len();
             let wait_limit = if has_majority {
-                MIRROR_STALL_TIMEOUT / 20
+                MIRROR_STALL_TIMEOUT / MINORITY_WAIT_DIVISOR
             } else {
                 DISK_TIMEOUT
             };

@@ -31,6 +31,8 @@ const MAGIC: [u8; 4] = *b"HWLR";
 const VERSION: u8 = 1;
 const ENDS_BATCH: u16 = 1;
 const LOG_ID_BYTES: usize = 24;
+/// The term (8 bytes), the node (8) and whether the vote is committed (1).
+const VOTE_BYTES: usize = 17;
 
 /// One event of the log.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,7 +84,7 @@ impl LogRecord {
     pub fn encoded_len(&self) -> usize {
         let payload = match self {
             LogRecord::Entry(entry) => entry_bytes(entry),
-            LogRecord::Vote(_) => 17,
+            LogRecord::Vote(_) => VOTE_BYTES,
             LogRecord::Committed(None) | LogRecord::Truncate(None) => 0,
             LogRecord::Committed(Some(_)) | LogRecord::Truncate(Some(_)) | LogRecord::Purge(_) => {
                 LOG_ID_BYTES

@@ -43,6 +43,13 @@ use crate::{Error, Result};
 const KEEPS_NO_OLD_VALUES: SeqNo = SeqNo::MAX;
 /// Writes wait while a read must search this many runs of level 0.
 const FIRST_LEVEL_RUNS_MAX: usize = 30;
+/// Writes also wait while the unflushed buffers together take this percentage of the size of one write buffer.
+const BUFFERED_PERCENT_MAX: u64 = 250;
+/// While flushes fail for lack of space, the unflushed buffers may take at least this many times the size of a small
+/// buffer (see [`SMALL_BUFFER_BYTES`]).
+const SMALL_BUFFERS_ON_FULL_DISK: u64 = 6;
+/// The number of tombstones is saved again once the saved number is off by more than the true number divided by this.
+const SAVED_COUNT_ERROR_DIVISOR: u64 = 16;
 /// Maximum number of tables that stay open. A merge writes tables of 64 MB, so this many hold about 450 million
 /// objects. Further tables are opened for each read.
 const OPEN_TABLES_MAX: usize = 900;
@@ -366,9 +373,11 @@ impl State {
         // While a lack of space prevents flushes, allow more memory for small buffers, so that deletions can continue
         // for a while.
         let buffer_bytes = self.buffer_bytes_max;
-        let mut buffered_bytes_max = buffer_bytes * 5 / 2;
+        let mut buffered_bytes_max = buffer_bytes * BUFFERED_PERCENT_MAX / 100;
         if self.is_out_of_space.load(Ordering::Relaxed) {
-            buffered_bytes_max = buffered_bytes_max.max(6 * buffer_bytes.min(SMALL_BUFFER_BYTES));
+            let small_buffer_bytes = buffer_bytes.min(SMALL_BUFFER_BYTES);
+            buffered_bytes_max =
+                buffered_bytes_max.max(SMALL_BUFFERS_ON_FULL_DISK * small_buffer_bytes);
         }
 
         let version = self.version();
@@ -442,11 +451,12 @@ impl State {
 
         while self.is_running() {
             // A full disk is not logged here, because the node's monitor reports it.
-            let is_done = self.flush_if_due(&mut activity).is_ok();
-            self.is_out_of_space.store(!is_done, Ordering::Relaxed);
+            let has_succeeded = self.run_round(&mut activity).is_ok();
+            self.is_out_of_space
+                .store(!has_succeeded, Ordering::Relaxed);
             let has_old_versions = self.release_unused();
             self.measure_wanted_room();
-            park_timeout(if is_done && !has_old_versions {
+            park_timeout(if has_succeeded && !has_old_versions {
                 TICK
             } else {
                 RETRY_PAUSE
@@ -476,25 +486,11 @@ impl State {
         self.files.tree.tree_config().path.join("tables")
     }
 
-    fn flush_if_due(&self, activity: &mut Activity) -> Result<()> {
-        let mut is_idle = false;
-        if activity.measured_at.elapsed() >= TICK {
-            let changes = self.changes.load(Ordering::Relaxed);
-            is_idle = changes - activity.changes < IDLE_CHANGES_MAX;
-            activity.changes = changes;
-            activity.measured_at = engine::io::now();
-        }
-
-        let room_bytes = (self.files.free_bytes()? / FREE_SPACE_DIVISOR).max(SMALL_BUFFER_BYTES);
-        let buffer_bytes = self.buffer_bytes_max.min(room_bytes);
-        self.buffer_bytes.store(buffer_bytes, Ordering::Relaxed);
-
-        if !self.planner.lock().is_in_full_merge()
-            && let Some(fully_merged) = activity.merging_tombstones.take()
-        {
-            self.tombstones.fetch_sub(fully_merged, Ordering::Relaxed);
-            self.files.scanned_tombstones.store(0, Ordering::Relaxed);
-        }
+    /// Runs one round of the flushing thread: flushes the write buffer and begins a full merge, if they are due.
+    fn run_round(&self, activity: &mut Activity) -> Result<()> {
+        let is_idle = self.measure_idleness(activity);
+        let buffer_bytes = self.resize_buffer()?;
+        self.note_finished_full_merge(activity);
 
         let version = self.version();
         let buffered_bytes = version.buffered_bytes();
@@ -505,6 +501,7 @@ impl State {
         };
         drop(version);
 
+        // A full merge covers only flushed rows, so flush before it begins.
         let begins_full_merge =
             activity.merging_tombstones.is_none() && garbage.is_worth_a_full_merge(is_idle);
         let is_flush_due = begins_full_merge
@@ -518,12 +515,7 @@ impl State {
             self.planner.lock().begin_full_merge();
         }
 
-        // After a restart, the unflushed tombstones are written again and so are counted twice. That only makes the
-        // next full merge earlier.
-        if garbage.written.abs_diff(activity.saved_tombstones) > garbage.written / 16 {
-            activity.saved_tombstones = garbage.written;
-            tombstones::save_count(self.files.path(), garbage.written);
-        }
+        self.save_tombstone_count(activity, garbage.written);
 
         // Wake one merging thread, because a merge may have been waiting for space.
         self.workers
@@ -533,6 +525,49 @@ impl State {
             .take(1)
             .for_each(Thread::unpark);
         Ok(())
+    }
+
+    /// Returns whether few changes were written since the last measurement. Measures at most once per [`TICK`], and
+    /// returns false in between.
+    fn measure_idleness(&self, activity: &mut Activity) -> bool {
+        if activity.measured_at.elapsed() < TICK {
+            return false;
+        }
+
+        let changes = self.changes.load(Ordering::Relaxed);
+        let is_idle = changes - activity.changes < IDLE_CHANGES_MAX;
+        activity.changes = changes;
+        activity.measured_at = engine::io::now();
+        is_idle
+    }
+
+    /// Adapts the size at which the write buffer is flushed to the free space, and returns that size.
+    fn resize_buffer(&self) -> Result<u64> {
+        let room_bytes = (self.files.free_bytes()? / FREE_SPACE_DIVISOR).max(SMALL_BUFFER_BYTES);
+        let buffer_bytes = self.buffer_bytes_max.min(room_bytes);
+        self.buffer_bytes.store(buffer_bytes, Ordering::Relaxed);
+        Ok(buffer_bytes)
+    }
+
+    /// If a full merge has finished since the last round, stops counting the tombstones that it has dropped.
+    fn note_finished_full_merge(&self, activity: &mut Activity) {
+        if !self.planner.lock().is_in_full_merge()
+            && let Some(dropped) = activity.merging_tombstones.take()
+        {
+            self.tombstones.fetch_sub(dropped, Ordering::Relaxed);
+            self.files.scanned_tombstones.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Saves the number of tombstones for the next startup, if the saved number is too far off.
+    ///
+    /// After a restart, the unflushed tombstones are written again and so are counted twice. That only makes the next
+    /// full merge earlier.
+    fn save_tombstone_count(&self, activity: &mut Activity, count: u64) {
+        if count.abs_diff(activity.saved_tombstones) > count / SAVED_COUNT_ERROR_DIVISOR {
+            activity.saved_tombstones = count;
+            tombstones::save_count(self.files.path(), count);
+        }
     }
 
     /// The loop of each merging thread.
