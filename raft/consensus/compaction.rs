@@ -34,7 +34,7 @@ pub async fn compact_log(checker: Rc<Checker>, mirrors: Rc<Mirrors>, outbox: Out
         if snapshot < limit
             && let Err(error) = group.trigger().snapshot().await
         {
-            tracing::warn!("cannot persist the metadata store: {error}");
+            tracing::warn!("cannot persist the metadata store, and will retry: {error}");
         }
         let purge_index = snapshot.min(limit);
 

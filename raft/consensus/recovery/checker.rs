@@ -196,7 +196,7 @@ impl Checker {
         spawn(self.clone().publish_needs());
         spawn(self.clone().verify_log());
         if let Err(error) = self.load().await {
-            tracing::error!(%error, "cannot list the checkpoints of the metadata");
+            tracing::error!(%error, "cannot list the checkpoints of the metadata: check the data directory's disk");
         }
         self.state.loaded_at.set(Some(now()));
 
@@ -293,7 +293,8 @@ impl Checker {
 
         let _no_rebuild = self.rebuilder.lock.acquire(1).await;
         if let Err(error) = self.remove_spare().await {
-            tracing::error!(%error, "cannot remove the older checkpoint of the metadata");
+            tracing::error!(%error, "cannot remove the older checkpoint of the metadata: check the \
+                 data directory's disk");
         }
     }
 
@@ -325,7 +326,7 @@ impl Checker {
                 Ok(true) => {}
                 Ok(false) => sleep(DURABILITY_INTERVAL).await,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot verify a segment of the Raft log");
+                    tracing::warn!(%error, "cannot verify a segment of the Raft log, and will retry");
                     sleep(CHECK_RETRY_DELAY).await;
                 }
             }
@@ -340,7 +341,7 @@ impl Checker {
     }
 
     fn note_failure(&self, error: &dyn std::fmt::Display, began: Instant) {
-        tracing::error!(%error, "cannot write a checkpoint of the metadata");
+        tracing::error!(%error, "cannot write a checkpoint of the metadata, and will retry: see `hamster status`");
         self.state.stats.borrow_mut().checkpoint_error = Some(error.to_string());
         self.state.retry_at.set(after_a_rest(began));
     }

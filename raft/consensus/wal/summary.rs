@@ -248,14 +248,14 @@ impl Wal {
 
         let directory = &self.0.config.directory;
         let path = segment::path(directory, id);
-        tracing::error!(%error, "{} is damaged: check its disk", path.display());
+        tracing::error!(%error, "{} is damaged, and the node will try to replace it: check its disk", path.display());
 
         let removed = async {
             remove(directory, id).await?;
             sync_dir(directory).await
         };
         if let Err(error) = removed.await {
-            tracing::error!(%error, "cannot remove the summary of {}", path.display());
+            tracing::error!(%error, "cannot remove the summary of {}: check its disk", path.display());
         }
     }
 

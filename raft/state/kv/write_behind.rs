@@ -330,7 +330,8 @@ impl<K: Kv> WriteBehind<K> {
                 match kv.finish_measurement(&snapshot, &start) {
                     Ok(continuation) => next = continuation,
                     Err(error) => {
-                        tracing::warn!(%error, "cannot scan the deleted rows of the metadata")
+                        tracing::warn!(%error, "cannot scan the deleted rows of the metadata, so \
+                             listings may be slower")
                     }
                 }
             }

@@ -47,7 +47,7 @@ impl Cleanup {
             spawn(async move {
                 if let Err(error) = remove_unlisted(number, &path, &manifest).await {
                     let path = path.display();
-                    tracing::warn!(%error, "cannot remove an old copy of the metadata from {path}");
+                    tracing::warn!(%error, "cannot remove an old copy of the metadata from {path}: check the drive");
                 }
                 busy_drives.borrow_mut().remove(&number);
             });

@@ -151,7 +151,8 @@ impl Mirror {
         let fail = |error: io::Error| {
             if !self.is_stopped.get() {
                 let path = self.disk.path().display();
-                tracing::warn!(%error, "cannot keep a copy of the metadata on {path}");
+                tracing::warn!(%error, "cannot keep a copy of the metadata on {path}, and will try \
+                     another drive or retry: check the drive");
                 mirrors.note_failure(&self);
             }
         };

@@ -159,7 +159,8 @@ impl Publisher {
                 Some(Ok(())) => _ = written.send(number),
                 Some(Err(error)) => {
                     let path = disk.path().display();
-                    tracing::warn!(%error, "cannot update the list of metadata copies on {path}");
+                    tracing::warn!(%error, "cannot update the list of metadata copies on {path}, \
+                         and will retry: check the drive");
                 }
                 None => {}
             }

@@ -100,7 +100,7 @@ impl Source {
         history.begin_branch(nonce, self.index_at_startup.get(), absent_drives);
 
         if let Err(error) = history.write(directory).await {
-            tracing::warn!(%error, "cannot record this startup in {}", directory.display());
+            tracing::warn!(%error, "cannot record this startup in {}: check its disk", directory.display());
             // The drives must not refer to a branch that the data directory may not have recorded, so fall back to
             // nonce 0, which stands for a branch without an identity.
             history = self.history.borrow().clone();

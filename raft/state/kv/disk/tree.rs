@@ -317,9 +317,12 @@ impl Drop for Tree {
         self.state.filter.is_cancelled.store(true, Ordering::SeqCst);
 
         for thread in self.threads.drain(..) {
+            let name = thread.thread().name().unwrap_or_default().to_owned();
             thread.thread().unpark();
             if thread.join().is_err() {
-                tracing::error!("a thread of the metadata store has panicked");
+                tracing::error!(
+                    "the thread {name} of the metadata store has panicked: please report this bug"
+                );
             }
         }
     }
