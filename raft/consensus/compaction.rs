@@ -25,7 +25,8 @@ pub async fn compact_log(checker: Rc<Checker>, mirrors: Rc<Mirrors>, outbox: Out
         sleep(PURGE_INTERVAL).await;
         let limit = checker.purge_limit();
 
-        // openraft purges only entries that its snapshot covers, and its snapshot is the persisted store.
+        // openraft purges only entries that its snapshot covers. Here that snapshot is simply the store as it was last
+        // persisted, so triggering a snapshot persists the store.
         let snapshot = group
             .metrics()
             .borrow_watched()

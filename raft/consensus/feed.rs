@@ -62,8 +62,9 @@ impl Applied {
     }
 }
 
-/// Tracks, for each core, the last log index sent to it and the last one that it has processed. After a store read, the
-/// reader waits until every core has processed all changes that the read could have seen.
+/// Tracks, for each core, the last log index sent to it and the last one that it has processed. Apply *announces* an
+/// index before its rows become visible in the store. After a store read, the reader waits until every core has
+/// processed the announced indexes, and so all changes that the read could have seen.
 #[derive(Debug)]
 pub struct Progress {
     cores: Vec<CoreProgress>,
@@ -77,13 +78,13 @@ pub struct Progress {
     generation: AtomicU32,
     /// The counts of the placement groups.
     pub census: SharedCensus,
-    /// The debts that access keys have incurred with expensive commands.
+    /// The work that each access key's expensive commands have caused, for which its later writes may have to wait.
     pub debts: Arc<Debts>,
     /// The hashes of the applied entries.
     pub digests: Digests,
     /// Wakes the tasks that wait for a bucket's change log.
     pub log_signals: LogSignals,
-    /// The shared state of the checks and the mirrors.
+    /// The shared state of the consistency checks, and of the mirrors of the metadata on the drives.
     pub(crate) durability: Signals,
 }
 
@@ -229,11 +230,11 @@ impl Progress {
     }
 }
 
-/// Returns the core that reclaims the blobs of a row of the reclaim queue.
+/// Returns the core that reclaims (deletes the shards of) the blobs in a row of the reclaim queue.
 ///
-/// Each row has exactly one reclaiming core, because every confirmation makes apply rewrite the row. Only one core in
-/// [`CORES_PER_RECLAIMER`] reclaims, because each batch costs a sync of every store. The reclaimers are the last cores,
-/// since the first core runs Raft.
+/// Each row has exactly one reclaiming core, because apply rewrites the row each time a core confirms its deletions.
+/// Only one core in [`CORES_PER_RECLAIMER`] reclaims, because each batch costs a sync of every store of shards. The
+/// reclaimers are the last cores, since the first core runs Raft.
 pub fn reclaiming_core(row: Bytes16, cores: usize) -> usize {
     let reclaimers = cores.div_ceil(CORES_PER_RECLAIMER);
     cores - 1 - FixedState.hash_one(row) as usize % reclaimers

@@ -26,7 +26,7 @@ use crate::limits::{COLD_READ_TIME, READ_QUEUE};
 use crate::state::kv::{Kv, Reader, Slice, Snapshot, Visit, WriteBehind};
 use crate::{Error, Result};
 
-/// A consistent view of a store of any kind.
+/// The rows of a store of any kind, at one point in time. It is not a view of a bucket's history.
 pub struct View<'a>(&'a dyn Reader);
 
 impl Reader for View<'_> {

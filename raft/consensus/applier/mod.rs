@@ -173,7 +173,8 @@ impl ApplierHandle {
         let exported = on_thread("export", async move || {
             let exported = snapshot::export_and_recount(&rows, backup.as_ref(), target)?;
 
-            // If the export found inconsistent rows, request a check. Never return rows that have failed a check.
+            // If the export found inconsistent rows, request a consistency check (see `recovery::checker`). Never
+            // return rows that have failed a check.
             let mut shared = progress.durability.lock();
             shared.wants_check |= exported.hash.is_err();
             match &shared.trust {
@@ -505,8 +506,8 @@ impl<K: Kv> ApplyThread<K> {
         Ok(())
     }
 
-    /// Applies `entries` as one batch, stopping after the first entry that begins a check. Returns the number of
-    /// entries applied.
+    /// Applies `entries` as one batch. Stops after the first entry that begins a consistency check, because all members
+    /// must check their rows at exactly that entry. Returns the number of entries applied.
     async fn apply_batch(&mut self, entries: &[Entry]) -> crate::Result<usize> {
         self.kv.wait_for_room().await?;
         let started = now();
@@ -642,7 +643,8 @@ impl<K: Kv> ApplyThread<K> {
                     }
                 }
 
-                // A stale command neither references nor releases its shards, so they may still become orphans.
+                // A command whose outcome is `Stale` neither references nor releases its shards, so they may still
+                // become orphans.
                 if matches!(outcome, Outcome::Stale(_)) {
                     debug_assert!(changes.is_empty(), "a stale command changes nothing");
                 } else {
@@ -721,7 +723,8 @@ impl<K: Kv> ApplyThread<K> {
         };
         let install = |store: &K| snapshot::install(store, source, check_and_announce);
 
-        // The result of the last check, and any rows pinned for a check, do not apply to the new rows.
+        // The result of the last consistency check, and any snapshot that is pinned (kept) for the next one, do not
+        // apply to the new rows.
         self.progress.durability.set_trust(Trust::Unchecked);
         self.progress.durability.lock().pinned = None;
 

@@ -167,8 +167,8 @@ impl RaftHandle {
             .await
     }
 
-    /// Stamps the commands of member `proposer` and appends them to the log, provided that this node is the leader, the
-    /// log has room, and the deadline has not passed.
+    /// Adds the leader's stamp to the commands of member `proposer` and appends them to the log, provided that this
+    /// node is the leader, the log has room, and the deadline has not passed.
     async fn begin_local_proposal(
         &self,
         proposer: u64,
@@ -246,7 +246,8 @@ impl RaftStatus for RaftHandle {
     }
 }
 
-/// A guard that counts an appended entry as unresolved until the guard is dropped.
+/// A guard that counts an appended entry as *unresolved* (neither committed nor removed from the log) until the guard
+/// is dropped.
 struct UnresolvedEntry {
     shared: Rc<ProtocolState>,
     deadline: SteadyTime,

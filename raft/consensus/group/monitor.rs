@@ -19,7 +19,7 @@ use super::succession::{self, RequiredLinkHealth};
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::PROBE_INTERVAL;
 
-/// Interval between probes while the data directory is waiting for confirmation.
+/// Interval between probes while the data directory is new or a copy, and is not yet known to be current.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two calls of [`crate::consensus::recovery::fence::Fence::invalidate_copies`], each of which
 /// costs two syncs.
@@ -49,7 +49,7 @@ pub enum Unavailable {
     Behind,
     /// The metadata store was damaged, and is being rebuilt.
     Rebuilding,
-    /// The metadata has failed its check.
+    /// The metadata has failed its consistency check.
     Inconsistent,
 }
 
@@ -232,7 +232,8 @@ impl Monitor {
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
 
-        // A membership change proves that the previous membership is committed.
+        // A membership change proves that the previous membership is committed, because Raft allows only one
+        // uncommitted change at a time.
         let membership = metrics
             .committed_membership_config
             .log_id()

@@ -54,7 +54,8 @@ pub trait Peers {
         Vec::new()
     }
 
-    /// Returns the subset of [`Peers::faulty_links`] that work again, but are still on probation.
+    /// Returns the subset of [`Peers::faulty_links`] that work again, but are still *on probation*: they have not
+    /// worked for long enough to be trusted.
     fn links_on_probation(&self) -> Vec<u64> {
         Vec::new()
     }

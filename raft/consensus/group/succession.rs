@@ -58,7 +58,7 @@ pub enum RequiredLinkHealth {
     Sound,
     /// Better than the leader's links.
     Better,
-    /// Working, even if still on probation. The leader has a fault of its own.
+    /// Working, even if the links have failed recently and are still on probation. The leader has a fault of its own.
     Working,
     /// Any links will do, because no voter can be worse than a leader that cannot commit.
     Any,

@@ -83,7 +83,8 @@ pub struct GroupConfig {
     pub generation: GenerationGuard,
     /// The member record that this node publishes at every startup.
     pub member: MemberRecord,
-    /// Replaces `member.signing` in a cluster that does not use stretched fingerprints yet.
+    /// Replaces `member.signing` in a cluster that still has the fast fingerprints of the root secret that versions 0.3
+    /// and 0.4 wrote.
     pub legacy_signing: Option<SigningRecord>,
     /// The group's name in log messages.
     pub cluster_name: String,
@@ -282,8 +283,8 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         // A follower whose log has gone backwards normally stops at the handshake. If it is not detected there, it must
         // not stop the leader.
         allow_log_reversion: Some(true),
-        // A resynchronising node does not campaign. The monitor enables elections once the log is long enough to list
-        // the current voters.
+        // A node that has discarded its log (it is *resynchronising*) does not campaign. The monitor enables elections
+        // once the log is long enough to list the current voters.
         enable_elect: !config.resyncs,
         election_timeout_min: 600,
         election_timeout_max: 1000,

@@ -46,7 +46,7 @@ pub struct Stats {
     pub wal: WalStats,
     /// Whether the log accepts no entries until it is purged.
     pub is_log_full: bool,
-    /// The state of the checks and the mirrors.
+    /// The state of the consistency checks, and of the mirrors of the metadata on the drives.
     pub durability: DurabilityStats,
     /// Entries proposed to the group.
     pub proposals: u64,

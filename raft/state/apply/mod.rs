@@ -190,7 +190,8 @@ pub struct Transaction<'a, R> {
     pub(super) passed_ms: u64,
     /// Whether the node that proposed the entry is still a member.
     pub(super) is_from_member: bool,
-    /// Blobs that the current entry released and that are not yet in a reclaim row.
+    /// Blobs that the current entry *released* (they lost their last reference), and that are not yet in a row of the
+    /// reclaim queue.
     pub(super) released: Vec<ReleasedBlob>,
     /// The shared blobs whose last owner the current command has removed, by data id.
     pub(super) unowned: BTreeMap<Bytes16, BlobRecord>,
@@ -315,7 +316,7 @@ impl<R: Reader> Transaction<'_, R> {
             .transpose()
     }
 
-    /// Releases the new blobs of a refused command, and returns `outcome`.
+    /// Queues the new blobs of a refused command for deletion, and returns `outcome`.
     pub(super) fn refuse(
         &mut self,
         outcome: Outcome,

@@ -203,7 +203,7 @@ impl BlobRecord {
         })
     }
 
-    /// Returns the blob's id and layout in the shard store's form; `None` if a field is out of range.
+    /// Returns the blob's id, size and erasure coding in the shard store's form; `None` if a field is out of range.
     pub fn to_ref(&self) -> Option<BlobRef> {
         Some(BlobRef {
             data_id: DataId(self.data_id.to_bytes()),

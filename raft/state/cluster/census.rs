@@ -21,7 +21,7 @@ use crate::state::key::{self, TAG_CENSUS};
 use crate::state::kv::Reader;
 use crate::state::record::{CensusRecord, Record, Totals};
 
-/// A checkpoint is written when the rows hold this many counts per group.
+/// A census checkpoint is written when the rows hold this many counts per group.
 const COUNTS_PER_GROUP: usize = 4;
 /// The encoded length of a count of up to six drives, bytes.
 const USUAL_COUNT_BYTES: usize = 48;
@@ -33,7 +33,7 @@ pub struct Census {
     pub groups: GroupCounts,
     /// The buckets and objects.
     pub totals: Totals,
-    /// The number of the last checkpoint.
+    /// The number of the last census checkpoint, which has nothing to do with the checkpoints of all metadata.
     checkpoint: u64,
     /// The number of rows written since that checkpoint began.
     rows: u32,
@@ -85,7 +85,7 @@ impl Census {
 
     /// Returns the rows that persist the totals and the `changed` counts.
     pub(crate) fn rows_for(&mut self, changed: &[(Group, BlobCount)]) -> Vec<(Vec<u8>, Vec<u8>)> {
-        // Count rows too, so that rows which hold only totals also trigger a checkpoint.
+        // Count rows too, so that rows which hold only totals also trigger a census checkpoint.
         let written = self.counts.max(self.rows as usize) + changed.len();
         let counts: SmallVec<&(Group, BlobCount), 4> =
             if written > COUNTS_PER_GROUP * self.groups.len() + CENSUS_ROW_COUNTS {

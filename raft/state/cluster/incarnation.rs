@@ -13,7 +13,7 @@ use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, MemberRecord, Record};
 
-/// Maximum number of gaps that are kept per core.
+/// Maximum number of gaps (ranges of command numbers that were not executed) that are kept per core.
 const MAX_GAPS: usize = 64;
 
 /// A running hash of the applied entries.

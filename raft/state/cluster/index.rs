@@ -97,7 +97,7 @@ pub struct Totals {
 /// A `c/` row: the counts that one log entry changed; see [`crate::state::cluster::census`].
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CensusRecord {
-    /// The number of the checkpoint that the row belongs to or follows.
+    /// The number of the census checkpoint that the row belongs to or follows.
     #[prost(uint64, tag = "1")]
     pub checkpoint: u64,
     /// The new totals.
@@ -127,7 +127,7 @@ pub struct IndexEntry {
 }
 
 impl IndexEntry {
-    /// The blob's id and layout.
+    /// The blob's id, size and erasure coding.
     pub fn blob(&self) -> BlobRef {
         let Group {
             partition, profile, ..
@@ -370,9 +370,9 @@ impl<R: Reader> Transaction<'_, R> {
         layout.drives().is_empty() || layout.position(drive).is_some()
     }
 
-    /// Checks new blobs against the layout, and marks a blob as provisional if its profile differs
-    /// from the cluster's. Returns false if a blob is on a removed drive, or if the cluster now has
-    /// several nodes and a blob would not survive the loss of a node.
+    /// Checks new blobs against the layout (the cluster's drives and failure domains). Marks a blob as *provisional* if
+    /// its profile differs from the cluster's, so that repair re-encodes it. Returns false if a blob is on a removed
+    /// drive, or if the cluster now has several nodes and a blob would not survive the loss of a node.
     pub(crate) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
         let layout = &self.applier.derived.layout;
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {

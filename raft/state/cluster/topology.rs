@@ -17,7 +17,7 @@ use crate::state::record::{
 };
 use crate::state::{key, read};
 
-/// Returns the layout of the members' drives.
+/// Returns the *layout*: the members' drives with their roles, classes and failure domains.
 ///
 /// A member that is out is still part of the layout, because the profile does not depend on health. A replacement that
 /// has not served yet is part of it too, because the profile would otherwise drop between the node's join and its

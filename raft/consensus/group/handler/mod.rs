@@ -447,8 +447,8 @@ impl RpcHandler {
             request.last_log_id,
         )?;
 
-        // A pre-vote is not binding, so the fence's floor does not restrict its term. This lets a candidate raise its
-        // term above the floor.
+        // A fenced node supports no vote below its *floor*, the highest vote that it may have forgotten. A pre-vote is
+        // not binding, so the floor does not restrict its term. This lets a candidate raise its term above the floor.
         let is_allowed = kind == RpcKind::PreVote || shared.fence.allows_vote(&request.vote);
         if !is_allowed || !shared.fence.allows_log(request.last_log_id) {
             let vote = group.metrics().borrow_watched().vote;

@@ -25,7 +25,8 @@ pub(crate) struct KeyState {
     newest: Option<Box<VersionRecord>>,
     /// The null version, if it is not the newest and a write would replace it.
     older_null: Option<Box<VersionRecord>>,
-    /// The versioning state under which the command writes. For an import, this may differ from the bucket's state.
+    /// The versioning state under which the command writes. For an import (a version from another server), this may
+    /// differ from the bucket's state.
     versioning: Versioning,
     /// The Last-Modified time of an imported version.
     imported_ms: Option<u64>,
@@ -50,7 +51,7 @@ impl KeyState {
         newest.or(self.older_null.as_deref())
     }
 
-    /// The charge for the version that a write would replace.
+    /// The amounts that the version which a write would replace adds to the usage.
     pub(crate) fn replaced_usage(&self, name: Name<'_>) -> Usage {
         let replaced = self.replaced();
         replaced.map_or_else(Usage::default, |version| Usage::of_version(name, version))
@@ -324,8 +325,8 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Writes and indexes the rows of a new version: its own row, the row of its alias, and one row per blob if it has
-    /// several blobs.
+    /// Writes and indexes the rows of a new version: its own row, the row of its [alias](VersionRecord::alias), and one
+    /// row per blob if it has several blobs.
     pub(super) fn put_rows(
         &mut self,
         name: Name<'_>,
@@ -361,7 +362,7 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Adds the charge for a version to the usage and to the cluster's totals. A negative charge subtracts.
+    /// Adds a version's `change` to the usage and to the cluster's totals. A negative change subtracts.
     #[inline]
     fn count_version(&mut self, name: Name<'_>, change: Usage) {
         self.count_usage(name, change);
