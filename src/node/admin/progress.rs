@@ -1,5 +1,4 @@
-//! Reports the progress of a drain and a removal, and starts, cancels and reports `optimize` and
-//! the scrub.
+//! Reports the progress of a drain and of a removal. Also starts, cancels and reports `optimize` and the scrub.
 
 use std::time::Duration;
 
@@ -56,7 +55,8 @@ pub struct Progress {
     pub bytes_per_second: f64,
     /// The estimated time to completion at that rate, if known.
     pub eta_seconds: Option<u64>,
-    /// Why the operation is blocked and what to do; empty if it is not blocked.
+    /// What the operation is waiting for, and what to do; empty if no obstacle is known. A removal that is running
+    /// always has an obstacle.
     pub obstacle: String,
 }
 
@@ -153,7 +153,7 @@ pub struct NodeScrub {
     pub inconsistency: Option<String>,
     /// How often the node has rebuilt its metadata store after damage, since startup.
     pub rebuilds: u64,
-    /// How often the node has found a mirror of its metadata damaged, since startup.
+    /// How often the node has found a drive's copy of its metadata damaged, since startup.
     pub damaged_copies: u64,
 }
 
@@ -310,7 +310,7 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
     Err(needs_consent(&reasons.join("; ")))
 }
 
-/// Reports the planner's progress with the groups that `is_pending` selects.
+/// Reports the progress of the repair job on the placement groups that `is_pending` selects.
 async fn planner_progress(
     admin: &Admin,
     topology: &Topology,
@@ -353,8 +353,8 @@ async fn planner_progress(
         let obstacle = health::why_stuck(&status);
         format!("{}: {}", obstacle.cause, obstacle.next_step)
     } else if let Some(error) = error
-        // A large blob takes a long time without changing the counts, so report a failed step only while no other step
-        // is running.
+        // A large blob takes a long time without changing the counts. An earlier error would make that look like a
+        // standstill, so report the error only while no step is running.
         && !is_any_step_running(admin, &status)
     {
         format!("{error}; see `hamster jobs`")

@@ -97,6 +97,7 @@ struct Responder {
     secret: ClusterSecret,
     /// A throwaway identity, used only for the TLS handshake.
     identity: Identity,
+    /// The first `--peer`, which this node expects to found the cluster.
     first: String,
     /// False while the node is joining, or if its drives belong to a member.
     is_empty: AtomicBool,
@@ -107,6 +108,7 @@ impl Responder {
     fn listen(self: Arc<Self>, listener: &TcpListener) {
         while !self.is_stopped.load(Ordering::Acquire) {
             match listener.accept() {
+                // Each thread that is answering holds a clone of `self`.
                 Ok((tcp, _)) if Arc::strong_count(&self) < ANSWERS_MAX => {
                     let responder = self.clone();
                     let spawned = spawn_thread("discovery", move || {
@@ -230,8 +232,9 @@ pub fn form(
             break Ok(false);
         }
 
-        // This process holds the lock of the directory that the mount now hides, so it must not continue. It exits with
-        // an error, which makes a supervisor restart it.
+        // If an identity has appeared, a volume was probably mounted over the directory. This process holds only the
+        // lock of the hidden directory, so it must not continue. It exits with an error, which makes a supervisor
+        // restart it.
         if identity::exists(data.path()) {
             let path = data.path().display();
             break Err(Error::failed(format!(

@@ -129,8 +129,8 @@ pub fn join(
     finish(applicant, joined)
 }
 
-/// Readmits the stopped member that `record` describes. The member keeps its shards, and discards its Raft log and its
-/// metadata.
+/// Readmits the stopped member that `record` describes. The member keeps its shards, moves its Raft log and its
+/// metadata store to `replaced/`, and gets the metadata from the cluster again.
 ///
 /// `drives` are the directories in which its drives may now be found. `position` says how far its metadata reaches. If
 /// it is given, the cluster rejects the node when a recovery has lost entries that the node still has.
@@ -183,7 +183,8 @@ pub fn readmit(
         .get(&joined.number)
         .cloned()
         .unwrap_or_default();
-    // Discard the old log before storing the certificate and the timeline, which allow the node to connect.
+    // Abandon the old Raft log first. Storing the certificate and the timeline allows the node to connect, which it
+    // must not do with that log.
     readmission::prepare_disks(data, &own_member, drives, record.timeline, joined.timeline)?;
 
     applicant.record.node_name = own_member.name;

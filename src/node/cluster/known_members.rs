@@ -1,4 +1,5 @@
-//! The members that this node knows, with their pinned public keys. Decides whether a peer is a member, without I/O.
+//! The members that this node knows, each with its *pinned key*: the public key in its member record. Decides whether a
+//! peer is a member, without I/O.
 //!
 //! Every member holds the CA key, and keeps it after its removal. A valid certificate therefore does not prove
 //! membership.
@@ -75,6 +76,7 @@ impl KnownMembers {
                 Verdict::OtherKey
             }
             Some((number, _)) if *number == peer.number => Verdict::Member,
+            // Member numbers begin at 1, so a peer that claims 0 cannot be a new member.
             None if peer.number > 0 && !self.0.contains_key(&peer.number) => Verdict::Unknown,
             _ => Verdict::Refused("the member number does not match the node id"),
         }

@@ -2,8 +2,11 @@
 //! TLS 1.3.
 //!
 //! A member's connection begins with a [`Hello`] that names the cluster, the node and the connection's purpose. A
-//! control connection then carries one call at a time. Other connections become links (long-lived and multiplexed),
+//! *control connection* then carries one call at a time. Other connections become *links* (long-lived and multiplexed),
 //! which [`peer_pool`] manages.
+//!
+//! A member's *pinned key* is the public key in its member record. A peer counts as that member only if its certificate
+//! has this key.
 //!
 //! A node that is not a member has no certificate. It can send one request per connection, either to join
 //! ([`join_server`]) or to obtain a token ([`discovery`]).
@@ -110,7 +113,7 @@ pub struct Hello {
     pub generation: u32,
 }
 
-/// The purpose of connections that carry status and metrics calls.
+/// The purpose of connections that carry calls, such as admin operations and queries of the status.
 pub const PURPOSE_CONTROL: u32 = 1;
 /// The purpose of connections that carry Raft messages.
 pub const PURPOSE_RAFT: u32 = 2;

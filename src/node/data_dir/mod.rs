@@ -1,4 +1,4 @@
-//! A node's data directory: its exclusive lock, its list of drives, and its phase.
+//! A node's data directory: its exclusive lock, its list of drives, and its other small files.
 //!
 //! | name             | contents                                                | written by                     |
 //! |------------------|---------------------------------------------------------|--------------------------------|
@@ -205,8 +205,8 @@ impl DataDir {
     }
 }
 
-/// Refuses a drive as the data directory, because its stores would be opened twice: for the drive and for the data
-/// directory.
+/// Refuses a drive as the data directory, because its `core-NN` directories would be opened twice: for the drive and
+/// for the data directory.
 pub fn refuse_drive(path: &Path) -> Result<()> {
     let marker = path.join(drives::MARKER_FILE);
     // Only a file counts as a marker. A directory named `drive` may be a drive inside the data directory.

@@ -34,9 +34,9 @@ impl Remedy {
     pub fn advise(self, error: Error) -> Error {
         match error {
             Error::Damaged(damage) => Error::refused(format!("{damage}: {}", self.command())),
-            // Entries may be missing from the log, so a node with peers may be the wrong one to recover from. The
-            // advice says "if" even without peers, because an outdated copy of the directory does not list the members
-            // that joined later.
+            // Entries may be missing from this node's Raft log, so advise a recovery only if the node has no peers.
+            // Otherwise another member may have more entries. Even then the advice says "if", because an outdated copy
+            // of the directory does not list the members that joined later.
             Error::Lost { problem, .. } if self == Remedy::Recover => Error::refused(format!(
                 "{problem}{} if this is the cluster's only node",
                 self.command()

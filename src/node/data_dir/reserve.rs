@@ -1,5 +1,6 @@
 //! The file `reserve` holds back the space that startup needs for its small files, so that a node can start even if
-//! another program has filled the disk.
+//! another program has filled the disk. It is not the same as a drive's reserve ([`Space::reserve_bytes`]), which is
+//! free space that new objects may not use.
 //!
 //! A startup on a full disk frees only half of the file, because the other program may take the freed space too. A
 //! running node frees part of the file when its Raft log cannot be purged. A startup with enough free space refills the
@@ -105,7 +106,7 @@ fn try_refill(data_dir: &Path) -> io::Result<()> {
     }
 
     let missing_bytes = FILE_BYTES.saturating_sub(file.metadata()?.len());
-    // Zeros would take no space on a file system that compresses.
+    // Write random bytes, because zeros would take no space on a file system that compresses.
     let mut noise = vec![0; missing_bytes as usize];
     fill_random(&mut noise);
     file.write_all(&noise)?;

@@ -38,7 +38,8 @@ fn oversized_sector_bytes(path: &Path) -> io::Result<Option<u64>> {
             Ok(stat) => stat.f_bsize,
         };
 
-        // The blocks of a file system are never smaller than the sectors of its disks.
+        // The blocks of a file system are never smaller than the sectors of its disks, so small blocks prove that the
+        // sectors are small enough.
         if block_bytes <= SECTOR_BYTES_MAX {
             break;
         }

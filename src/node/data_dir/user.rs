@@ -88,8 +88,8 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
         return Ok(());
     };
 
-    // A new mount point belongs to root. Do not change its owner automatically, because the path may lead through a
-    // symlink of the node's user.
+    // A new mount point belongs to root. Do not change its owner automatically. The path may lead through a symlink
+    // that the node's user controls, who could then become the owner of any directory.
     if Owner::of(data_dir).is_some_and(|owner| owner.is_root())
         && !data_dir.join(IDENTITY_DIR).exists()
     {

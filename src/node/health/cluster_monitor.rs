@@ -1,5 +1,5 @@
-//! Publishes this node's view of the cluster's health for the metrics, and logs each change once. The monitor uses only
-//! what this node already knows, and queries no peer.
+//! Publishes the cluster's health, as this node sees it, for the metrics, and logs each change once. The monitor uses
+//! only what this node already knows, and queries no peer.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,8 +146,8 @@ fn log_drive_faults(peers: &PeerPool, logged: &mut BTreeMap<DriveId, Option<Disk
             continue;
         };
 
-        // A new link has not carried a report yet. Its default status has no fault, which must not be logged as a
-        // recovery.
+        // Until a new link has carried the peer's report, the drive has a default status without a fault. That must not
+        // be logged as "works again".
         if status.fault.is_none() && !status.is_verified {
             continue;
         }

@@ -32,7 +32,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long after the monitor starts, a missing quorum and members that are not up yet are
 /// not logged.
 const START_GRACE: Duration = Duration::from_secs(3);
-/// A purge frees space in a full Raft log within this time, unless the disk has no room to persist the metadata store.
+/// A purge frees space in a full Raft log within this time, unless the disk has no room to persist the metadata store,
+/// which a purge must do first.
 const PURGE_WAIT: Duration = Duration::from_secs(4);
 /// The clock skew or jump above which a warning is logged, milliseconds.
 const SKEW_WARNING_MS: u64 = 2000;

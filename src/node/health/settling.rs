@@ -114,8 +114,8 @@ impl<'a> Debts<'a> {
             is_whole = false;
         }
 
-        // A blob that has all its shards is endangered if it was written before the cluster grew, or if it has no
-        // parity. Only in the first case is there work to wait for, which the planner then returns.
+        // A blob that has all its shards is endangered in two cases: it was written before the cluster grew, or it has
+        // no parity. Only in the first case is there work to wait for, and the planner then has a step for the blob.
         if is_whole
             && let Some(step) = self.topology.plan(group)
             && step.reason <= Reason::Spread

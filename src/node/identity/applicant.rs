@@ -1,4 +1,4 @@
-//! The provisional identity of a node that is joining a cluster.
+//! The incomplete identity of an *applicant*, a node that is joining a cluster.
 //!
 //! The node's id and key are stored before its first join request, and reused until it is a member. If a response is
 //! lost, the cluster therefore recognises the retry of a node that it has already admitted.
@@ -127,7 +127,7 @@ fn read(directory: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
         record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
     let key = files::read_secret_text(&directory.join(NODE_KEY), Secrecy::Secret)?;
 
-    // This fails if the key is corrupt.
+    // Create a signing request only to check the key, because that fails if the key is corrupt.
     certificates::request(&key)?;
     Ok((record, key))
 }

@@ -3,7 +3,8 @@
 //!
 //! A certificate identifies its node by id (as a DNS name), so a peer can be verified at any address. Certificates are
 //! valid for 100 years and are replaced only by `rotate-ca`, so that neither expiry nor a wrong clock can stop a
-//! cluster. A node that is replaced is no longer trusted, because the members also check each peer's pinned key.
+//! cluster. The certificate of a removed node therefore stays valid. The members reject that node anyway, because they
+//! also compare each peer's public key with the key in its member record.
 
 use std::sync::Arc;
 use std::time::Duration;

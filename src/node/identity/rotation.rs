@@ -1,4 +1,4 @@
-//! Computes a node's certificates for each phase of a CA rotation, without I/O.
+//! Computes a node's certificates for each phase of a CA rotation, without I/O. [`CaPhase`] describes the phases.
 
 use raft::state::record::CaPhase;
 use zeroize::Zeroizing;

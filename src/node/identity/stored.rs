@@ -101,7 +101,8 @@ pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
 /// # Errors
 /// Fails if the directory holds no usable identity. The error names the command that creates or restores the identity.
 pub fn load(data_dir: &Path) -> Result<Identity> {
-    // The running node may replace the files while a command reads them.
+    // The running node may replace the files while a command reads them. The command would then see a mixture of old
+    // and new files, so it tries a second time.
     let attempt = || StoredFiles::open(data_dir)?.load();
     attempt().or_else(|_| attempt())
 }
@@ -194,7 +195,7 @@ impl StoredFiles {
             .transpose()
     }
 
-    /// Like [`StoredFiles::identity`], but an error names the remedy.
+    /// Like [`StoredFiles::identity`], but an error also tells the operator how to recover the node.
     fn load(&mut self) -> Result<Identity> {
         self.identity().map_err(|error| {
             let remedy = self
@@ -220,7 +221,7 @@ impl StoredFiles {
         };
 
         if let Err(mismatch) = certificates::check(&identity) {
-            // The record may belong to another node, so try its copy.
+            // The mismatch may mean that the file `node` was overwritten with another node's record, so try its copy.
             identity.record = self.record_in(NODE_COPY).map_err(|_| mismatch)?;
             certificates::check(&identity)?;
         }

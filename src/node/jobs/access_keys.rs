@@ -81,9 +81,9 @@ async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::
     Ok(())
 }
 
-/// Keeps every secret encrypted for the agreed root credential, and converts the values that versions 0.3 and 0.4
-/// derived from the root secret. Afterwards the job commits a command that erases the earlier ciphertexts from the
-/// drives. It runs on core 0.
+/// Keeps every secret encrypted for the [agreed](Roots::agreed) root credential. Also converts the *legacy* values,
+/// which versions 0.3 and 0.4 derived from the root secret without key stretching. Afterwards the job commits a command
+/// that erases the earlier ciphertexts from the drives. It runs on core 0.
 pub struct KeySecrets {
     metadata: Metadata,
     roots: Roots,
@@ -274,7 +274,8 @@ impl Job for KeySecrets {
             .into());
         }
 
-        // Before generation 10, there is no erasure to wait for.
+        // Before generation 10, secrets are not encrypted with the stretched key and nothing is erased, so there is no
+        // erasure to wait for.
         let is_erased = is_done || !writer.is_stretching();
         if self.needs_confirmation && is_erased && self.needs_only_current_root(&writer).await? {
             self.needs_confirmation = false;

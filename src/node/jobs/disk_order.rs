@@ -1,8 +1,9 @@
-//! Sorts the shards that the placement index lists for one drive by their position on that drive.
+//! Sorts the shards that the placement index lists for one drive by their *place*, the position at which each begins on
+//! that drive.
 //!
 //! The index is ordered by partition, so shards that are neighbours in the index are far apart on the drive. Sorting
 //! all entries at once would triple the memory that the node needs per shard. Instead, the caller scans the index and
-//! offers each shard to a *window*, which keeps only the first shards after a given position. The next window needs
+//! offers each shard to a *window*, which keeps only the first shards after a given place. The next window needs
 //! another scan. A window holds a fixed fraction of the shards, so the number of scans does not grow with the drive.
 
 use std::collections::BTreeMap;

@@ -291,7 +291,9 @@ impl DriveKeeper {
         Ok(())
     }
 
-    /// Tries to close a drive that is missing or removed. If the drive is in use, a later step retries.
+    /// Tries to close a drive that is missing or removed. If the drive is in use, a later step retries. A removed drive
+    /// stays open for up to [`PIN_TIMEOUT`] while downloads *pin* its shards, which means that they are still reading
+    /// them.
     async fn close(&self, drive: LocalDrive, is_removed: bool) -> Result<(), JobError> {
         if is_removed && !drive.shared().is_gone() {
             let removed_at = self.with_absence(&drive, |absence| {
@@ -351,6 +353,7 @@ impl DriveKeeper {
         });
     }
 
+    /// Reopens a closed, missing drive if it is mounted again.
     async fn take_back(&self, drive: &LocalDrive) -> Result<(), JobError> {
         let old = DriveConfig {
             number: drive.id().number(),

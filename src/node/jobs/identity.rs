@@ -1,5 +1,6 @@
-//! Keeps this node's identity files current. The job takes the node through each phase of a CA rotation. It also saves
-//! the member list, which lets the node find and verify its peers if it loses its metadata.
+//! Keeps this node's identity files current. The job takes the node through each [phase](CaPhase) of a CA rotation.
+//! Each attempt to introduce a new CA is a *round*. The job also saves the member list, which lets the node find and
+//! verify its peers if it loses its metadata.
 //!
 //! Each change is durable and in use before the node reports it to the cluster, and can safely be repeated after a
 //! crash.

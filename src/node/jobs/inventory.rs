@@ -8,8 +8,12 @@
 //! An unmarked shard is *undecided* while its write may still be in flight. If a peer writes it, the job queries that
 //! peer until the write has ended, and then makes another pass. This node's own writes clean up after themselves.
 //!
-//! A *stray* is a listed shard that lies in a different store from the one that its partition selects. It counts as
-//! missing, because reads do not find it. Deletes do not find it either, so a later inventory sweeps it.
+//! A *stray* is a listed shard that lies in a different store (`core-NN` directory) from the one that its partition
+//! selects. It counts as missing, because reads do not find it. Deletes do not find it either, so a later inventory
+//! sweeps it.
+//!
+//! An *orphan event* is a drive's report that it may hold an orphan, as after a failed write or delete. A drive
+//! *withholds* space if it does not reuse that space yet, because damage there may hide a shard that is still needed.
 //!
 //! # Invariants
 //!
@@ -62,7 +66,8 @@ struct DriveInventory {
     /// The numbers of missing shards and of strays that the last inventory found.
     missing: u64,
     strays: u64,
-    /// Whether strays that the index no longer lists may still be marked.
+    /// Whether strays that the index no longer lists may still be marked. The next pass must then remove all marks
+    /// first, or it would never sweep these strays.
     has_stale_marks: bool,
     /// Whether another inventory is due, because the last one failed, or because repair has progressed so far that an
     /// inventory would free space.
@@ -109,9 +114,11 @@ impl DriveInventory {
         // A pass that fails must be repeated, whatever made it due.
         self.is_outdated = true;
 
-        // Opening a drive leaves all its shards unmarked. New shards are marked, but their writes may have been
-        // abandoned since, so the marks are removed after an orphan event. A pass that only decides about earlier
-        // shards keeps the marks. Under load it would otherwise always find new undecided shards.
+        // Opening a drive leaves all its shards unmarked. A new shard is marked when it is written. If its write is
+        // then abandoned, the mark would protect the orphan, so all marks are removed after an orphan event.
+        //
+        // A pass that only decides about earlier undecided shards keeps the marks. Removing them would make the writes
+        // in flight undecided, so that under load each pass would cause another.
         let has_events =
             self.drive.disk().orphan_events() != self.last.map_or(0, |(_, events)| events);
         if !has_events && !self.has_stale_marks {
@@ -144,7 +151,8 @@ impl DriveInventory {
         self.strays = strays;
         self.missing = findings.missing;
 
-        // Counting scans the drive's index, so skip it if no shards are missing. Such a drive is never held.
+        // Counting the unmarked shards scans the drive's index. Skip it if no shards are missing, because the sweep of
+        // such a drive is never held.
         let unnamed = match self.missing {
             0 => BlobCount::default(),
             _ => self.drive.count_unmarked().await?,
@@ -424,7 +432,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// Takes the inventory of the `due` drives. No command can newly reference the shards in `ended`.
+    /// Takes the inventory of the `due` drives. `ended` holds the shards whose writes have ended, so that no command
+    /// can newly reference them.
     async fn run(
         &mut self,
         due: &[usize],
@@ -449,8 +458,8 @@ impl Inventory {
             }
         }
 
-        // Read the incarnations before the index. A writer that has stopped by now cannot add a reference that the scan
-        // misses.
+        // Read the nodes' incarnations (their current runs) before the index. A writer that has stopped by now cannot
+        // add a reference that the scan misses.
         let keeps_orphans = self.context.keeps_orphans();
         let failed_checks = self.context.metadata.failed_checks();
         let incarnations = self.context.metadata.incarnations().await?;
@@ -533,7 +542,8 @@ async fn mark_entries(
     findings.strays += marked.strays;
     let missing = BTreeSet::from_iter(marked.missing);
 
-    // A file that was restored while the node was running still counts as missing.
+    // If a lost file was put back while the node was running, its shards still count as missing here, although they may
+    // be readable again.
     let has_changed_files = drive.disk().lost_files() > 0 && drive.shared().needs_inventory();
     let mut suspects = Vec::new();
     for (blob, is_small, shard) in shards {

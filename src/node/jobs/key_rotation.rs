@@ -1,4 +1,5 @@
-//! The key rotation job: rewraps every data key with the new master key, then retires the old master key.
+//! The key rotation job: *rewraps* every data key (encrypts it again) with the new master key, and then retires the old
+//! master key.
 //!
 //! A rotation is recorded in the cluster's metadata. While it lasts, the Raft leader scans all blob records repeatedly,
 //! and rewraps each data key (the key that encrypts one blob) that is still wrapped by the old master key. The state

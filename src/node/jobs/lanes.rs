@@ -1,5 +1,5 @@
-//! Runs a job's steps for each drive in a separate task, so that a slow or failing drive does not delay the other
-//! drives.
+//! Runs a job's steps for each drive in a separate task, the drive's *lane*, so that a slow or failing drive does not
+//! delay the other drives.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

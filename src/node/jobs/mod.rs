@@ -4,6 +4,12 @@
 //!
 //! A job works in bounded steps. The runner repeats the steps, backs off after errors, and logs and counts each error.
 //! To add a job, implement [`Job`] and start it in that list. `usage.rs` is a short example.
+//!
+//! Terms that many jobs use:
+//! - A *placement group* is the set of blobs with the same partition, profile, drives and known damage. The *placement
+//!   index* lists the blobs of each group, and the *census* counts them in memory.
+//! - *Apply* is the execution of a committed command by the state machine, which may reject the command.
+//! - A *read barrier* waits until this node has applied every command that was committed before the barrier began.
 
 pub(crate) mod access_keys;
 mod disk_order;

@@ -1,6 +1,6 @@
 //! Garbage-collects the shards that peers stored on this node and then abandoned. The job needs no scan, because it
-//! checks only the [arrivals](engine::drives::Arrivals) that no command has referred to. The
-//! [inventory](super::inventory) finds all other orphans.
+//! checks only the [*arrivals*](engine::drives::Arrivals): the shards that peers have stored here, and that no command
+//! has referred to yet. The [inventory](super::inventory) finds all other orphans.
 //!
 //! An *orphan* is a shard that no record references, and that no record ever will. The id under which a shard is
 //! stored identifies the incarnation (one run of a node) that writes it. The shard's write has *ended* in two cases:
@@ -138,8 +138,9 @@ impl Job for OrphanGc {
                 continue;
             }
 
-            // The barrier may have applied the command that refers to the shard. The lookup below would not show that
-            // for a shard that repair has moved here, because such a shard is not stored under its blob's id.
+            // The barrier may have applied the command that refers to the shard, which removes the shard from the
+            // arrivals. The lookup below cannot replace this check. It searches by blob id, and a shard that repair has
+            // moved here is stored under another id.
             if !arrivals.contains(shard) {
                 continue;
             }

@@ -8,8 +8,8 @@ use raft::state::record::{Bytes16, ReleasedBlob};
 
 use super::Context;
 
-/// Makes this core delete the blobs that apply releases. The metadata calls the registered function whenever there is
-/// work.
+/// Makes this core delete the blobs that apply *releases*, which it does when a blob loses its last reference. The
+/// metadata calls the registered function whenever there is work.
 pub fn start(context: &Context) {
     let shards = context.shards.clone();
     context.metadata.start_reclaim(Box::new(move |blobs| {

@@ -1,5 +1,5 @@
-//! Computes the cluster's redundancy from the census and this node's view of the drives, and keeps the published result
-//! current. It reads no rows.
+//! Computes the cluster's redundancy from the census (the number of blobs in each placement group) and from the state
+//! of the drives as this node sees it. Keeps the published result current. It reads no rows.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

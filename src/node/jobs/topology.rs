@@ -1,8 +1,8 @@
 //! The leader's maintenance of drives and settings. The job:
 //! - marks a drive out once it has been missing or faulty for the out delay, and marks it in again when it works;
 //! - removes retired drives once they are empty;
-//! - ends `optimize`;
-//! - takes removed members out of the reclaim queue.
+//! - ends `optimize` once it is complete;
+//! - takes removed members out of the reclaim queue, which lists the shards that each member has yet to delete.
 //!
 //! Whole nodes are marked out by the Raft group itself.
 
@@ -61,8 +61,8 @@ impl TopologyMaintenance {
                 return None;
             }
             let mut remove = command(TopologyChange::Remove);
-            // Apply checks the drives, because `hamster drive add` may reinstate this drive before the command is
-            // applied.
+            // `hamster drive add` may reinstate this drive before the command is applied. Apply detects that by
+            // comparing the drives with this list.
             remove.expected_drives = staying_drives(&cluster.layout());
             return Some(remove);
         }
@@ -153,7 +153,7 @@ impl Job for TopologyMaintenance {
         }
 
         for command in commands {
-            // If apply rejects the command, this node's view was out of date.
+            // If apply rejects the command, it was based on outdated information.
             let outcome = metadata
                 .commit(CommandKind::ChangeTopology(command.clone()))
                 .await?;

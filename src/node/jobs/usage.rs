@@ -19,7 +19,7 @@ const SHOWN_BUCKETS: usize = 100;
 const SHOWN_PREFIXES: usize = 1000;
 /// The minimum time between two scans of the buckets.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The pause is this multiple of a scan's duration, within limits.
+/// The pause between two scans is this multiple of a scan's duration, but at least [`INTERVAL`] and at most a minute.
 const PAUSE_FACTOR: u32 = 20;
 
 /// The job. It runs on core 0.

@@ -1,5 +1,6 @@
 //! Verifies individual shards of this node, and records the result in their blobs' records. Reads, the inventory and
-//! the scrub only report *suspects*, because they may have raced with a delete or a move.
+//! the scrub do not record damage themselves, because they may have raced with a delete or a move. They only report
+//! *suspects*, the shards that seem missing or corrupt.
 //!
 //! A damaged shard stays in its record with a damage mark, so that its good blocks can still be used. If the shard is
 //! later found intact, for example after its file was restored, the mark is removed.
@@ -48,7 +49,8 @@ impl Context {
         self.record_verdict(shard, Method::Read).await
     }
 
-    /// Like [`Context::verify`], but `method` decides whether the shard is read.
+    /// Commits a shard's state if it differs from the record, and returns whether the shard is damaged. `method`
+    /// decides whether the shard is read.
     async fn record_verdict(
         &self,
         shard: UnconfirmedShard,
@@ -187,7 +189,7 @@ async fn verify_suspects(
     stalls: Stalls,
     progress: Arc<JobProgress>,
 ) -> Result<(), JobError> {
-    // The reader may have seen a record that this node has not applied yet.
+    // The read that reported a suspect may have used a record that this node has not applied yet.
     context.metadata.read_barrier().await?;
 
     let mut results = context.verify_all(&shards).await;

@@ -3,7 +3,7 @@
 //!
 //! The old data directory may only have been unmounted, and the drives may be old clones. A restore therefore begins a
 //! new timeline, and changes nothing on the drives. If the absent disks return, their timeline is compared with the new
-//! one.
+//! one. The [parent module](super) defines the terms.
 
 use std::path::{Path, PathBuf};
 
@@ -87,7 +87,8 @@ pub(super) fn restore(
         })
     };
 
-    // The metadata may list more drives than the flags do, but that is known only after a first plan.
+    // The metadata may list drives that no `--drive` names. Reading that list needs a first plan, from the given drives
+    // alone.
     let recovery = plan(paths)?;
     let added = added_drives(&recovery)?;
     if added.is_empty() {
@@ -123,7 +124,8 @@ fn added_drives(recovery: &Recovery<'_>) -> Result<Vec<PathBuf>> {
 
 /// Runs the recovery if it loses no acknowledged write. Otherwise returns an error that gives the operator's next step.
 fn run_if_lossless(recovery: Recovery<'_>, reason: &Reason) -> Result<()> {
-    // With any other reason, the data directory's log may be outdated, or belong to another node.
+    // For any other reason, the data directory's log may be outdated, or belong to another node, so only the drives can
+    // prove that nothing is lost.
     let may_trust_own_log = matches!(reason, Reason::DamagedLog(_) | Reason::InterruptedRestore);
 
     match recovery.possible_data_loss(may_trust_own_log) {

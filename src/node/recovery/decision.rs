@@ -1,4 +1,5 @@
-//! Decides how a node starts, from the facts about its data directory and its drives. Does no I/O.
+//! Decides how a node starts, from the facts about its data directory and its drives. Does no I/O. The [parent
+//! module](super) defines the terms.
 //!
 //! |     | data directory          | other members | drives                            | decision                        |
 //! |-----|-------------------------|---------------|-----------------------------------|---------------------------------|
@@ -51,7 +52,7 @@ pub struct Facts<'a> {
     pub contents: Contents,
     /// Whether the node's identity lists other members that have the metadata.
     pub has_peers: bool,
-    /// Whether a recovery is awaiting the operator's confirmation. Until then, the node deletes nothing.
+    /// Whether a recovery is awaiting the operator's confirmation. Until then, the node deletes no orphans.
     pub is_unconfirmed: bool,
     /// The drives that the node would use.
     pub survey: &'a DriveSurvey,
@@ -176,8 +177,9 @@ pub fn decide(facts: Facts<'_>) -> Decision {
 
 /// Whether a node whose log ends at `own` may use a drive whose mirror or manifest has the tip `other`.
 pub fn accepts(own: &LogTip, other: &LogTip, has_peers: bool, is_unconfirmed: bool) -> bool {
-    // A resynchronising member has no timeline history to compare, and a mirror from version 0.4 may be ahead of its
-    // member's log. In both cases, only the other members can tell whether the data directory is current.
+    // The tips cannot be compared in two cases. A resynchronising member has no earlier branches in its timeline
+    // history. A mirror from version 0.4 has no nonce, and may be ahead of its member's log. Accept such a drive if it
+    // is on the same timeline, and leave it to the other members to tell whether the data directory is current.
     let is_comparable = own.history.has_ancestors() && other.history.has_nonce();
     if has_peers && !is_comparable && other.history.timeline == own.history.timeline {
         return true;
@@ -219,11 +221,12 @@ fn compare_with_drives(own: &LogTip, facts: &Facts<'_>) -> Decision {
         .manifest()
         .is_some_and(|manifest| !manifest.is_only_voter)
     {
-        // The data directory is from before the cluster grew.
+        // The drives belong to a member of a larger cluster, but the identity lists no peers. The data directory is
+        // therefore from before the cluster grew.
         return Decision::Refuse(Reason::OlderThanDrive(path), NextStep::ReadmitOrRecover);
     }
 
-    // A restore is safe only if one tip on the drives covers both the node's log and every other tip.
+    // A restore is safe only if one tip on the drives supersedes both the node's log and every other newer tip.
     let supersedes_all =
         |tip: &LogTip| tip.supersedes(own) && newer.iter().all(|other| tip.supersedes(other));
     if newer.iter().any(supersedes_all) {

@@ -1,15 +1,28 @@
 //! Decides how a node starts, and recovers a node whose data directory is damaged, lost or outdated.
 //!
-//! Recovery destroys nothing. After any sequence of mistakes, short of erasing disks or confirming a deletion, the
-//! operator can get back every acknowledged object by mounting the right disks and running the command that Hamster
-//! suggests.
+//! A recovery deletes no metadata, and keeps the shards that it does not recognise until it is confirmed. After any
+//! sequence of mistakes, short of erasing disks or confirming a deletion, the operator can therefore get back every
+//! acknowledged object by mounting the right disks and running the command that Hamster suggests.
 //!
 //! At startup, [`store`] collects the facts, and [`decision`] decides. A *restore* ([`automatic`]) needs no operator,
 //! and runs only if no acknowledged write is lost. `hamster recover` may lose writes, so an operator must confirm it.
 //! Both build a [`Recovery`] from the logs that [`sources`] finds and [`ranking`] puts in order. [`phase`] and
 //! [`replaced`] make each step safe to interrupt.
 //!
-//! The code that works on logs and stores is in the `raft` crate's module `recovery`, which also defines the terms.
+//! The code that works on logs and stores is in the `raft` crate's module `recovery`.
+//!
+//! # Terms
+//!
+//! - The *log* is always the Raft log, and the *store* is always the metadata store.
+//! - A *mirror* is a copy of the log and a checkpoint on a drive. Each drive's *manifest* says which mirrors are
+//!   current.
+//! - Each recovery begins a *timeline*, and each startup begins a *branch* of that timeline. A log's *timeline history*
+//!   lists the branches that led to it.
+//! - The *tip* of a log is its last entry, together with its timeline history.
+//! - A log *contains* another log if it has all of that log's entries. It has *abandoned* the other log if a recovery
+//!   or a readmission has chosen it over that log. In both cases, it *supersedes* the other log.
+//! - To *resynchronise* is to move the log and the store to `replaced/`, and get the metadata from the other members.
+//! - To *salvage* is to build a store from whatever logs, checkpoints and stores are still readable.
 //!
 //! # Detectors
 //!

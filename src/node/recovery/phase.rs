@@ -1,4 +1,4 @@
-//! The phase of a data directory: what the next startup must do about the Raft log and the store.
+//! The phase of a data directory: what the next startup must do about the Raft log and the metadata store.
 //!
 //! A directory is in exactly one phase. The phase is stored as a marker file, so that every version since 0.2
 //! understands it, even when an upgrade is rolled back. Phases that share a marker differ in its contents. Only this
@@ -22,8 +22,8 @@ const RECOVERING: &str = "recovering";
 const RESYNC_REQUESTED: &str = "resync.begin";
 const RESYNCING: &str = "resync";
 /// This marker is outside `identity/`, so that restoring an identity cannot create a second Raft group. The marker
-/// contains its own [`file_identity`], so a copy of the whole directory is recognised, and cannot create a second group
-/// either.
+/// contains its own [`file_identity`], which changes when a file is copied. A copy of the whole directory is therefore
+/// recognised, and cannot create a second group either.
 const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
 /// The contents of [`RESYNC_REQUESTED`] for [`IncarnationLogFate::Keep`].
@@ -48,7 +48,8 @@ pub enum Phase {
     Restoring,
 }
 
-/// What a resynchronisation does with the incarnation log, by which a node detects that its directory is stale.
+/// What a resynchronisation does with the *incarnation log*, the file in which a node lists its own startups. The node
+/// detects that its directory is stale if the other members know of a startup that is not in this file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IncarnationLogFate {
     /// The incarnation log is copied into the new log directory.
@@ -175,7 +176,7 @@ fn read_marker(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Whether a file contains its own file identity. Returns false if the file is missing, damaged or a copy.
+/// Whether a file contains its own [`file_identity`]. Returns false if the file is missing, damaged or a copy.
 fn holds_own_identity(path: &Path) -> Result<bool> {
     match file_identity(path) {
         Ok(identity) => {

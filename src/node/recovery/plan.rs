@@ -4,6 +4,8 @@
 //!
 //! The recovered cluster keeps its id, on which the master keys depend, and begins a new timeline. The former members
 //! are still on the old timeline, so they and the recovered cluster reject each other.
+//!
+//! The [parent module](super) defines the terms.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -47,7 +49,7 @@ pub struct RecoveryOptions<'a> {
     pub from: Option<&'a BackupFile>,
     /// Whether to go back to the time of the backup, even if a log continues it.
     pub discards_log: bool,
-    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the longest log that was not abandoned.
+    /// The [id](OtherTimeline::id) of the timeline to recover; `None` for the one that [`super::ranking`] puts first.
     pub timeline: Option<u64>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
@@ -451,8 +453,8 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// The directories of the drives that the recovered node uses even without a `--drive`. The data directory is not
-    /// included.
+    /// The directories of the drives that the recovered node [claims](DataDir::adopt_drives), and so uses even without
+    /// a `--drive`. The data directory is not included.
     pub fn claimed_drives(&self) -> Vec<PathBuf> {
         let mut paths = self.data.drive_paths();
         for path in drives::of_node(self.drives, &self.node.node).into_values() {
@@ -479,7 +481,7 @@ impl<'a> Recovery<'a> {
             .collect()
     }
 
-    /// The other members, according to the metadata or the identity.
+    /// The other members that were not removed, according to the metadata or the identity.
     pub fn others(&self) -> Vec<MemberRecord> {
         let mut others: BTreeMap<u32, MemberRecord> = self.node.members.clone();
         others.extend(NodeRecord::known_members(&self.summary.members));
@@ -504,7 +506,8 @@ impl<'a> Recovery<'a> {
         })?;
         data.move_both_to_replaced()?;
 
-        // Begin a new timeline, on which this node is the only member.
+        // Begin a new timeline, on which this node is the only member. The number 0 belongs to the cluster's first
+        // timeline.
         let timeline = random_u64().max(1);
         let record = NodeRecord {
             timeline,

@@ -2,9 +2,10 @@
 //! --readmit`. Does no I/O.
 //!
 //! On one timeline, the survivor with the higher term, and then the higher index, has every acknowledged write that the
-//! other has. But a recovery forks the timeline and begins a new term, so a recovered survivor looks newer even if
-//! another survivor has more of the writes from before the recovery. Such survivors are therefore compared by the log
-//! entry at which their timelines forked. A recovery that both survivors went through is ignored.
+//! other has. But a recovery *forks* the timeline: it keeps the Raft log up to some entry, and continues in a new term.
+//! A recovered survivor therefore looks newer even if another survivor has more of the writes from before the recovery.
+//! Such survivors are compared by the last entry that the recovery kept. A recovery that both survivors went through is
+//! ignored.
 
 use std::fmt;
 
@@ -72,14 +73,15 @@ pub struct Position {
     pub recoveries: Vec<RecoveryRecord>,
 }
 
-/// The writes of a former member that are missing from a recovered cluster.
+/// Which writes of a former member are missing from a recovered cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lack {
     /// No write is missing.
     Nothing,
     /// The writes up to the end of the member's log are missing. It would have been better to recover from this member.
     LaterWrites,
-    /// The writes up to this entry are missing. An unconfirmed recovery on the member has kept them.
+    /// The member went through an unconfirmed recovery of its own, which kept the log up to this entry. The cluster's
+    /// recovery kept less, so the writes between the two entries are missing.
     BetterRecovery(LogEntry),
     /// At most the writes since the member's own recovery are missing. That recovery kept the log only up to this
     /// entry.
@@ -186,8 +188,8 @@ impl Position {
         match self.fork {
             Some(fork) if fork.kept > last_kept && fork.is_confirmed => Lack::LaterWrites,
             Some(fork) if fork.kept > last_kept => Lack::BetterRecovery(fork.kept),
-            // Every entry after a fork has a higher term than the fork. If the cluster kept no higher term, it has none
-            // of those entries.
+            // A recovery begins a new term, so the member's entries after its fork have a higher term than `fork.kept`.
+            // If the cluster's recovery kept no higher term, the cluster has none of those entries.
             Some(fork) if !fork.is_confirmed || last_kept.term == fork.kept.term => {
                 Lack::WritesSinceRecovery(fork.kept)
             }

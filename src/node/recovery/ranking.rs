@@ -1,4 +1,5 @@
-//! Sorts the logs on a node's disks into groups that can be combined, and puts the best group first. Does no I/O.
+//! Sorts the Raft logs on a node's disks into groups that can be combined, and puts the best group first. Does no I/O.
+//! The [parent module](super) defines the terms.
 //!
 //! Two logs can have different entries with the same term and index, unless one log contains the other. Each group
 //! therefore has one log as its *head*, and its other members are the logs of the same timeline that the head contains.

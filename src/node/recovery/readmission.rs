@@ -12,9 +12,9 @@ use super::store::save_history;
 use crate::data_dir::DataDir;
 use crate::error::Result;
 
-/// Abandons the log and the store of a `member` that was on `old_timeline`, and claims its `drives` for the cluster's
-/// `timeline`. The logs on the disks that are mounted now no longer prevent startup. A diverged log on a disk that is
-/// mounted later still does.
+/// Abandons the Raft log and the metadata store of a `member` that was on `old_timeline`, and claims its `drives` for
+/// the cluster's `timeline`. The logs on the disks that are mounted now are recorded as abandoned, so they no longer
+/// prevent startup. A diverged log on a disk that is mounted later still prevents it.
 ///
 /// # Errors
 /// Fails if the data directory cannot be written. The readmission can then be repeated.

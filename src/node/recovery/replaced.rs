@@ -161,7 +161,8 @@ impl DataDir {
         self.before_resync(name)
     }
 
-    /// Like [`DataDir::before_replacement`], but considers only a resynchronisation.
+    /// Returns the log's or the store's directory as it was before an unfinished resynchronisation, or else the current
+    /// directory.
     fn before_resync(&self, name: &str) -> Result<PathBuf> {
         let moved = self.path().join(REPLACED_DIR).join(name);
         let phase = Phase::read(self.path())?;

@@ -1,5 +1,6 @@
 //! Finds the remains of a node's metadata, in its data directory and on its drives, and builds the best store from
-//! them.
+//! them. The [parent module](super) defines the terms. In addition, an *archive* is a log in `replaced/`, `replaced.1/`
+//! and so on.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -156,6 +157,7 @@ pub fn choose(
     let manifests: Vec<LogTip> = manifests.map(MirrorManifest::tip).collect();
 
     let members_of = |group: &Group| Vec::from_iter(group.members.iter().map(|at| &remains[*at]));
+    // Only the first of the `remains` is in the data directory. All others are mirrors.
     let ranked = rank(&logs, 1, &manifests);
     let groups = ranked.iter().map(|group| (&group.head, members_of(group)));
 
@@ -209,8 +211,8 @@ impl Builder<'_> {
         archives: &'a [Remains],
         wanted: Option<u64>,
     ) -> Result<Choice> {
-        // A log gets a new id at each startup, so an id that was printed earlier may now belong to an ancestor. If
-        // exactly one log continues that ancestor, choose that log.
+        // A log's id is that of its latest branch, so it changes at each startup. An id that was printed earlier may
+        // therefore belong to an earlier branch now. If exactly one log continues that branch, choose that log.
         let heads = groups.iter().map(|(head, _)| *head);
         let heads = heads.chain(archives.iter().map(|archive| &archive.tip));
         let wanted = wanted.map(|id| {
@@ -222,7 +224,7 @@ impl Builder<'_> {
             }
         });
 
-        // An archive, which is a log in `replaced/`, can be chosen only by its id.
+        // An archive can be chosen only by its id.
         let (chosen_archives, archives): (Vec<_>, Vec<_>) = archives
             .iter()
             .partition(|archive| Some(archive.tip.id()) == wanted);
@@ -313,7 +315,8 @@ impl Builder<'_> {
         }
 
         // For a member of a larger cluster, and in version 0.4, the timeline history does not list the earlier
-        // timelines.
+        // timelines. Record the index of the last recovery instead, so that any log of an unlisted timeline that ends
+        // at or before that index counts as contained.
         let mut history = head.history.clone();
         if !history.has_ancestors() {
             history.unlisted_index = summary.recoveries.last().map_or(0, |last| last.index);

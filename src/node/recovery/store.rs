@@ -1,5 +1,5 @@
 //! Opens the metadata store before the cores start. It collects the facts about the data directory and the drives, and
-//! carries out the [decision](super::decision).
+//! carries out the [decision](super::decision). The [parent module](super) defines the terms.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -52,7 +52,9 @@ impl Examination {
             return Ok(false);
         };
         if *phase == Phase::Resyncing {
-            // The node has no rows yet, and its drives are unchanged since the readmission.
+            // The store is still empty, so it has no settings to consult. The drives are unchanged since the
+            // readmission, so their manifests may still be from the abandoned timeline, which only an unconfirmed node
+            // accepts.
             return Ok(true);
         }
 
@@ -122,7 +124,7 @@ pub fn check_while_running(data: &DataDir) -> DriveCheck {
         // No drive can be ahead on the branch that this process is writing, so treat the log as infinitely long.
         match history {
             Some(history) => {
-                // Only a resynchronisation leaves a running node without a branch of its own.
+                // A running node's branch has no nonce only after a resynchronisation, which needs other members.
                 let has_peers = !history.has_nonce();
                 check_drive(
                     &LogTip::new(history, u64::MAX, u64::MAX),
@@ -155,7 +157,8 @@ fn check_drive(
         }
     };
 
-    // Apply the stricter rule. If it rejects the drive, the next startup decides with all the facts.
+    // Apply the rule for a confirmed recovery, which is the stricter one. If it rejects the drive, the next startup
+    // decides with all the facts.
     let is_unconfirmed = false;
     if drive
         .tips()
@@ -195,8 +198,9 @@ fn examine(
         }
     };
 
-    // After a restore, a `--drive` may bring back a drive that was absent. After `recover`, a `--drive` is not enough,
-    // because this data directory may only be testing a backup while another one is using the drive.
+    // After an automatic restore, a `--drive` may bring back a drive that was absent. After `recover`, ignore each
+    // `--drive` that names an unclaimed drive: this data directory may only be testing a backup, while another data
+    // directory is using the drive.
     let mut flags = flags.to_vec();
     let was_restored = opened
         .as_ref()
@@ -308,7 +312,7 @@ fn finish(data: &DataDir, record: &NodeRecord, found: Examination) -> Result<Ope
         }
     }
 
-    // Check any drive that the survey has not seen.
+    // A drive that is mounted only later has had no part in the decision, so it must be checked when it appears.
     let has_peers = record.has_peers();
     let drive_check: DriveCheck = Arc::new(move |number, path| {
         if examined.iter().any(|examined| examined == path) {

@@ -1,5 +1,6 @@
 //! The main task of each core: opens its segments, metadata and ports, starts the background jobs, serves until
-//! shutdown, and then drains. Core 0 also runs the Raft node, the cluster port and the admin operations.
+//! shutdown, and then finishes its last requests. Core 0, the *Raft core*, also runs the Raft node, the cluster port
+//! and the admin operations.
 
 use std::cell::LazyCell;
 use std::net::SocketAddr;
@@ -45,7 +46,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long closing the segments and the log may take. Only a disk that hangs takes longer.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long closing may take while a drive is rescuing records, which means copying them out of a log segment whose
+/// How long closing may take while a drive is *rescuing* records, which means copying them out of a log segment whose
 /// file was deleted while it was open.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Interval between checks for a hung disk while closing. If the disk hangs, the process exits immediately.
@@ -90,7 +91,8 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         LazyCell::force(&service);
     }
 
-    // Core 0 starts the Raft node, and the other cores wait for it. Dropping `opener` opens `group_started`.
+    // Core 0 starts the Raft node, and the other cores wait for it. Dropping `opener` opens the latch `group_started`,
+    // which lets them continue.
     let mut group = None;
     if let Some((init, opener)) = parts.group {
         match start_raft(init, &shared, &context, &peer_pool).await {
@@ -375,7 +377,8 @@ async fn start_raft(
 }
 
 /// Shuts the node down if a file of its Raft log is deleted. Closing the Raft log then fails. The process does not exit
-/// immediately, because log segments may have been deleted too, and only a shutdown rescues their records.
+/// immediately, because log segments on the drives may have been deleted too, and only an orderly shutdown
+/// [rescues](RESCUE_TIMEOUT) their records.
 async fn stop_when_log_is_lost(group: raft::Node, shutdown: Latch) {
     let error = group.wait_for_lost_file().await;
     tracing::error!(%error, "stopping the node");

@@ -82,8 +82,8 @@ pub(super) fn open(
     })?;
     system.set_probe_count(drives.probe_count);
 
-    // Drive 0 is the data directory, and the only drive without a marker. Once it has been removed, its segments can
-    // go.
+    // Drive 0 is the data directory, and the only drive without a marker file. Delete its segments once it has been
+    // removed, unless the data directory has become a drive again under a new number.
     if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
         data.remove_stores();
     }

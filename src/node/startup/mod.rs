@@ -473,8 +473,8 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         drives: records,
         ..member_record(&plan.identity.record, &plan.ports.addresses, cores)
     };
-    // The phase alone does not decide: an interrupted `init` can leave a directory in the founding phase, and `join`
-    // may later use that directory for a node with another number.
+    // Check the member's number too. An interrupted `init` can leave a directory in the founding phase, and `join` may
+    // later use that directory for another member, which must not found a Raft group.
     let founds = number == 1 && phase == Phase::Founding;
 
     // Give the Raft log its own I/O threads, so that it does not queue behind the segments in the data directory.

@@ -1,17 +1,17 @@
 //! Authorises the connections between members before they become links.
 //!
 //! Before a Raft link carries a message, each end has checked three things:
-//! - The peer has its pinned key.
-//! - The peer's last known state of this node does not show that the local data directory is stale.
-//! - No other process of the peer's node is connected.
+//! - The peer has its [pinned key](crate::cluster).
+//! - The local data directory is not stale, judging by the state in which the peer last saw this node ([`LastSeen`]).
+//! - No other process of the peer's node is connected. Each process identifies itself with a random *nonce*.
 //!
 //! A data link is accepted only while such a Raft link exists.
 //!
 //! A node that was down may not know the current leader, which may have joined in the meantime. The node therefore
 //! accepts an unknown peer as a *guest* in two cases:
-//! - A known member vouches for the peer.
-//! - The node has no quorum and knows of no removed member, so that only a member can have signed the peer's
-//!   certificate.
+//! - A known member *vouches* for the peer, by listing it as a member.
+//! - The node has not caught up with a leader recently, and knows of no removed member. Only members and removed
+//!   members have the CA key, so a member must then have signed the peer's certificate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -75,7 +75,7 @@ pub struct Handshakes {
     guests: RefCell<BTreeMap<u16, (PeerId, Instant)>>,
     /// The members whose last dial failed.
     failures: RefCell<BTreeMap<u16, DialFailure>>,
-    /// Whether this process has committed its incarnation.
+    /// Whether this process has committed its incarnation, the record that this run of the node has begun.
     has_started: Cell<bool>,
     /// Whether the cluster's generation is that of version 0.3, so that a member may still run that version.
     may_have_old_peers: Cell<bool>,
@@ -161,6 +161,7 @@ impl PeerPool {
         Ok(self.raft_handler.get().ok_or(io::ErrorKind::NotConnected)?)
     }
 
+    /// Authorises a Raft link with the checks at the top of this module.
     async fn accept_raft(&self, peer: &PeerId, hello: &Hello) -> io::Result<Hello> {
         self.handshakes.check_version(hello)?;
 
@@ -171,8 +172,9 @@ impl PeerPool {
             let is_ca_trusted =
                 verdict == Verdict::Unknown && !self.known_members.borrow().has_removed();
             if is_ca_trusted {
-                // A data directory that was copied before the cluster grew forms a quorum alone, and knows none of the
-                // newer members. Check for that case before rejecting the peer.
+                // If this data directory is a copy from before the cluster grew, this node forms a quorum alone, and
+                // knows none of the newer members. It would reject them all below, so let the peer show first that the
+                // directory is stale.
                 raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false)
                     .await?;
             }
@@ -248,7 +250,8 @@ impl PeerPool {
     }
 
     /// Whether the process with this `nonce` is a duplicate: another process of the member is connected, and `nonce`
-    /// does not belong to the member's committed incarnation.
+    /// does not belong to the member's committed incarnation. A nonce of 0 comes from an earlier version, and never
+    /// counts as a duplicate.
     fn is_duplicate(&self, member: u16, nonce: u64, last_seen: &LastSeen) -> bool {
         let connected = self.handshakes.nonces.borrow().get(&member).copied();
         let is_another =
@@ -270,10 +273,13 @@ impl PeerPool {
         }
     }
 
+    /// Authorises a data link: waits until the peer is a member, and a Raft link to the same process works. A peer
+    /// that sends no nonce needs no Raft link.
     async fn await_raft_link(&self, peer: &PeerId, nonce: u64) -> RpcResult<Hello> {
         let deadline = now() + RAFT_LINK_TIMEOUT;
         while now() < deadline {
-            // The peer responds to pings only after it has checked this node's last-seen state.
+            // A measured round trip shows that the peer has answered a ping. The peer answers pings only after it has
+            // checked that its own data directory is not stale.
             let is_linked = self
                 .raft_links
                 .link(peer.number)
@@ -288,7 +294,7 @@ impl PeerPool {
         Err(ErrorCode::Unavailable.with("this node has no Raft link to the caller"))
     }
 
-    /// Disconnects the guests that have turned out not to be members.
+    /// Disconnects the guests that have turned out not to be members, and forgets those that have become known members.
     pub fn evict_guests(&self) {
         let is_current = self.raft().is_ok_and(RpcHandler::is_current);
         self.handshakes

@@ -1,6 +1,6 @@
 //! One core's pool of links (long-lived, multiplexed connections) to the other members.
 //!
-//! Every core has data links, which carry shards. The Raft core also has Raft links.
+//! Every core has data links, which carry shards. The Raft core (core 0) also has Raft links.
 
 mod addresses;
 mod handshake;
@@ -92,7 +92,7 @@ pub struct PeerPool {
     members: RefCell<Vec<Member>>,
     /// Handles Raft messages. Set only on the Raft core.
     raft_handler: Rc<OnceCell<RpcHandler>>,
-    /// The cluster view, through which this core reads and writes shards.
+    /// This core's access to the drives of all members, through which it reads and writes shards.
     pub cluster: ClusterView,
 }
 

@@ -195,12 +195,14 @@ impl DataDir {
     /// Only the drives in the `given` directories are claimed; a later call can claim more. The paths in the member's
     /// record are not enough: this directory may only be testing a backup, while an intact node uses those drives.
     pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
-        // Without the data directory's probe count, `check_age` accepts newer drives.
+        // Remove the data directory's probe count. `check_age` then has nothing to compare, and accepts newer drives.
         files::remove(&self.path.join(engine::drives::PROBE_FILE))?;
         self.claim_drives(member, given)
     }
 
-    /// Like [`DataDir::adopt_drives`], but still refuses a drive that is newer than this directory.
+    /// Claims the drives of this `member` in the `given` directories, and rebuilds a lost list of drives. Unlike
+    /// [`DataDir::adopt_drives`], it keeps the probe count, so startup still refuses a drive that is newer than this
+    /// directory.
     pub fn claim_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
         let stored = match self.read_drives() {
             Err(Error::Damaged(damage)) => {

@@ -7,6 +7,11 @@
 //!
 //! The *probe count* is a counter, stored in the data directory and on each drive, that rises while the node runs. If a
 //! drive's count is higher than the data directory's, the data directory is an outdated copy.
+//!
+//! Other terms:
+//! - A *store* is one of a drive's `core-NN` directories. It is not the metadata store.
+//! - A drive is *retired* if another drive replaces it. Its shards move away, and it is then *removed*.
+//! - A drive is *unclaimed* if it is known only from restored metadata. See [`DataDir::adopt_drives`].
 
 mod adopt;
 pub mod device;
@@ -359,7 +364,8 @@ impl DataDir {
             skipped,
             ..
         } = matching;
-        // A removed drive stays on record while a flag names its path, so that its bare mount point is not written.
+        // Keep a removed drive on record while a flag names its path. Once the disk is unmounted, the empty mount point
+        // would otherwise be formatted as a new drive.
         record.drives.retain(|entry| {
             !removed.contains(&entry.number) || entry.path.is_empty() || given.contains(&entry.path)
         });
@@ -502,7 +508,8 @@ impl DataDir {
         probe::remove_unreadable_probe(&self.path);
         let data_dir_count = probe::read_probe_count(&self.path);
         if data_dir_count.is_none() {
-            // `recover` removes the probe file, so that newer drives are accepted.
+            // The data directory has no count, as after `recover`, which removes the probe file so that newer drives
+            // are accepted. Forget the counts that were saved for missing drives too.
             for entry in &mut matching.record.drives {
                 entry.missing_at_count = None;
             }
@@ -544,7 +551,8 @@ impl DataDir {
             };
 
             let expected_count = entry.missing_at_count.take().or(data_dir_count);
-            // Tolerate a difference of 1: a crash may have lost the last count after a restart had read it.
+            // Tolerate a difference of 1. A restart may have read a count that was not durable yet, and a crash may
+            // then have lost it.
             if let Some(expected_count) = expected_count
                 && let Some(count) = opened.probe_count
                 && count.saturating_sub(expected_count) > 1
@@ -564,7 +572,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Describes the drive at this position of the record. If the drive is present, records its number of stores.
+    /// Describes the drive with this index in the record. If the drive is present, records its number of stores.
     fn describe(
         &self,
         matching: &mut Matching,

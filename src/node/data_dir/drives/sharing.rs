@@ -41,8 +41,9 @@ impl Drives {
 
     /// Returns the capacity in bytes to store in a drive's record; 0 if the drive is missing.
     ///
-    /// The metadata divides this capacity by the number of drives on the disk. Only drives on the same file system
-    /// really share their space, so the size of a separate partition is scaled up to compensate.
+    /// The metadata divides this capacity by the number of drives on the disk, as if they all shared their space. That
+    /// is true only of drives on the same file system. The size of a drive on a separate partition is therefore
+    /// multiplied here, so that the division gives the right result.
     pub fn recorded_capacity(&self, drive: &Drive) -> u64 {
         let (Ok(size), Some(volume)) = (&drive.size, &drive.volume) else {
             return 0;

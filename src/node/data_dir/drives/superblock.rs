@@ -1,7 +1,8 @@
 //! The superblock is the file that describes how a drive's shards are laid out. [`mirrored`] stores it twice.
 //!
-//! A shard's partition selects its store, so using the wrong number of stores would hide shards. The number of stores
-//! on an existing drive is therefore never derived from the machine, and is never guessed for an absent drive.
+//! A *store* is one of the drive's `core-NN` directories. A shard's partition selects its store, so using the wrong
+//! number of stores would hide shards. The number of stores on an existing drive is therefore never derived from the
+//! machine, and is never guessed for an absent drive.
 //!
 //! The number is not in the drive's marker, because version 0.4 compares that file byte for byte, and an upgrade can be
 //! rolled back.
@@ -76,8 +77,9 @@ pub fn count_stores(drive: &Path, expectation: Expectation) -> Result<u32> {
 
     Ok(match (expectation.recorded, directories) {
         (0, directories) => directories.unwrap_or(expectation.if_new),
-        // Version 0.4 creates all store directories when it opens a drive. There are fewer than it guessed, so it never
-        // used the guess.
+        // The recorded number may be a guess of version 0.4. That version creates all store directories when it opens a
+        // drive. The drive has fewer directories than the guess, so it was never opened with the guess, and the
+        // directories give the true number.
         (recorded, Some(directories)) if expectation.may_be_guess && directories < recorded => {
             directories
         }

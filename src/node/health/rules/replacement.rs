@@ -82,8 +82,9 @@ pub(super) fn remedy(status: &Status, member: &Member, drive: &Drive) -> String 
         format!("check dmesg. If its disk is lost, {replacement}")
     };
 
-    // Shards that cannot leave a corrupting drive count as healthy and never as stuck, so look at the pending drain for
-    // such a drive.
+    // Suggest a drain only if other drives can take the shards. For a faulty drive, the count of stuck blobs shows
+    // that. Shards that cannot leave a corrupting drive count as healthy and never as stuck, so for such a drive, check
+    // whether any of its shards can be drained now.
     let data = &status.data;
     let others_can_take_shards = match drive.fault {
         Some(_) => data.stuck.blobs <= data.awaiting_out_delay.blobs,

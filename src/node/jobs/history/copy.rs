@@ -1,5 +1,5 @@
-//! Restores one key to its state in a view by copying its bytes. It uses the same commands as a client's CopyObject or
-//! DeleteObject.
+//! Restores one key to its state in a view (the bucket as it was at an earlier second) by copying its bytes. It uses
+//! the same commands as a client's CopyObject or DeleteObject.
 //!
 //! A rewind needs this only while the cluster is below generation 10, or for a blob that has too many owners or too few
 //! intact shards. The blobs are copied in their stored form, part by part. The object therefore keeps its ETag and
@@ -98,7 +98,8 @@ impl Copier {
         let bucket = metadata.local_bucket(&self.bucket).await?;
         let bucket = bucket.ok_or(Failure::Cancelled)?;
 
-        // A write would replace the null version, which a view contains only while it is the current version.
+        // While versioning is suspended, a write replaces the key's null version. A view contains that version only
+        // while it is the current version, so the write could not be undone.
         if bucket.versioning() == Versioning::Suspended {
             return Err(Failure::Refused(VERSIONING_SUSPENDED.to_owned()));
         }
@@ -190,7 +191,8 @@ impl Copier {
         let latest = metadata.local_history(&self.bucket).await?.rewind;
         let is_running = latest.is_some_and(|it| it.id == self.rewind.id && it.is_running());
 
-        // A harmful setting may have been changed while the bytes were being copied.
+        // While the bytes were being copied, a bucket setting may have been changed in a way that would harm the
+        // restored object. The rewind must then halt.
         let bucket = metadata.local_bucket(&self.bucket).await?;
         let must_halt = bucket.is_some_and(|it| it.unaccepted_change(&self.rewind).is_some());
         if !is_running || must_halt {

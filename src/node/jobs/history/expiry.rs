@@ -52,7 +52,8 @@ impl HistoryExpiry {
         }
     }
 
-    /// Begins the passes that are due.
+    /// Begins a pass for each bucket whose history has rows, unless its last pass began too recently or is still
+    /// running.
     fn plan(&mut self) {
         let mut began_at = BTreeMap::new();
         for history in self.context.registry.histories().iter() {

@@ -1,5 +1,6 @@
-//! Undoes a batch of a rewind's differences. Normally one command undoes the whole batch by sharing the earlier blobs,
-//! so no bytes are copied. Any key that the command cannot restore is then retried individually.
+//! Undoes a batch of a rewind's *differences*, the keys whose current state differs from the view. Normally one command
+//! undoes the whole batch, by making the restored objects *share* the blobs of the earlier ones, so no bytes are
+//! copied. Any key that the command cannot restore is then retried individually.
 
 use std::time::Duration;
 

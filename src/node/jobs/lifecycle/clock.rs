@@ -16,8 +16,8 @@ const SAVE_MS: u64 = 3_600_000;
 /// A gap longer than this since the saved time counts as a jump, because a node cannot tell a jump from downtime.
 const GAP_MS: u64 = 6 * SAVE_MS;
 
-/// Returns the record to save for the time `now_ms`. `last_reading` is this process's previous reading of the clock,
-/// and when that reading was taken.
+/// Returns the record to save for the time `now_ms`. After a jump, that record pauses the rules for a day.
+/// `last_reading` is this process's previous reading of the clock, and when that reading was taken.
 pub fn observe(
     saved: ClockRecord,
     last_reading: Option<(u64, Instant)>,
@@ -52,7 +52,8 @@ pub fn observe(
         clock.behind = Some(cover(saved.behind, repeated));
         clock.corrected_ms = saved.corrected_ms.min(now_ms);
     } else if let Some(span) = saved.behind.filter(|span| now_ms >= span.to_ms) {
-        // Objects from this span would otherwise look older than they are.
+        // The clock was behind, and has now been corrected. Objects that were written in the meantime have times that
+        // are too early. Record the span of those times, so that the objects do not expire too soon.
         let too_early = ClockSpan {
             to_ms: before_jump_ms + 2 * SAVE_MS,
             ..span

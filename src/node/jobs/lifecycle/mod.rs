@@ -1,9 +1,9 @@
 //! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules
 //! change.
 //!
-//! The job only proposes candidates, and apply decides whether each candidate expires or transitions. The job runs on
-//! the leader, and scans one page of each bucket in turn. It saves its position in each bucket, so that a new leader
-//! can continue from there.
+//! The job only proposes *candidates*, the versions and uploads that seem due. Apply decides whether each candidate
+//! expires or transitions. The job runs on the leader, and scans one page of each bucket in turn. A *pass* is one
+//! complete scan of a bucket. The job saves the position of each pass, so that a new leader can continue from there.
 
 pub mod clock;
 mod pass;
@@ -294,6 +294,7 @@ impl Job for Lifecycle {
         if pass.progress.after_key.is_some() {
             self.passes.push_back((bucket, pass, saved_at));
         } else if pass.progress.day != day {
+            // The pass began on an earlier day, so today's pass has yet to be planned.
             self.planned = None;
         }
 

@@ -198,6 +198,8 @@ impl Pass {
         self.chain = Some(chain);
     }
 
+    /// Finishes the current key. Returns its delete marker as a candidate if no other version will remain, and a rule
+    /// expires the marker.
     fn end_chain(&mut self, now_ms: u64) -> Option<Candidate> {
         let Chain { key, marker, .. } = self.chain.take()?;
         let candidate = marker.and_then(|marker| {

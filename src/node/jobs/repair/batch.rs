@@ -1,8 +1,10 @@
 //! Decides how many small blobs a core moves at a time.
 //!
-//! The steps of a batch reach each stage together, so they share messages, syncs and log entries. However, clients'
-//! writes queue behind these steps, which all cores of all nodes take concurrently. The batches therefore shrink when
-//! commits become slow, like the window of delay-based congestion control.
+//! The steps of a batch reach each stage together, so they share messages, syncs and Raft log entries. However,
+//! clients' writes queue behind these steps, which all cores of all nodes take concurrently. The batches therefore
+//! shrink when commits become slow, like the window of delay-based congestion control.
+//!
+//! A blob's *weight* is the number of bytes for which it takes [permits](super::BYTES_PER_PERMIT).
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -19,7 +21,8 @@ use crate::limits::REPAIR_CONCURRENCY;
 const SMALL_WEIGHT_FACTOR: u64 = 4;
 /// While commits are fast, this many tiny blobs share a permit. A batch then has 128 blobs.
 const BLOBS_PER_PERMIT_MAX: u64 = 8;
-/// A commit is slow if it takes this much longer than the fastest commit. A busy log gathers commands for up to 6 ms.
+/// A commit is slow if it takes this much longer than the fastest commit. A busy Raft log gathers commands for up to 6
+/// ms, which must not count as slow.
 const QUEUEING_MAX: Duration = Duration::from_millis(8);
 
 /// The current size of one core's batches.

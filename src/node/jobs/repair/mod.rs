@@ -8,8 +8,9 @@
 //! All groups that have a shard on a hard drive belong to the last core, which moves their shards in the order of the
 //! disk ([`ordered`]).
 //!
-//! Urgent work never waits long. A plan is renewed every few seconds, even in the middle of a group, and steps that are
-//! optional or write to a slow drive get only half of the permits.
+//! A step must hold *permits*, which limit the concurrent work of a core. Urgent work never waits long. A plan is
+//! renewed every few seconds, even in the middle of a group, and *low-priority* steps get only half of the permits. A
+//! step has low priority if its reason is not repair, or if it writes to a slow or unstable drive.
 //!
 //! # Invariants
 //!
@@ -63,9 +64,9 @@ pub struct Repair {
     resume: BTreeMap<Group, Vec<u8>>,
     /// The topology for which `settled` and the back-off are valid.
     topology: Option<Topology>,
-    /// The drives that seek. Like `topology`, a change invalidates `settled` and the back-off.
+    /// The hard drives of the cluster. As with `topology`, a change invalidates `settled` and the back-off.
     hard_drives: BTreeSet<DriveId>,
-    /// The groups in which this node has nothing to do.
+    /// The groups in which this node has nothing to do, so that they need not be planned again.
     settled: BTreeSet<Group>,
     /// The version of the census at which all groups were settled.
     idle_at: Option<u64>,
@@ -96,12 +97,13 @@ struct PlannedStep {
 /// The sort key of steps, most urgent first. Fields are compared from first to last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Urgency {
-    /// Whether the step is optional, or writes to a slow or unstable drive.
+    /// Whether the step has another reason than [`Reason::Repair`], or writes to a slow or unstable drive.
     is_low_priority: bool,
     reason: Reason,
     /// Whether the blobs have too few intact shards. Such blobs can rarely be repaired, and must not delay the
     /// endangered blobs.
     is_unreadable: bool,
+    /// How many more shards the blobs can lose.
     margin: i32,
 }
 
@@ -420,7 +422,8 @@ impl Repairer {
         }
     }
 
-    /// Whether the plan must be renewed before another blob is started.
+    /// Whether the plan must be renewed before another blob is started. A round does not run out of time before it has
+    /// started its first blob.
     fn has_ended(&self, round: &Round) -> bool {
         let has_time = !round.has_started.get() || now() <= round.ends;
         if !has_time || self.is_outdated(round) {

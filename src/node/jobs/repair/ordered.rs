@@ -29,13 +29,13 @@ use crate::limits::REPAIR_BATCH_BLOBS;
 
 /// If a drive takes longer than this to report where its shards lie, the rest of the window is not sorted by position.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A batch has at most the bytes that the rate allows per second, divided by this number, so that a low rate stays
-/// even.
+/// A batch has at most the bytes that the rate limit allows per second, divided by this number, so that a low limit
+/// does not lead to bursts.
 const BATCHES_PER_SECOND: u64 = 10;
-/// A blob in a batch weighs at least this many times its shard, because the shard is in memory as a source, a copy and
-/// a record.
+/// A blob in a batch takes permits for at least this many times the size of its shard, because the shard is in memory
+/// as a source, a copy and a record.
 const WEIGHT_PER_SHARD_BYTE: u64 = 4;
-/// A blob of a batch weighs at least this, bytes.
+/// A blob in a batch takes permits for at least this many bytes.
 const LEAST_WEIGHT_BYTES: u64 = BYTES_PER_PERMIT / 16;
 
 /// The urgency of a queue's moves, and the drive in whose order they start.
@@ -61,7 +61,7 @@ pub(super) struct Queue {
     next: VecDeque<OrderedShard>,
     /// The place of the last shard that has left the queue.
     after: Option<Place>,
-    /// Held while a large shard is read.
+    /// Held while a large shard is read, so that large shards are read one after the other.
     turn: Semaphore,
 }
 
@@ -202,8 +202,8 @@ impl Worker {
         }
     }
 
-    /// Begins the window after the place `after`. The back-off of a group is checked only here, because a blob that
-    /// always fails would otherwise block the blobs behind it.
+    /// Begins the window after the place `after`. The back-off of a group is checked only here. If it were checked for
+    /// each batch, a blob that always fails would block the blobs behind it.
     fn begin_window(&self, after: Option<Place>, turn: Semaphore) -> Queue {
         let steps = self.steps.values().rev();
         let steps = steps.filter(|planned| !self.repairer.is_backing_off(&planned.group));

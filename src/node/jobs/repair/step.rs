@@ -116,7 +116,8 @@ impl Repairer {
             .get(shard.drive)
             .map(|drive| drive.disk.fault_counts().integrity());
         if matches!(integrity, Some(Integrity::Suspect | Integrity::Scarred)) {
-            // A full queue drops the shard, but already holds enough to judge the drive.
+            // If the queue of suspects is full, it drops the shard. That is harmless, because the queued shards are
+            // enough to judge the drive.
             drives.suspects.add(shard);
         }
     }
@@ -129,9 +130,9 @@ impl Repairer {
             .is_none_or(|status| status.fits_repair(shard_bytes))
     }
 
-    /// Returns another action for a blob whose new shards are too large for the drives of `step`. Returns `None` if the
-    /// shards fit, or if there is no alternative. The planner does not know the sizes of blobs, so it would keep
-    /// choosing the same drives.
+    /// Returns another action for a blob whose new shards are too large for the drives of `step`. The planner does not
+    /// know the sizes of blobs, so it would keep choosing the same drives. Returns `None` if the shards fit, if the
+    /// step is less urgent than a drain, or if there is no alternative.
     fn fallback_action(&self, step: &Step, blob: &BlobRecord) -> Option<Action> {
         let group = blob.group()?;
         let (profile, targets) = match &step.action {

@@ -8,6 +8,9 @@
 //! Each drive has its own position, so a slow drive does not delay the others. A shard that cannot be verified now is
 //! counted as skipped, and left to [`super::verify`]. A drive that returns a burst of corrupt shards restarts its pass,
 //! at the scrub rate.
+//!
+//! The *progress* of a pass runs from 0 to [`PARTITIONS`]. It has the type [`Partition`], because version 0.3 read
+//! partition by partition, but it is only a fraction, and does not identify a partition.
 
 mod cursor;
 mod reader;
@@ -64,8 +67,8 @@ pub struct Scrub {
 /// The current pass on one drive.
 struct DrivePass {
     number: u64,
-    /// The drive's count of corrupt shards when the pass began. It is `None` if the pass has found damage, has skipped
-    /// a shard, or began before a restart.
+    /// The drive's count of corrupt shards when the pass began, from which the end of the pass tells whether the pass
+    /// was clean. It is `None` if the pass has found damage, has skipped a shard, or began before a restart.
     corrupt_before: Option<u64>,
     /// The in-memory state of the pass. A running step takes it, and returns it when the step ends.
     plan: Plan,
@@ -229,7 +232,8 @@ impl Scrub {
         }
 
         let cursor = cursor_of(record, id).to_vec();
-        // A faulty drive may return in time to catch up.
+        // Skip a faulty drive's shards only once the whole pass is due. Until then, the drive may return in time to
+        // catch up.
         let is_postponed = is_faulty && end < PARTITIONS;
         if progress_of(&cursor) >= end || is_postponed {
             return false;

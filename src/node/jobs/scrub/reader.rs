@@ -31,7 +31,7 @@ pub(super) struct Plan {
     until: Option<Place>,
 }
 
-/// A window, and the progress through it.
+/// One [`Window`] of shards, and the progress through it.
 struct Stretch {
     window: Window,
     /// The row at which the scan of the index continues; `None` once the scan has ended.
@@ -202,8 +202,8 @@ impl DriveReader {
         Ok(())
     }
 
-    /// Verifies the next shards of the window, and moves the cursor past them. Returns whether another window is
-    /// needed.
+    /// Verifies the next shards of the window, and moves the cursor past them. Returns whether the window is exhausted
+    /// or outdated.
     async fn read(&self, stretch: &mut Stretch, step: &mut Step) -> Result<bool, JobError> {
         stretch.fill_batch();
         let Some(last) = stretch.batch.last() else {

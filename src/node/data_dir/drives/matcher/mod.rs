@@ -3,7 +3,7 @@
 //!
 //! The node writes to a directory only if it holds a drive of this node, or if it is empty and has never held a drive.
 //! An empty directory where a drive used to be may be a *bare mount point*, whose disk is not mounted. The caller
-//! decides cases V11 and V13.
+//! decides cases V11 and V13. The [parent module](super) defines the other terms.
 //!
 //! |     | found                                                 | meaning                          | action                                             |
 //! |-----|-------------------------------------------------------|----------------------------------|----------------------------------------------------|
@@ -153,7 +153,7 @@ pub fn match_drives(
         }
     }
 
-    // A path at which a drive is present is not vacated.
+    // Do not count a path as vacated (left by a drive that has moved) if a drive is present there now.
     let Matching {
         record, presence, ..
     } = &mut matcher.matching;
@@ -198,8 +198,8 @@ pub fn match_drives(
 struct Matcher<'a> {
     old_record: &'a DrivesRecord,
     options: MatchOptions<'a>,
-    /// The number of paths that hold, or may be meant to hold, a replacement drive at a different path from the drive
-    /// that it replaces.
+    /// The number of *new paths*. A new path holds, or may be meant to hold, a replacement drive, and is not the path
+    /// of the drive that it replaces.
     new_path_count: usize,
     matching: Matching,
 }
@@ -267,15 +267,17 @@ impl Matcher<'_> {
         self.matching.presence.push(presence);
     }
 
-    /// Returns the index of the drive that is expected at `path`. This is the drive that was last at the path. If that
-    /// drive is already matched, it is a drive whose own path has been taken by another drive.
+    /// Returns the index of the drive that is expected at `path`, which is normally the drive that was last at that
+    /// path. If that drive has already been found elsewhere, the drives may have traded places. The result is then an
+    /// unmatched drive whose own path has been taken by another drive.
     fn expected_at(&self, path: &str) -> Option<usize> {
         let drives = self.drives();
         let is_unmatched = |index: &usize| self.matching.presence[*index] == Presence::Unmatched;
         let mut were_here = (0..self.old_record.drives.len())
             .filter(|index| self.old_record.drives[*index].path == path);
 
-        // Prefer a live drive to the newest one: a drive that was taken back regains its path from its replacement.
+        // Several drives may have been at the path. Prefer a live drive to the newest one, because a replaced drive
+        // that was reinstated regains its path from its replacement.
         let live = were_here.clone().rfind(|index| self.is_live(*index));
         let was_here = live.or_else(|| were_here.next_back())?;
 
@@ -300,6 +302,7 @@ impl Matcher<'_> {
         self.is_replaced(index) && self.is_live(index)
     }
 
+    /// Whether this drive is neither removed nor retired.
     fn is_live(&self, index: usize) -> bool {
         !self.is_removed(index) && !self.drives()[index].is_retired
     }
@@ -352,7 +355,8 @@ impl Matcher<'_> {
             Some(index) if self.drives()[index].is_retired || self.is_removed(index) => {
                 self.options.origin == Origin::Command
             }
-            // Only a new flag says that the directory is a new disk, and not a bare mount point.
+            // Only a `--replaces-drive` that is new at this startup shows that the directory is a new disk, and not a
+            // bare mount point.
             Some(index) if self.has_old_flag(index) => false,
             // If there is a new path, the replacement is at that path and not here.
             Some(index) => self.is_replaced(index) && self.new_path_count == 0,
@@ -538,6 +542,8 @@ impl Matcher<'_> {
 
         if let Some(index) = data_dir_index.filter(|index| !self.is_removed(*index)) {
             let entry = &mut self.matching.record.drives[index];
+            // A default drive is retired once other drives are present, and returns to use if they are all absent and
+            // no `--drive` is given. A data directory that a `--drive` names is never retired here.
             entry.is_default &= !is_named;
             entry.is_retired = if entry.is_default {
                 has_other_drives || (entry.is_retired && !has_no_other_flag)
@@ -571,7 +577,8 @@ impl Matcher<'_> {
         }
     }
 
-    /// Retires one replaced drive for each new one.
+    /// Retires one of the drives that `--replaces-drive` names for each new drive. Reports the remaining flags as
+    /// ignored.
     fn retire_replaced(&mut self) {
         let added = self.drives().len() - self.old_record.drives.len();
         let mut replaced: Vec<usize> = (0..self.old_record.drives.len())
